@@ -35,7 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// A name for each method of each service, so that a table of them can be made that lacks none.
+/// Generates the enum `Call`, with a variant for each method of each service, so that code can match on all methods
+/// exhaustively.
 fn calls(descriptors: &FileDescriptorSet) -> String {
     let services = descriptors.file.iter().flat_map(|file| &file.service);
     let calls: Vec<(&str, &str)> = services
@@ -50,13 +51,13 @@ fn calls(descriptors: &FileDescriptorSet) -> String {
     };
     let names = lines(&|service, method| format!("    {service}{method},\n"));
     let all = lines(&|service, method| format!("        Call::{service}{method},\n"));
-    let words = lines(&|service, method| {
+    let arms = lines(&|service, method| {
         format!("            Call::{service}{method} => (\"{service}\", \"{method}\"),\n")
     });
     format!(
         "/// A method of a service.\n#[derive(Clone, Copy, Debug, PartialEq, Eq)]\npub enum Call {{\n{names}}}\n\n\
          impl Call {{\n    /// In the order of the `.proto` files.\n    pub const ALL: &'static [Call] = &[\n{all}    ];\n\n\
-         \x20   /// The names of its service and of itself.\n    pub const fn names(self) -> (&'static str, &'static str) {{\n\
-         \x20       match self {{\n{words}        }}\n    }}\n}}\n"
+         \x20   /// Returns the names of the service and the method.\n    pub const fn names(self) -> (&'static str, &'static str) {{\n\
+         \x20       match self {{\n{arms}        }}\n    }}\n}}\n"
     )
 }

@@ -1,5 +1,5 @@
-//! Counts exactly: an *outcome unknown* is asked again under the same id, so nothing is counted twice.
-//! Needs a cluster with a namespace `shop`; kill its servers while it runs.
+//! Counts exactly once: after an *outcome unknown*, the request is retried with the same id. Needs a cluster with a
+//! namespace `shop`; try killing its servers while this runs.
 
 use understudy_client::{Class, Client, Error, Namespace, Written};
 
@@ -19,9 +19,9 @@ async fn count(shop: &Namespace) -> Result<Written, Error> {
     loop {
         let add = shop.add("visits", "total", 1).request_id(id);
         match add.await {
-            // It may have run: the same id gets its one outcome.
-            Err(error @ Error::OutcomeUnknown { .. }) => eprintln!("asking again: {error}"),
-            // It did not run, and may be sent again.
+            // The request may have run. A retry with the same id returns its one outcome.
+            Err(error @ Error::OutcomeUnknown { .. }) => eprintln!("retrying: {error}"),
+            // The request did not run, and can be retried.
             Err(error) if error.class() == Class::Unavailable => eprintln!("waiting: {error}"),
             other => return other,
         }

@@ -1,4 +1,4 @@
-//! Prints a shard's request log as it grows, and goes on after breaks. Needs a cluster with a namespace `shop`.
+//! Prints a shard's request log as it grows, and resumes after errors. Needs a cluster with a namespace `shop`.
 
 use std::collections::BTreeMap;
 use understudy_client::{Client, Error, Follow, LogEvent, LogPosition};
@@ -7,7 +7,7 @@ use understudy_client::{Client, Error, Follow, LogEvent, LogPosition};
 async fn main() -> Result<(), Error> {
     let client = Client::connect(["http://127.0.0.1:7420"]).await?;
     let mut log = client.namespace("shop").request_log(0).follow();
-    // The end of what it has of each epoch: with that it knows where a branch that was cut off parted from the log.
+    // The last position read in each epoch, for finding the divergence point after a failover.
     let mut ends = BTreeMap::new();
     loop {
         if let Some(at) = log.cursor() {
@@ -15,28 +15,29 @@ async fn main() -> Result<(), Error> {
         }
         match log.next().await {
             Ok(Some(LogEvent::Record(record))) => {
-                let pair = record.pair.unwrap_or_default();
+                let position = record.pair.unwrap_or_default();
                 let (ops, objects) = (record.ops.len(), record.changes.len());
                 println!(
                     "{}.{}: {ops} operations, {objects} objects",
-                    pair.epoch, pair.version
+                    position.epoch, position.version
                 );
             }
             Ok(Some(LogEvent::Gap { first_version })) => {
-                println!("what was before version {first_version} is no longer kept");
+                println!("records before version {first_version} are no longer kept");
             }
-            // Only a filtered log has it: what to keep as the cursor while nothing fits.
-            Ok(Some(LogEvent::Progress { through })) => println!("looked through up to {through}"),
+            // Only a filtered log sends this: the cursor advances although no record matches.
+            Ok(Some(LogEvent::Progress { through })) => println!("scanned up to {through}"),
             Ok(None) => return Ok(()),
-            // The reader keeps its cursor: asking again goes on there.
-            Err(Error::Unavailable(trouble)) => eprintln!("waiting: {trouble}"),
-            // A failover cut off what was read last: whoever copies the log takes that back, and goes on from there.
+            // The reader keeps its cursor, so the next call resumes there.
+            Err(Error::Unavailable(error)) => eprintln!("waiting: {error}"),
+            // A failover removed the last records read. Undo them in any copy of the log, and resume at the divergence
+            // point.
             Err(error) => match Follow::cut_of(&error) {
                 Some(cut) => {
                     ends.retain(|epoch, _| *epoch <= cut.epoch);
                     let shared = ends.values().map(|end: &LogPosition| (*end).min(cut)).max();
                     let shared = shared.unwrap_or(LogPosition::ZERO);
-                    println!("what came after {shared} does not hold any more");
+                    println!("records after {shared} were rolled back");
                     log = log.after(shared);
                 }
                 None => return Err(error),

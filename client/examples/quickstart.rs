@@ -11,16 +11,17 @@ async fn main() -> Result<(), Error> {
     let shop = client.namespace("shop");
 
     let written = shop.put("apple", "3 baskets").await?;
+    // `pair` is the write's position in the shard's log: an epoch and a version.
     println!("wrote {} as {}", written.request_id, written.pair);
 
-    // Any copy that has reached what this session wrote.
+    // A session read may be served by any copy that already has this session's writes.
     let apple = shop.get("apple").level(ReadLevel::Session).await?;
     println!(
         "apple: {:?}",
         apple.and_then(|apple| apple.value().cloned())
     );
 
-    // Components of one object are written on their own.
+    // An object consists of named components. Each can be written without changing the others.
     shop.set_component("apple", "colour", "red").await?;
     shop.add("apple", "sold", 2).await?;
 

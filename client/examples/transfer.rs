@@ -1,5 +1,5 @@
-//! Moves money between two accounts of one shard: read, compute, write under the condition that nobody else did, else
-//! begin again. Needs a cluster with a namespace `bank`.
+//! Moves money between two accounts of one shard with optimistic concurrency: reads both, writes on condition that
+//! neither has changed, and otherwise retries. Needs a cluster with a namespace `bank`.
 
 use bytes::Bytes;
 use understudy_client::{Client, Error, Namespace, Object};
@@ -33,7 +33,7 @@ async fn transfer(bank: &Namespace, amount: u64) -> Result<bool, Error> {
         let Some(rest) = balance(from).checked_sub(amount) else {
             return Ok(false);
         };
-        // The log positions name the records that were read: a change by anybody else makes the condition fail.
+        // The log positions identify the versions that were read, so any concurrent change fails the condition.
         let write = bank
             .transaction()
             .if_pair(FROM, from.pair)

@@ -1,5 +1,6 @@
-//! A web server with settings out of a distribution: it refuses those that its machine cannot meet, and starts with the last good ones
-//! when no server answers. One that refuses keeps the others from them, too, if who publishes asks for consent:
+//! A web server that takes its settings from a distribution. It refuses settings that its machine cannot meet, and
+//! starts with the last good ones if no server responds. If the publisher asks for consent, one refusal stops the
+//! update for all:
 //!
 //! ```text
 //! understudy namespace create config --mode in_sync --shards 1
@@ -18,16 +19,16 @@ use understudy_client::{Subscription, Values};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
-    let [_, endpoints, name, folder, most] = &arguments[..] else {
+    let [_, endpoints, name, dir, connections_max] = &arguments[..] else {
         return Err("usage: web_server ENDPOINT,... NAME FOLDER CONNECTIONS".into());
     };
-    let most: usize = most.parse()?;
+    let connections_max: usize = connections_max.parse()?;
     let settings = Subscription::to("config", endpoints.split(','))
-        // What is set for this one alone counts before what is for all.
+        // Settings for this host override those for all web servers.
         .scope([format!("host/{name}/"), "web/".to_string()])
         .name(name)
-        .cache(folder)
-        .check(move |next| check(next, most))
+        .cache(dir)
+        .check(move |next| check(next, connections_max))
         .start_patiently(|why| eprintln!("waiting: {why}"))
         .await?;
 
@@ -36,33 +37,35 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let serving = Arc::new(());
     loop {
         let (visitor, _) = listener.accept().await?;
-        // What is read out of these belongs together, whatever is published meanwhile.
+        // A consistent snapshot, unaffected by later updates.
         let now = settings.values();
         let full = Arc::strong_count(&serving) > now.parse("connections")?;
         let (status, text) = match full {
             true => ("503 Service Unavailable", "come back later".into()),
             false => ("200 OK", now.get("greeting")?.unwrap_or_default()),
         };
-        let place = serving.clone();
+        let slot = serving.clone();
         tokio::spawn(async move {
-            // A visitor that goes is no trouble.
+            // A visitor that disconnects is not an error.
             let _ = answer(visitor, status, &text).await;
-            drop(place);
+            drop(slot);
         });
     }
 }
 
-/// Asked before anything is used. The reason is told to who publishes.
-fn check(next: &Values, most: usize) -> Result<(), String> {
-    let wanted = next.parse::<usize>("connections");
-    match wanted.map_err(|error| error.to_string())? {
-        wanted if wanted > most => Err(format!("{wanted} connections are more than {most}")),
+/// Validates new settings before they are used. The publisher receives the reason for a refusal.
+fn check(next: &Values, connections_max: usize) -> Result<(), String> {
+    let requested = next.parse::<usize>("connections");
+    match requested.map_err(|error| error.to_string())? {
+        requested if requested > connections_max => Err(format!(
+            "{requested} connections are more than {connections_max}"
+        )),
         _ => Ok(()),
     }
 }
 
 async fn answer(mut visitor: TcpStream, status: &str, text: &[u8]) -> std::io::Result<()> {
-    // Whatever the question is.
+    // Ignore the request.
     let _ = visitor.read(&mut [0; 4_096]).await?;
     let length = text.len();
     let head =

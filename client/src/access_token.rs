@@ -1,9 +1,9 @@
-//! An access token: the secret by which a client that has no certificate shows who it is.
+//! Access tokens: the secrets with which clients authenticate if they have no certificate.
 //!
-//! Whoever makes one draws it, shows its text once, and gives the cluster its hash. It is sent only over TLS, and nothing that prints
-//! a client's settings prints it.
+//! The creator of a token generates it randomly, displays its text once, and registers its hash with the cluster. A
+//! token is only sent over TLS, and never appears in the debug output of a client's settings.
 
-use crate::secret_file::how_to_close;
+use crate::secret_file::permissions_advice;
 use std::fmt;
 use std::fs;
 use std::io::Read;
@@ -11,83 +11,83 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tonic::codegen::http::HeaderValue;
 
-/// So that people, and programs that look for secrets, know it when they see it.
-const BEGINNING: &str = "understudy-";
+/// Makes a token recognizable to readers and to secret scanners.
+const PREFIX: &str = "understudy-";
 const RANDOM_BYTES: usize = 32;
-/// The first bytes of its hash are its id.
+/// A token's id consists of this many leading bytes of its hash.
 const ID_BYTES: usize = 6;
-/// The rights of everybody beside the owner and the group.
-const OTHERS: u32 = 0o007;
+/// The file mode bits for users other than the owner and the group.
+const OTHERS_MODE: u32 = 0o007;
 
-/// Its text is `understudy-` and 64 hexadecimal digits.
+/// An access token, whose text is `understudy-` followed by 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken(Box<str>);
 
 impl AccessToken {
-    /// 256 random bits.
+    /// Generates a token from 256 random bits.
     pub fn random() -> AccessToken {
         let bytes: [u8; RANDOM_BYTES] = rand::random();
-        AccessToken(format!("{BEGINNING}{}", hexadecimal(&bytes)).into())
+        AccessToken(format!("{PREFIX}{}", hexadecimal(&bytes)).into())
     }
 
-    /// An error does not repeat what was given: it may be another secret.
+    /// Parses a token. The error does not repeat the input, which may be another secret.
     pub fn parse(text: &str) -> Result<AccessToken, String> {
         let text = text.trim();
-        let digits = text.strip_prefix(BEGINNING);
-        let is_whole = |digits: &str| {
-            let fits = |digit: u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
-            digits.len() == 2 * RANDOM_BYTES && digits.bytes().all(fits)
+        let digits = text.strip_prefix(PREFIX);
+        let is_valid = |digits: &str| {
+            let is_hex = |digit: u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
+            digits.len() == 2 * RANDOM_BYTES && digits.bytes().all(is_hex)
         };
-        match digits.is_some_and(is_whole) {
+        match digits.is_some_and(is_valid) {
             true => Ok(AccessToken(text.into())),
             false => Err(format!(
-                "is no token: one is {BEGINNING} and {} hexadecimal digits, as `understudy token create` shows it",
+                "is no token: one is {PREFIX} and {} hexadecimal digits, as `understudy token create` shows it",
                 2 * RANDOM_BYTES
             )),
         }
     }
 
-    /// From a file that holds nothing else.
+    /// Reads a token from a file that contains nothing else. Fails if other users may access the file.
     pub fn read(path: &Path) -> Result<AccessToken, String> {
-        let shown = path.display();
-        let unreadable = |error| format!("{shown} cannot be read: {error}");
+        let name = path.display();
+        let unreadable = |error| format!("{name} cannot be read: {error}");
         let mut file = fs::File::open(path).map_err(unreadable)?;
-        let about = file.metadata().map_err(unreadable)?;
-        if about.is_file() && about.mode() & OTHERS != 0 {
+        let metadata = file.metadata().map_err(unreadable)?;
+        if metadata.is_file() && metadata.mode() & OTHERS_MODE != 0 {
             return Err(format!(
-                "{shown} has a token that every user of this machine can read: {}",
-                how_to_close(path)
+                "{name} has a token that every user of this machine can read: {}",
+                permissions_advice(path)
             ));
         }
         let mut text = Vec::new();
-        // What is longer is none.
-        let mut beginning = Read::by_ref(&mut file).take(1_024);
-        beginning.read_to_end(&mut text).map_err(unreadable)?;
+        // A longer file cannot be a token.
+        let mut head = Read::by_ref(&mut file).take(1_024);
+        head.read_to_end(&mut text).map_err(unreadable)?;
         let token = AccessToken::parse(&String::from_utf8_lossy(&text));
-        token.map_err(|why| format!("what {shown} has {why}"))
+        token.map_err(|why| format!("what {name} has {why}"))
     }
 
-    /// To be shown once, to whoever is to have it.
+    /// Returns the secret text, to be shown once to the token's holder.
     pub fn text(&self) -> &str {
         &self.0
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the hash that the cluster stores.
     pub fn sha256(&self) -> [u8; 32] {
         let digest = ring::digest::digest(&ring::digest::SHA256, self.0.as_bytes());
         let digest = digest.as_ref().try_into();
         digest.expect("SHA-256 has 32 bytes")
     }
 
-    /// By which people name it. It tells nothing of the text.
+    /// Returns the id by which operators refer to the token. The id reveals nothing about the text.
     pub fn id(&self) -> String {
         hexadecimal(&self.sha256()[..ID_BYTES])
     }
 
-    /// As requests bear it.
+    /// Returns the value of the `authorization` header.
     pub(crate) fn header(&self) -> HeaderValue {
         let header = HeaderValue::from_str(&format!("Bearer {}", self.0));
-        let mut header = header.expect("it has letters, digits and a hyphen");
+        let mut header = header.expect("a token has only letters, digits and a hyphen");
         header.set_sensitive(true);
         header
     }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_back_and_nothing_else_is_taken_for_one() {
+    fn a_token_round_trips_and_other_text_is_rejected() {
         let token = AccessToken::random();
         assert_ne!(token, AccessToken::random());
         assert_eq!(
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn whoever_prints_settings_prints_no_token() {
+    fn debug_output_of_settings_hides_the_token() {
         let token = AccessToken::random();
-        let digits = token.text().strip_prefix(BEGINNING).unwrap();
+        let digits = token.text().strip_prefix(PREFIX).unwrap();
         let settings = crate::settings::Settings {
             token: Some(token.clone()),
             ..Default::default()

@@ -1,7 +1,8 @@
-//! The limits of a request, checked before it is sent.
+//! Checks a request against the limits before it is sent.
 //!
-//! The servers check the same and are the authority. Here it saves a round trip, and keeps one oversized request from
-//! breaking the message, and with it the stream, that it would share with others. Names are those of the `.proto` files.
+//! The servers make the same checks and are authoritative. Checking here saves a round trip, and keeps one oversized
+//! request from breaking the stream that it shares with other requests. Errors use the field names of the `.proto`
+//! files.
 
 use bytes::Bytes;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use understudy_proto::failure::Failure;
 use understudy_proto::limits;
 use understudy_proto::v1::{self, op::Kind as OpKind, precondition::Kind as ConditionKind};
 
-/// The key of an operation; `None` when the operation is of no kind.
+/// Returns the key of an operation, or `None` if its kind is unset.
 pub fn op_key(op: &v1::Op) -> Option<&Bytes> {
     Some(match op.kind.as_ref()? {
         OpKind::Put(op) => &op.key,
@@ -22,7 +23,7 @@ pub fn op_key(op: &v1::Op) -> Option<&Bytes> {
     })
 }
 
-/// Checks a request; gives the bytes of its keys, names and values.
+/// Checks a write, and returns the total size of its keys, names and values.
 pub fn request(ops: &[v1::Op], preconditions: &[v1::Precondition]) -> Result<usize, Failure> {
     if ops.is_empty() {
         return Err(Failure::field(
@@ -33,14 +34,14 @@ pub fn request(ops: &[v1::Op], preconditions: &[v1::Precondition]) -> Result<usi
     check(ops, preconditions, limits::OPS_PER_REQUEST_MAX)
 }
 
-/// Checks what a primary is to work out, which leaves no place for operations.
+/// Checks a call of a built-in function, which cannot be combined with operations or preconditions.
 pub fn call(
     call: &v1::Call,
     ops: &[v1::Op],
     preconditions: &[v1::Precondition],
 ) -> Result<usize, Failure> {
     if !ops.is_empty() || !preconditions.is_empty() {
-        let why = "the deletion of a prefix has no other operations and no conditions";
+        let why = "a prefix deletion cannot have other operations or conditions";
         return Err(Failure::field("call", why));
     }
     at_most("call.input", call.input.len(), limits::REQUEST_BYTES_MAX)?;
@@ -70,27 +71,31 @@ fn check(
     Ok(bytes)
 }
 
-/// Checks the time that subscribers have to accept a request; gives it in milliseconds, 0 for none.
+/// Checks the time that subscribers have to accept a request. Returns it in milliseconds, or 0 if no consent is
+/// required.
 pub fn consent(time: Option<Duration>, willing: bool) -> Result<u32, Failure> {
     let Some(time) = time else {
         return match willing {
             false => Ok(0),
             true => Err(Failure::field(
                 "consent_willing",
-                "it needs a time for consent",
+                "consent_willing requires a time for consent",
             )),
         };
     };
     match u64::try_from(time.as_millis()) {
         Ok(ms @ 1..=limits::CONSENT_MS_MAX) => Ok(ms as u32),
         _ => {
-            let why = format!("the time for consent is 1 to {} ms", limits::CONSENT_MS_MAX);
+            let why = format!(
+                "the time for consent must be 1 to {} ms",
+                limits::CONSENT_MS_MAX
+            );
             Err(Failure::field("consent_ms", why))
         }
     }
 }
 
-/// Checks the keys of a read; gives their bytes.
+/// Checks the keys of a read, and returns their total size.
 pub fn keys(keys: &[Bytes]) -> Result<usize, Failure> {
     at_most("keys", keys.len(), limits::KEYS_PER_READ_MAX)?;
     let mut bytes = 0;
@@ -101,7 +106,7 @@ pub fn keys(keys: &[Bytes]) -> Result<usize, Failure> {
     Ok(bytes)
 }
 
-/// A name of a namespace, site, node or binding.
+/// Checks the name of a namespace, site, node or binding.
 pub fn name(field: &str, text: &str) -> Result<(), Failure> {
     if text.is_empty() {
         return Err(Failure::field(field, format!("{field} is empty")));
@@ -109,7 +114,7 @@ pub fn name(field: &str, text: &str) -> Result<(), Failure> {
     if text.chars().any(char::is_control) {
         return Err(Failure::field(
             field,
-            format!("{field} holds a control character"),
+            format!("{field} contains a control character"),
         ));
     }
     at_most(field, text.len(), limits::NAME_BYTES_MAX)
@@ -117,10 +122,10 @@ pub fn name(field: &str, text: &str) -> Result<(), Failure> {
 
 fn op(op: &v1::Op) -> Result<usize, Failure> {
     let Some(kind) = op.kind.as_ref() else {
-        return Err(Failure::field("ops.kind", "an operation is of no kind"));
+        return Err(Failure::field("ops.kind", "an operation has no kind set"));
     };
     let none = Bytes::new();
-    let (of, component, value) = match kind {
+    let (op_key, component, value) = match kind {
         OpKind::Put(op) => (&op.key, &none, &op.value),
         OpKind::Delete(op) => (&op.key, &none, &none),
         OpKind::SetComponent(op) => (&op.key, &op.name, &op.value),
@@ -129,14 +134,14 @@ fn op(op: &v1::Op) -> Result<usize, Failure> {
         OpKind::Append(op) => (&op.key, &op.name, &op.data),
         OpKind::Get(op) => (&op.key, &none, &none),
     };
-    key("ops.key", of)?;
+    key("ops.key", op_key)?;
     at_most(
         "ops.name",
         component.len(),
         limits::COMPONENT_NAME_BYTES_MAX,
     )?;
     at_most("ops.value", value.len(), limits::VALUE_BYTES_MAX)?;
-    Ok(of.len() + component.len() + value.len())
+    Ok(op_key.len() + component.len() + value.len())
 }
 
 fn precondition(precondition: &v1::Precondition) -> Result<usize, Failure> {
@@ -145,7 +150,7 @@ fn precondition(precondition: &v1::Precondition) -> Result<usize, Failure> {
         None => {
             return Err(Failure::field(
                 "preconditions.kind",
-                "a precondition is of no kind",
+                "a precondition has no kind set",
             ));
         }
         Some(ConditionKind::Component(component)) => {

@@ -1,7 +1,7 @@
-//! The entry: where a client learns of the cluster.
+//! The entry point of the library.
 //!
-//! A `Client` is cheap to clone and lives as long as its last handle. It holds no connection before it needs one, and
-//! keeps one to each server that it met.
+//! A `Client` is cheap to clone and lives as long as its last handle. It connects lazily, and keeps one connection to
+//! each server that it has used.
 
 use crate::calls::cluster::Cluster;
 use crate::calls::naming::Naming;
@@ -24,8 +24,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Takes the public addresses of some nodes or managers (`http://host:port` or `host:port`; with [`Settings::tls`] also
-    /// `https://`), in the order in which they are to be asked. Nothing needs to be up yet: connections are made when they are needed.
+    /// Creates a client from the public addresses of some nodes or managers, in the order in which to try them. An
+    /// address is `http://host:port` or `host:port`, or `https://host:port` with [`Settings::tls`]. No server needs to
+    /// be up yet, because connections are made on demand.
     pub async fn connect<I>(endpoints: I) -> Result<Client, Error>
     where
         I: IntoIterator,
@@ -65,7 +66,7 @@ impl Client {
         check_token(&settings).map_err(Error::Invalid)?;
         let settings = settings.bounded();
         if let Some(tls) = &settings.tls {
-            tls.keep_looking();
+            tls.spawn_reloader();
         }
         let shared = Arc::new(Shared::new(settings, seeds));
         if let Some(id) = cluster_id {
@@ -75,8 +76,8 @@ impl Client {
         Ok(Client { session })
     }
 
-    /// A namespace, written to in the client's own session. No server is asked; a name that does not exist is told by
-    /// the first call.
+    /// Returns a handle to a namespace in the client's default session. No server is contacted: if the namespace does
+    /// not exist, the first call fails.
     pub fn namespace(&self, name: &str) -> Namespace {
         self.session.namespace(name)
     }
@@ -86,41 +87,43 @@ impl Client {
         &self.session
     }
 
-    /// A further session with a client id of its own.
+    /// Creates another session, with its own client id.
     pub fn new_session(&self) -> Session {
         Session::new(self.session.routes().clone())
     }
 
-    /// The same for a client id that others will use, or that is written down before its first request: the cluster is asked
-    /// for its time first, because it refuses ids by their date, and nobody could replace this one. With no answer by then it
-    /// is dated by this machine's clock, and the second value is false.
-    pub async fn new_session_dated(&self, patience: Duration) -> (Session, bool) {
+    /// Like [`Client::new_session`], for a client id that is shared or stored before its first request.
+    ///
+    /// The cluster refuses ids by their timestamp, and such an id cannot be replaced automatically. So this call first
+    /// gets the cluster's time. Without a response within the timeout, it uses the local clock and returns false as the
+    /// second value.
+    pub async fn new_session_dated(&self, timeout: Duration) -> (Session, bool) {
         let cluster = self.cluster().stale();
-        let asked = tokio::time::timeout(patience, cluster.sessions(1)).await;
-        let told = match asked {
+        let response = tokio::time::timeout(timeout, cluster.sessions(1)).await;
+        let cluster_time = match response {
             Ok(Ok(sessions)) => Some(sessions.table_time_ms),
-            // Who may not see the sessions is told the time all the same.
+            // A caller that may not list sessions still gets the time with the refusal.
             Ok(Err(refused)) => refused
                 .failure()
                 .and_then(|failure| failure.metadata.get("table_time_ms")?.parse().ok()),
             Err(_) => None,
         };
         let shared = self.session.shared();
-        let told = told.is_some_and(|time_ms| shared.learn_time(time_ms));
-        (self.new_session(), told)
+        let is_dated = cluster_time.is_some_and(|time_ms| shared.learn_time(time_ms));
+        (self.new_session(), is_dated)
     }
 
-    /// A session that goes on with a client id that was used before. Numbers from `next_sequence` on must be unused.
+    /// Resumes a session with an existing client id. Sequence numbers from `next_sequence` on must be unused.
     pub fn resume_session(&self, client_id: ClientId, next_sequence: u64) -> Session {
         Session::resume(self.session.routes().clone(), client_id, next_sequence)
     }
 
-    /// The naming table: routes, and the bindings of applications.
+    /// Returns a handle to the naming table: shard routes, and the bindings of applications.
     pub fn naming(&self) -> Naming {
         Naming::new(self.session.clone())
     }
 
-    /// Running the cluster.
+    /// Returns a handle for cluster administration.
     pub fn cluster(&self) -> Cluster {
         Cluster::new(self.session.clone())
     }
@@ -136,7 +139,7 @@ impl Client {
     }
 }
 
-/// Whoever reads it on its way can be its owner.
+/// Refuses settings that could send the access token in plain text, where an eavesdropper could steal it.
 fn check_token(settings: &Settings) -> Result<(), Failure> {
     let Some(token) = &settings.token else {
         return Ok(());
@@ -144,23 +147,23 @@ fn check_token(settings: &Settings) -> Result<(), Failure> {
     let id = token.id();
     let why = match &settings.tls {
         None => format!(
-            "token {id} is sent only over TLS, and this client speaks plain text: name the cluster's CA with tls.ca (--tls-ca)"
+            "token {id} is sent only over TLS, but this client uses plain text: set the cluster's CA with tls.ca (--tls-ca)"
         ),
         Some(tls) if tls.plain_until().is_some() => format!(
-            "token {id} is sent only over TLS, and this client would also speak plain text: take tls.plain_until out of its settings"
+            "token {id} is sent only over TLS, but this client also allows plain text: remove tls.plain_until from its settings"
         ),
         Some(_) => return Ok(()),
     };
     Err(Failure::field("token", why))
 }
 
-/// host:port of an endpoint.
+/// Returns the host:port of an endpoint.
 fn address(endpoint: &str, over_tls: bool) -> Result<String, Failure> {
-    let wrong = |why: String| Failure::field("endpoints", why);
-    let Endpoint { address, is_https } = Endpoint::parse(endpoint).map_err(wrong)?;
+    let invalid = |why: String| Failure::field("endpoints", why);
+    let Endpoint { address, is_https } = Endpoint::parse(endpoint).map_err(invalid)?;
     if is_https == Some(true) && !over_tls {
-        return Err(wrong(format!(
-            "'{endpoint}': https needs a certificate of the cluster: name one with tls.cert (--tls-cert), or with a token the CA (--tls-ca)"
+        return Err(invalid(format!(
+            "'{endpoint}': https needs a certificate of the cluster: set one with tls.cert (--tls-cert), or with a token the CA (--tls-ca)"
         )));
     }
     Ok(address.to_string())

@@ -1,26 +1,26 @@
-//! What a caller can get instead of an answer: one enum whose classes stay apart.
+//! The client's errors, and the classes that callers act on.
 //!
-//! *Wrong input* changed nothing and never will; *unavailable* means that no server could be asked or that all said no;
-//! *storage* that the server was there and its store was not; *unknown* that the request may have run. Unknown is never
-//! reported as failed, and bears the request id that settles it.
+//! *Wrong input* changed nothing and will never succeed. *Unavailable* means that no server was reachable or that all
+//! refused. *Storage* means that a server responded but its store failed. *Unknown* means that the request may have
+//! run. An unknown outcome is never reported as a failure, and carries the request id to retry under.
 
 use std::fmt;
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
-/// What came back from one attempt instead of an answer.
+/// The error of a single attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttemptError {
-    /// The server refused, and said why.
+    /// The server returned an error.
     Failure(Failure),
     /// The request never left this process: no connection could be made, or no time was left.
     NotSent(String),
-    /// The connection broke, the attempt's time passed, or the answer was no word of ours: the request may have run.
+    /// The connection broke, the attempt timed out, or the response was not from Understudy. The request may have run.
     Lost(String),
 }
 
-/// As the first release called it.
+/// The name in the first release.
 #[doc(hidden)]
 pub use self::AttemptError as Trouble;
 
@@ -34,32 +34,32 @@ impl AttemptError {
         }
     }
 
-    /// What a server did not say itself names the server.
+    /// Prefixes the server's address to an error that the server did not send itself.
     #[cfg(feature = "grpc")]
-    pub(crate) fn at(self, address: &str) -> AttemptError {
-        let named = |why: String| match why.contains(address) {
+    pub(crate) fn with_address(self, address: &str) -> AttemptError {
+        let prefixed = |why: String| match why.contains(address) {
             true => why,
             false => format!("{address}: {why}"),
         };
         match self {
             AttemptError::Failure(failure) => AttemptError::Failure(failure),
-            AttemptError::NotSent(why) => AttemptError::NotSent(named(why)),
-            AttemptError::Lost(why) => AttemptError::Lost(named(why)),
+            AttemptError::NotSent(why) => AttemptError::NotSent(prefixed(why)),
+            AttemptError::Lost(why) => AttemptError::Lost(prefixed(why)),
         }
     }
 
-    /// `whose`: of the address that was asked.
+    /// Appends a note about the address that was tried to an error that the server did not send itself.
     #[cfg(feature = "grpc")]
-    pub(crate) fn noting(self, whose: &str) -> AttemptError {
-        let whose = |why: String| format!("{why} ({whose})");
+    pub(crate) fn with_note(self, note: &str) -> AttemptError {
+        let append = |why: String| format!("{why} ({note})");
         match self {
             AttemptError::Failure(failure) => AttemptError::Failure(failure),
-            AttemptError::NotSent(why) => AttemptError::NotSent(whose(why)),
-            AttemptError::Lost(why) => AttemptError::Lost(whose(why)),
+            AttemptError::NotSent(why) => AttemptError::NotSent(append(why)),
+            AttemptError::Lost(why) => AttemptError::Lost(append(why)),
         }
     }
 
-    /// The server's words, when there were any.
+    /// Returns the server's error, if it sent one.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
             AttemptError::Failure(failure) => Some(failure),
@@ -82,7 +82,7 @@ impl fmt::Display for AttemptError {
     }
 }
 
-/// The class of an error: what a caller, a shell or a supervisor acts on.
+/// The class of an error, which determines how a caller, a script or a supervisor should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// The request is wrong: a field, a limit, keys of several shards, or an id that was used for other content. Nothing changed; the
@@ -90,55 +90,56 @@ pub enum Class {
     Invalid,
     /// The namespace, name or id does not exist.
     NotFound,
-    /// The state of the cluster does not allow it, or this build cannot do it. Nothing changed.
+    /// The cluster's state does not allow the request, or this build does not support it. Nothing changed.
     Refused,
     /// A failover cut off something that the caller has read. Call `forget_tokens` of the namespace, and read again.
     Forked,
-    /// The log no longer goes back so far. Begin at `first` in the metadata.
+    /// The requested part of the log was compacted. Start at `first` in the metadata.
     Compacted,
-    /// No server could do it in time. Nothing changed.
+    /// No server could serve the request in time. Nothing changed.
     Unavailable,
-    /// Servers answered and their stores were full, failed or damaged. Nothing changed.
+    /// Servers responded, but their stores were full, failed or corrupt. Nothing changed.
     Storage,
-    /// The request may have run, or may yet run. Ask again under the same request id.
+    /// The request may have run, or may still run. Retry under the same request id.
     Unknown,
 }
 
-/// Why a call gave no answer.
+/// The error of a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Wrong input: nothing changed, and trying again cannot help.
+    /// The request is invalid. Nothing changed, and a retry cannot succeed.
     #[error("wrong input: {0}")]
     Invalid(Failure),
     /// No such namespace, name or id.
     #[error("not found: {0}")]
     NotFound(Failure),
-    /// Not allowed in the cluster's present state, or not built yet. Nothing changed.
+    /// The request is not allowed in the cluster's current state, or is not implemented. Nothing changed.
     #[error("refused: {0}")]
     Refused(Failure),
     /// A failover cut off the branch of the caller's token or cursor (metadata `cut`).
     #[error("forked: {0}")]
     Forked(Failure),
-    /// The revision or version asked for is no longer kept (metadata `first`).
+    /// The requested revision or version is no longer retained (metadata `first`).
     #[error("compacted: {0}")]
     Compacted(Failure),
-    /// No server could do it before the deadline. The request certainly did not run.
+    /// No server could serve the request before the deadline. The request certainly did not run.
     #[error("unavailable: {0}")]
     Unavailable(AttemptError),
-    /// The servers were there, their stores were not. The request certainly did not run.
+    /// Servers responded, but their stores were full, failed or corrupt. The request certainly did not run.
     #[error("storage: {0}")]
     Storage(Failure),
-    /// The request may have run. The same call under the same request id settles it.
-    #[error("outcome unknown{}: {last}", under(request_id))]
+    /// The request may have run. Retry the same call under the same request id to learn its outcome.
+    #[error("outcome unknown{}: {last}", id_suffix(request_id))]
     OutcomeUnknown {
-        /// `None` only for calls that bear no id (transfers and other commands to the managers).
+        /// `None` only for calls without an id, such as transfers and some other commands to the managers.
         request_id: Option<RequestId>,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: AttemptError,
     },
-    /// The request id is too old to be told: the request may have run long ago, and will not run now.
-    #[error("expired{}: {failure}", under(request_id))]
+    /// The request id has expired, so its outcome is no longer known. The request may have run long ago, and will not
+    /// run now.
+    #[error("expired{}: {failure}", id_suffix(request_id))]
     Expired {
         request_id: Option<RequestId>,
         failure: Failure,
@@ -167,7 +168,7 @@ impl Error {
         }
     }
 
-    /// Whether the request was applied: `Unknown` only in the class of that name.
+    /// Whether the request was applied: `Unknown` for the class `Unknown`, and `No` for all others.
     pub fn applied(&self) -> Applied {
         match self.class() {
             Class::Unknown => Applied::Unknown,
@@ -175,7 +176,8 @@ impl Error {
         }
     }
 
-    /// The request whose outcome is unknown. After `OutcomeUnknown` the same content under this id settles it.
+    /// Returns the id of the request whose outcome is unknown. After `OutcomeUnknown`, retry the same content under
+    /// this id.
     pub fn request_id(&self) -> Option<RequestId> {
         match self {
             Error::OutcomeUnknown { request_id, .. } | Error::Expired { request_id, .. } => {
@@ -186,7 +188,7 @@ impl Error {
         }
     }
 
-    /// The last server's words, when there were any.
+    /// Returns the last server's error, if a server sent one.
     pub fn failure(&self) -> Option<&Failure> {
         match self {
             Error::Invalid(failure)
@@ -201,8 +203,8 @@ impl Error {
         }
     }
 
-    /// The error of a call under an id that an earlier call may have run. A refusal does not become `OutcomeUnknown`, because callers
-    /// retry that error in a loop, which the refusal would never end.
+    /// Adjusts the error of a call, given that an earlier call with the same request id may have run. A refusal does
+    /// not become `OutcomeUnknown`, because callers retry that error in a loop, which would then never end.
     #[cfg(feature = "grpc")]
     pub(crate) fn after_earlier_call(self, request_id: RequestId) -> Error {
         let is_refusal = !matches!(
@@ -221,7 +223,8 @@ impl Error {
         }
     }
 
-    /// The error of a request of which an earlier attempt may have run. It stays certain only if it holds for every attempt.
+    /// Adjusts the error of a request that may have run in an earlier attempt. The error stays definite only if it
+    /// holds for every attempt.
     pub(crate) fn after_possible_run(self, request_id: Option<RequestId>) -> Error {
         let last = match self {
             Error::OutcomeUnknown { .. }
@@ -248,7 +251,7 @@ impl Error {
         Error::OutcomeUnknown { request_id, last }
     }
 
-    /// The error of a failure that certainly changed nothing and that no other server can better.
+    /// Converts a failure that certainly changed nothing and that is not retried.
     pub(crate) fn certain(failure: Failure) -> Error {
         match failure.reason {
             Reason::FieldInvalid
@@ -269,7 +272,8 @@ impl Error {
     }
 }
 
-/// Whether a refused client id is no UUIDv7, or dated in the future. Older nodes say `applied = no` also for an id that has expired.
+/// Whether a refused client id can never have been valid, because it is not a UUIDv7 or is dated in the future. The
+/// client has to check this itself, because older nodes also report `applied = no` for an id that has merely expired.
 fn was_never_valid(id: RequestId, refusal: &Failure) -> bool {
     let now_ms = refusal.metadata.get("table_time_ms");
     let now_ms = now_ms.and_then(|text| text.parse::<u64>().ok());
@@ -278,7 +282,7 @@ fn was_never_valid(id: RequestId, refusal: &Failure) -> bool {
             .is_some_and(|now_ms| id.client.unix_ms() > now_ms.saturating_add(CLIENT_ID_FUTURE_MS))
 }
 
-fn under(request_id: &Option<RequestId>) -> String {
+fn id_suffix(request_id: &Option<RequestId>) -> String {
     match request_id {
         Some(id) => format!(" (request id {id})"),
         None => String::new(),

@@ -1,4 +1,4 @@
-//! The client of Understudy: it fails over by itself, and every update runs once.
+//! The Understudy client. It fails over automatically, and every update runs only once.
 //!
 //! ```no_run
 //! # #[cfg(feature = "grpc")]
@@ -9,16 +9,16 @@
 //! let client = Client::connect(["http://127.0.0.1:7420"]).await?;
 //! let shop = client.namespace("shop");
 //!
-//! // A write bears a request id of the session, and is sent again under it until its deadline: at the primary, at the
-//! // next cached copies in their order, then wherever the managers say. It runs once.
+//! // A write carries a request id, and is retried under that id until its deadline: at the primary, then at the
+//! // other cached copies in order, then wherever the managers point. The write runs only once.
 //! let written = shop.put("apple", "3 baskets").await?;
 //! println!("{} at {} (again: {})", written.request_id, written.pair, written.duplicate);
 //!
-//! // Reads choose how fresh they are.
+//! // Each read chooses its freshness.
 //! let apple = shop.get("apple").level(ReadLevel::Session).await?;
 //!
-//! // All or nothing inside a shard; a tag in braces keeps keys in one shard. A condition that does not hold is an
-//! // outcome, no error.
+//! // A transaction is atomic within a shard; a tag in braces keeps keys in one shard. A failed condition is an
+//! // outcome, not an error.
 //! let moved = shop
 //!     .transaction()
 //!     .if_present("{7}cart")
@@ -32,7 +32,7 @@
 //!     shop.compare_and_set("apple", Expected::Pair(apple.pair), "2 baskets").await?;
 //! }
 //!
-//! // Three things can go wrong, and they stay apart: the request, the servers, the stores. The fourth is not to know.
+//! // An error's class separates problems of the request, the servers and the stores from an unknown outcome.
 //! let write = shop.put("pear", "1");
 //! match write.await {
 //!     Ok(written) => println!("durable: {:?}, {} more copies", written.level, written.copies_durable),
@@ -40,7 +40,7 @@
 //!         Class::Invalid | Class::NotFound | Class::Refused => println!("will never work: {error}"),
 //!         Class::Unavailable | Class::Storage => println!("did not run: {error}"),
 //!         Class::Unknown => {
-//!             // The same content under the same id settles it.
+//!             // Repeating the write under the same id resolves the unknown outcome.
 //!             if let Some(id) = error.request_id() {
 //!                 shop.put("pear", "1").request_id(id).await?;
 //!             }
@@ -54,16 +54,16 @@
 //!
 //! Keys and values are `Bytes`, which are not copied.
 //!
-//! Each of these stands on those before it:
+//! The modules form layers, each of which builds on those above it in this table:
 //!
 //! | | |
 //! |---|---|
-//! | `error`, `object`, `check`, `route`, `retry`, `request_ids`, `tokens` | pure, and also built without the feature `grpc` |
-//! | `access_token`, `tls`, `identity`, `transport` | who the client is, and connections to single servers; a pipelined stream carries all requests that wait for one |
-//! | `shared`, `routing` | whom to ask, and what next |
-//! | `session`, `namespace` | request ids, and how far reads have seen each shard |
-//! | `calls` | what is asked, a file each |
-//! | `client` | the entry |
+//! | `error`, `object`, `check`, `route`, `retry`, `request_ids`, `tokens` | pure code, which is also built without the feature `grpc` |
+//! | `access_token`, `tls`, `identity`, `transport` | the client's identity, and connections to single servers; one pipelined stream carries all requests for a server |
+//! | `shared`, `routing` | the choice of a server for each attempt |
+//! | `session`, `namespace` | request ids, and the log position that reads have seen in each shard |
+//! | `calls` | the API calls, one file each |
+//! | `client` | the entry point |
 //! | `subscriber` | [subscriptions](subscriber), with the feature `subscriber` |
 
 pub mod check;
@@ -88,7 +88,7 @@ pub use understudy_proto::{
     ClientId, ClusterId, LogPosition, RequestId, Sequence, SubscriberId, v1,
 };
 
-/// Names of the first release.
+/// Aliases for names of the first release.
 #[doc(hidden)]
 pub use {error::Trouble, understudy_proto::Pair};
 
@@ -131,7 +131,10 @@ pub use {
     access_token::AccessToken,
     calls::backup::Parts,
     calls::cluster::Cluster,
-    calls::conflicts::{Conflict, ConflictId, ConflictSummary, Conflicts, ConflictsPage, Standing},
+    calls::conflicts::{
+        Conflict, ConflictId, ConflictSummary, Conflicts, ConflictsPage, CurrentObject,
+        CurrentObject as Standing,
+    },
     calls::decision::Decision,
     calls::delete_batches::DeleteBatches,
     calls::naming::{BindWhen, Naming, NamingEvent, NamingWatch},

@@ -1,7 +1,7 @@
-//! A namespace in a session: the handle with which all calls on objects begin.
+//! The handle to a namespace within a session, from which all calls on objects start.
 //!
-//! It is cheap to clone. Its writes bear the session's client id; its reads of level `Session` see what the session wrote and
-//! read before. The calls themselves stand in `calls`, each with the function that begins it.
+//! The handle is cheap to clone. Its writes carry the session's client id, and its reads at level `Session` see the
+//! session's earlier writes and reads. Each call is defined in `calls`, together with the method that starts it.
 
 use crate::error::Error;
 use crate::route::Route;
@@ -22,13 +22,13 @@ pub struct Namespace {
 }
 
 impl Session {
-    /// A namespace, written to in this session.
+    /// Returns a handle to a namespace in this session.
     pub fn namespace(&self, name: &str) -> Namespace {
-        // Before the route of a namespace that is gone is dropped.
+        // Get the tokens first, because the route lookup below drops the route of a deleted namespace.
         let tokens = self.tokens(name);
         Namespace {
             session: self.clone(),
-            cache: self.routes().of(name),
+            cache: self.routes().get_or_create(name),
             tokens,
         }
     }
@@ -43,30 +43,30 @@ impl Namespace {
         &self.session
     }
 
-    /// The cached route; loads it when it is not there yet.
+    /// Returns the cached route, and loads it first if necessary.
     pub async fn route(&self) -> Result<Arc<Route>, Error> {
         let deadline = self.shared().deadline(None);
         self.cache.get(deadline).await
     }
 
-    /// How far this session has seen a shard: the newest log position that an answer named.
+    /// Returns this session's token for a shard: the newest log position that a response has reported.
     pub fn token(&self, shard: u32) -> LogPosition {
         self.tokens.get(shard)
     }
 
-    /// After [`Error::Forked`]: reads of level `Session` begin anew, in all shards of the namespace. They no longer see what
-    /// was cut off, and are as strict as before from then on.
+    /// Resets the session's tokens for all shards of the namespace, to recover from [`Error::Forked`]. Later reads at
+    /// level `Session` no longer require the writes that were cut off, and otherwise keep their guarantees.
     pub fn forget_tokens(&self) {
         self.tokens.forget();
     }
 
-    /// A call that any server can answer and that changes nothing, with the route that names the nodes.
+    /// Prepares a read-only call that any server can serve. Also returns the route, which lists the nodes.
     pub(crate) async fn call(&self, deadline: Instant) -> Result<(Call, Arc<Route>), Error> {
-        let names_nodes = |route: &Route| !route.nodes.is_empty();
-        let route = self.cache.get_once(deadline, names_nodes).await?;
+        let has_nodes = |route: &Route| !route.nodes.is_empty();
+        let route = self.cache.get_when(deadline, has_nodes).await?;
         let servers = self.shared().any_server(Some(&route));
         let call = Call::new(servers, deadline, Idempotent::Read);
-        Ok((call.along(route.clone()), route))
+        Ok((call.with_route(route.clone()), route))
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

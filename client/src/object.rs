@@ -1,7 +1,8 @@
-//! Objects, outcomes and answers as a caller sees them, made from the wire's messages.
+//! The public types for objects, outcomes and responses, and their conversion from protobuf messages.
 //!
-//! Bytes are shared with the message that they came in, never copied. What the wire leaves unset and the product never
-//! does (an outcome without a status) is a failure of class `Lost`, not a guess.
+//! Bytes are shared with the message that carried them, and never copied. If a field that servers always set is
+//! missing, such as an outcome's status, the result is an unknown outcome and not a guess. A field named `pair` is a
+//! log position.
 
 use bytes::Bytes;
 use std::fmt;
@@ -23,10 +24,10 @@ pub enum Value {
 /// One component of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Component {
-    /// Empty: the object's plain value.
+    /// The component's name. The empty name is the object's plain value.
     pub name: Bytes,
     pub value: Value,
-    /// The record that wrote it last.
+    /// The log position of the component's last write.
     pub pair: LogPosition,
 }
 
@@ -34,19 +35,19 @@ pub struct Component {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     pub key: Bytes,
-    /// The record that wrote the object last: a precondition can name it.
+    /// The log position of the object's last write, for use in a precondition.
     pub pair: LogPosition,
-    /// In the order of their names.
+    /// The components, sorted by name.
     pub components: Vec<Component>,
 }
 
 impl Object {
-    /// The plain value, when it is bytes.
+    /// Returns the plain value, unless it is missing or a counter.
     pub fn value(&self) -> Option<&Bytes> {
         self.data("")
     }
 
-    /// The large file that it names, which has its content in other objects.
+    /// Returns the large file that this object describes, if any. The file's content is stored in other objects.
     pub fn large_file(&self) -> Option<LargeFile> {
         LargeFile::named_by(self.components.iter().map(|component| {
             let data = match &component.value {
@@ -57,7 +58,7 @@ impl Object {
         }))
     }
 
-    /// The bytes of a component.
+    /// Returns the bytes of a component.
     pub fn data(&self, name: impl AsRef<[u8]>) -> Option<&Bytes> {
         match self.component(name)? {
             Value::Data(data) => Some(data),
@@ -65,7 +66,7 @@ impl Object {
         }
     }
 
-    /// The number of a counter.
+    /// Returns the value of a counter.
     pub fn counter(&self, name: impl AsRef<[u8]>) -> Option<i64> {
         match self.component(name)? {
             Value::Counter(counter) => Some(*counter),
@@ -83,7 +84,7 @@ impl Object {
     }
 }
 
-/// What one operation gave.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// put, delete, set and remove: whether the object or component existed before.
@@ -96,14 +97,14 @@ pub enum OpResult {
     Object(Option<Object>),
 }
 
-/// Why an operation could not run on the state that it met.
+/// The reason why an operation could not run on the object's current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailedOp {
-    /// Add on bytes, or append on a counter.
+    /// An add on bytes, or an append on a counter.
     WrongKind,
     /// The counter would leave the range of a signed 64-bit number.
     Overflow,
-    /// A value, the object or the record would cross its limit.
+    /// A value, the object or the record would exceed its size limit.
     TooLarge,
     /// Subscribers declined the request ([`Written::declined`]), or a reason that this build does not know.
     Other,
@@ -114,39 +115,39 @@ pub enum FailedOp {
 #[non_exhaustive]
 pub struct Declined {
     pub cause: DeclineCause,
-    /// Who refused it, or did not answer in time: the first 100.
+    /// The first 100 subscribers that refused the write or did not respond in time.
     pub subscribers: Vec<Refusal>,
-    /// So many others did so, too.
+    /// The number of further such subscribers.
     pub more: u64,
 }
 
-/// What ended it.
+/// The reason why a write was declined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeclineCause {
-    /// A subscriber refused it; where one acceptance is enough, all did.
+    /// A subscriber refused the write. If one acceptance was enough, all subscribers refused.
     Refused,
-    /// Somebody did not answer in time.
+    /// A subscriber did not respond in time.
     TimeOver,
-    /// Somebody cancelled it.
+    /// The write was cancelled.
     Cancelled,
     /// A cause that this build does not know.
     Other,
 }
 
-/// A subscriber that did not accept.
+/// A subscriber that did not accept a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Refusal {
     pub subscriber: SubscriberId,
-    /// As it names itself.
+    /// The name that the subscriber reports for itself.
     pub name: String,
-    /// Empty: it did not answer in time.
+    /// The subscriber's reason. Empty if it did not respond in time.
     pub reason: String,
 }
 
 impl Declined {
-    /// `None`: that is not the outcome.
+    /// Returns the details of a declined outcome, or `None` for any other outcome.
     pub fn of(outcome: &v1::Outcome) -> Option<Declined> {
         use v1::declined::Cause;
         if outcome.status() != v1::outcome::Status::Declined {
@@ -186,7 +187,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// What a request came to. Logged; every retry gets the same.
+/// The outcome of a request. It is logged, so every retry gets the same outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The operations ran; one result for each.
@@ -197,35 +198,35 @@ pub enum Outcome {
     Failed { index: u32, why: FailedOp },
 }
 
-/// What the acknowledgement means.
+/// The durability level that a write had reached when it was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Durable on the primary.
     Primary,
-    /// Durable on the primary and on as many secondaries as were asked for.
+    /// Durable on the primary and on the requested number of secondaries.
     Copies,
     /// Durable on every copy of the in-sync set.
     InSync,
 }
 
-/// The answer to a write.
+/// The response to a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     pub outcome: Outcome,
-    /// Where the request stands in the shard's log.
+    /// The position of the request's record in the shard's log.
     pub pair: LogPosition,
     pub shard: ShardId,
-    /// The request had run before; this is its first outcome.
+    /// Whether the request had already run. If so, this is its original outcome.
     pub duplicate: bool,
-    /// A failover cut the outcome off, and it waits for a decision.
+    /// Whether a failover cut the write off, so that it is now a conflict that waits for a decision.
     pub conflict: bool,
-    /// Secondaries that had it durable when this was answered.
+    /// The number of secondaries on which the write was durable at the time of the response.
     pub copies_durable: u32,
     pub level: Level,
     pub request_id: RequestId,
-    /// The node that answered as primary.
+    /// The node that responded as primary.
     pub primary: NodeId,
-    /// Subscribers declined it, and nothing ran; `outcome` is `Failed` then, with [`FailedOp::Other`].
+    /// Set if subscribers declined the write. Nothing ran then, and `outcome` is `Failed` with [`FailedOp::Other`].
     pub declined: Option<Declined>,
 }
 
@@ -243,7 +244,8 @@ impl Written {
         }
     }
 
-    /// How many objects the deletion of a prefix removed. `None`: it was none, or did not run.
+    /// Returns the number of objects that a prefix deletion removed. `None` if the write was of another kind or did not
+    /// run.
     pub fn deleted(&self) -> Option<u64> {
         let OpResult::Object(Some(answer)) = self.results().first()? else {
             return None;
@@ -251,7 +253,7 @@ impl Written {
         std::str::from_utf8(answer.value()?).ok()?.parse().ok()
     }
 
-    /// The counter after the first add.
+    /// Returns the counter's value after the first add.
     pub fn counter(&self) -> Option<i64> {
         self.results().iter().find_map(|result| match result {
             OpResult::Counter(counter) => Some(*counter),
@@ -260,28 +262,31 @@ impl Written {
     }
 }
 
-/// The answer to a read.
+/// The response to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// One for each key, in the order of the keys; `None`: absent.
+    /// One entry per key, in the order of the keys. `None` if the object is absent.
     pub objects: Vec<Option<Object>>,
-    /// What the answering copy had reached: the token for later reads.
+    /// The log position that the serving copy had reached. Use it as the token for later reads.
     pub token: LogPosition,
     pub shard: ShardId,
-    /// The node that answered.
+    /// The node that served the read.
     pub node: NodeId,
-    /// How old the answer was at most, when it was given: everything acknowledged so long before is in it. `None`: the copy
-    /// does not know.
+    /// An upper bound on staleness: the response includes every write acknowledged at least this long before it was
+    /// sent. `None` if the copy does not know its staleness.
     pub age: Option<Duration>,
 }
 
+/// Converts a log position from its protobuf message. An unset position is zero.
 pub fn pair(wire: Option<v1::Pair>) -> LogPosition {
     wire.map_or(LogPosition::ZERO, |pair| {
         LogPosition::new(pair.epoch, pair.version)
     })
 }
 
-/// Whether a subscriber's application uses all that is in its scope up to there.
+/// Whether a subscriber's application uses all changes in its scope up to the position `upto`. In the message, `shows`
+/// is the position of the state that the application uses, `sent` that of the last change sent to the subscriber, and
+/// `through` the position up to which the server has processed the log for it.
 pub fn uses_all(subscriber: &Subscriber, upto: LogPosition) -> bool {
     let (shows, sent) = (pair(subscriber.shows), pair(subscriber.sent));
     shows >= upto || (pair(subscriber.through) >= upto && shows >= sent)
@@ -302,7 +307,7 @@ pub fn wire_value(value: Value) -> v1::Value {
     v1::Value { kind: Some(kind) }
 }
 
-/// The request id on the wire.
+/// Converts a request id to its protobuf message.
 pub fn wire_request_id(id: RequestId) -> v1::RequestId {
     v1::RequestId {
         client_id: Bytes::copy_from_slice(&id.client.to_bytes()),
@@ -310,7 +315,7 @@ pub fn wire_request_id(id: RequestId) -> v1::RequestId {
     }
 }
 
-/// `None`: the message names no client.
+/// Converts a request id from its protobuf message. Returns `None` if the client id is missing or malformed.
 pub fn request_id(wire: &v1::RequestId) -> Option<RequestId> {
     Some(RequestId {
         client: ClientId::from_slice(&wire.client_id)?,
@@ -337,14 +342,14 @@ impl From<v1::Object> for Object {
     }
 }
 
-fn result(wire: v1::OpResult) -> Result<OpResult, Failure> {
+fn op_result(wire: v1::OpResult) -> Result<OpResult, Failure> {
     use v1::op_result::Kind;
     Ok(match wire.kind {
         Some(Kind::Existed(existed)) => OpResult::Existed(existed),
         Some(Kind::Counter(counter)) => OpResult::Counter(counter),
         Some(Kind::Length(length)) => OpResult::Length(length),
         Some(Kind::Object(found)) => OpResult::Object(found.object.map(Object::from)),
-        None => return Err(unreadable("an operation has no result")),
+        None => return Err(malformed("an operation has no result")),
     })
 }
 
@@ -356,7 +361,7 @@ impl TryFrom<v1::Outcome> for Outcome {
         let index = wire.failed_index;
         match wire.status() {
             Status::Applied => {
-                let results: Result<Vec<_>, _> = wire.results.into_iter().map(result).collect();
+                let results: Result<Vec<_>, _> = wire.results.into_iter().map(op_result).collect();
                 Ok(Outcome::Applied(results?))
             }
             Status::ConditionFailed => Ok(Outcome::ConditionFailed { index }),
@@ -369,18 +374,19 @@ impl TryFrom<v1::Outcome> for Outcome {
                 };
                 Ok(Outcome::Failed { index, why })
             }
-            // Programs match on the outcomes that there are; `Declined::of` says more.
+            // Callers match exhaustively on `Outcome`, so this status has no variant of its own. `Declined::of` returns
+            // the details.
             Status::Declined => Ok(Outcome::Failed {
                 index: 0,
                 why: FailedOp::Other,
             }),
-            Status::Unspecified => Err(unreadable("an outcome has no status")),
+            Status::Unspecified => Err(malformed("an outcome has no status")),
         }
     }
 }
 
 impl Written {
-    /// Reads an answer; one that cannot be read leaves the outcome unknown.
+    /// Converts a response. A malformed response leaves the outcome unknown.
     pub fn from_wire(wire: v1::ExecuteResponse, request_id: RequestId) -> Result<Written, Failure> {
         let level = match wire.level() {
             v1::Level::Unspecified | v1::Level::Primary => Level::Primary,
@@ -389,7 +395,7 @@ impl Written {
         };
         let outcome = wire
             .outcome
-            .ok_or_else(|| unreadable("an answer has no outcome"))?;
+            .ok_or_else(|| malformed("the outcome is missing"))?;
         Ok(Written {
             declined: Declined::of(&outcome),
             outcome: Outcome::try_from(outcome)?,
@@ -420,9 +426,6 @@ impl Found {
     }
 }
 
-fn unreadable(what: &str) -> Failure {
-    Failure::unknown(
-        Reason::Internal,
-        format!("an answer cannot be read: {what}"),
-    )
+fn malformed(what: &str) -> Failure {
+    Failure::unknown(Reason::Internal, format!("malformed response: {what}"))
 }

@@ -1,18 +1,18 @@
-//! A session's request ids: which number comes next, and up to which all are answered.
+//! Allocates a session's request ids, and tracks which requests have been answered. This module does no I/O.
 //!
-//! Pure. Numbers rise from 1 and are never given twice; answers come in any order. What the servers are told,
-//! `answered_upto`, is the largest n with all numbers up to n answered, so that they may forget those and nothing else.
+//! Sequence numbers rise from 1 and are never reused. Responses arrive in any order. The client sends `answered_upto`,
+//! the largest n for which all requests up to n are answered, so that servers can drop exactly those dedup entries.
 
 use std::collections::BTreeMap;
 use understudy_proto::{ClientId, RequestId, Sequence};
 
-/// Which of a client's requests are answered.
+/// The set of a client's sequence numbers that have been answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// Everything up to here is answered.
+    /// All numbers up to this one are answered.
     upto: u64,
-    /// Answered stretches beyond, first -> last; they neither touch each other nor `upto`. One for each open gap, not for
-    /// each answer, so a request that is never answered costs one entry.
+    /// Answered ranges above `upto`, as first -> last. No range is adjacent to another or to `upto`. There is one entry
+    /// per gap, not per response, so a request that is never answered costs one entry.
     beyond: BTreeMap<u64, u64>,
 }
 
@@ -23,21 +23,21 @@ impl Marks {
     }
 
     pub fn is_answered(&self, number: u64) -> bool {
-        let stretch = self.beyond.range(..=number).next_back();
-        number <= self.upto || stretch.is_some_and(|(_, last)| number <= *last)
+        let range = self.beyond.range(..=number).next_back();
+        number <= self.upto || range.is_some_and(|(_, last)| number <= *last)
     }
 
-    /// Marks a number as answered; twice is as good as once.
+    /// Marks a number as answered. This is idempotent.
     pub fn answer(&mut self, number: u64) {
         if self.is_answered(number) {
             return;
         }
         let mut first = number;
         let mut last = number;
-        if let Some((&below, &end)) = self.beyond.range(..number).next_back()
+        if let Some((&start, &end)) = self.beyond.range(..number).next_back()
             && end + 1 == number
         {
-            first = below;
+            first = start;
         }
         if let Some(end) = number
             .checked_add(1)
@@ -72,14 +72,14 @@ pub struct RequestIds {
     /// The number that the next request gets.
     next: u64,
     marks: Marks,
-    /// Given by the caller to go on with; such a client id is never replaced behind its back.
+    /// Whether the caller supplied the client id. Such an id is never replaced automatically.
     resumed: bool,
     /// Numbers that the caller got in advance, and under which no finished write can have run.
     reserved: BTreeMap<u64, Reserved>,
 }
 
 impl RequestIds {
-    /// A client id that was just made: numbers from 1.
+    /// Starts a new client id at sequence number 1.
     pub fn new(client: ClientId) -> RequestIds {
         RequestIds {
             client,
@@ -90,7 +90,7 @@ impl RequestIds {
         }
     }
 
-    /// A client id that was used before; numbers below `next` were given out, and no mark about them is made.
+    /// Resumes an existing client id. Numbers below `next` are in use, and are not marked as answered.
     pub fn resume(client: ClientId, next: u64) -> RequestIds {
         RequestIds {
             client,
@@ -109,7 +109,7 @@ impl RequestIds {
         self.resumed
     }
 
-    /// The number that the next request will get: what to keep to resume the session later.
+    /// Returns the next request's sequence number. Store it to resume the session later.
     pub fn upcoming(&self) -> u64 {
         self.next
     }
@@ -133,7 +133,7 @@ impl RequestIds {
         id
     }
 
-    /// A write begins under an id that the caller chose. Returns true if no earlier write under it can have run.
+    /// Starts a write under an id that the caller chose. Returns true if no earlier write under that id can have run.
     pub fn begin_write(&mut self, id: RequestId) -> bool {
         let number = id.sequence.0;
         let is_unused =
@@ -144,7 +144,7 @@ impl RequestIds {
         is_unused
     }
 
-    /// A write for which [`RequestIds::begin_write`] returned true has ended, and certainly did not run.
+    /// Records that a write for which [`RequestIds::begin_write`] returned true has ended without running.
     pub fn on_not_run(&mut self, id: RequestId) {
         if id.client == self.client
             && let Some(state) = self.reserved.get_mut(&id.sequence.0)
@@ -153,12 +153,12 @@ impl RequestIds {
         }
     }
 
-    /// A number that the caller chose: later ones come after it.
+    /// Records a sequence number that the caller chose, so that later numbers are higher.
     pub fn note_used(&mut self, sequence: Sequence) {
         self.next = self.next.max(sequence.0.saturating_add(1));
     }
 
-    /// The caller needs no answer to this request any more.
+    /// Marks a request as answered: the caller no longer needs its outcome.
     pub fn answer(&mut self, id: RequestId) {
         if id.client == self.client {
             self.marks.answer(id.sequence.0);
@@ -166,7 +166,7 @@ impl RequestIds {
         }
     }
 
-    /// What to tell the servers.
+    /// Returns the number up to which servers may drop this client's dedup entries.
     pub fn answered_upto(&self) -> u64 {
         self.marks.upto()
     }

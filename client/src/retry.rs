@@ -1,8 +1,9 @@
-//! What next? Pure decisions after each attempt: follow the named primary, ask the next cached copy, ask the managers,
-//! wait, or tell the caller.
+//! The retry policy. After each failed attempt it decides whether to follow a redirect, try the next cached copy,
+//! refresh the route from the managers, back off, or return an error.
 //!
-//! No clock, no randomness, no I/O: time left and jitter are given from outside, so the simulator runs the same code.
-//! A request keeps its id through all of it. What it never does: report *unknown* as failed, or retry wrong input.
+//! The code uses no clock, randomness or I/O. The remaining time and the jitter are arguments, so the simulator runs
+//! the same code. A request keeps its id across retries. The policy never reports an unknown outcome as a failure, and
+//! never retries invalid input.
 
 use crate::error::{AttemptError, Error};
 use crate::route::{CopyOrder, Redirect, ShardRoute};
@@ -10,11 +11,11 @@ use std::time::Duration;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{Epoch, NodeId, RequestId};
 
-/// Redirects followed in one round; beyond it the next cached copy is asked. Each raises the epoch or names a copy that
-/// was not asked yet, so only servers that contradict each other come near it.
-const FOLLOWS_MAX: u32 = 8;
+/// The maximum number of redirects per round, after which the next cached copy is tried. Each redirect raises the epoch
+/// or names an untried copy, so only servers that contradict each other come near this limit.
+const REDIRECTS_MAX: u32 = 8;
 
-/// How long to wait between two rounds over the copies.
+/// The backoff between two rounds over the copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,
@@ -22,8 +23,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Doubles from `first` to `max`; half of it is fixed and half is the jitter (0 to `u32::MAX`), so that clients that
-    /// failed together do not come back together.
+    /// Returns the delay after a round, which doubles from `first` up to `max`. Half of it is fixed and half is scaled
+    /// by `jitter` (0 to `u32::MAX`), so that clients that failed together do not retry together.
     pub fn after(self, round: u32, jitter: u32) -> Duration {
         let doubled = self.first.saturating_mul(1 << round.min(16)).min(self.max);
         let half = doubled / 2;
@@ -31,17 +32,18 @@ impl Backoff {
     }
 }
 
-/// What is known about a request after some attempts.
+/// The state of a request after its attempts so far: the last error, and whether the request may have run.
 #[derive(Clone, Debug)]
 pub struct Attempts {
     request_id: Option<RequestId>,
+    /// Whether the request changes anything.
     changes: bool,
     may_have_run: bool,
     last: Option<AttemptError>,
 }
 
 impl Attempts {
-    /// `changes`: whether running the request changes anything; a read has no unknown outcome.
+    /// `changes` is whether the request changes anything. A read never has an unknown outcome.
     pub fn new(request_id: Option<RequestId>, changes: bool) -> Attempts {
         Attempts {
             request_id,
@@ -56,13 +58,13 @@ impl Attempts {
         self.may_have_run
     }
 
-    /// The last attempt met no server that said a word of ours.
+    /// Whether the last attempt ended without a response from an Understudy server.
     #[cfg(feature = "grpc")]
-    pub(crate) fn nobody_answered(&self) -> bool {
+    pub(crate) fn got_no_response(&self) -> bool {
         !matches!(self.last, Some(AttemptError::Failure(_)))
     }
 
-    /// Writes down how an attempt failed. `Some`: no other attempt can do better.
+    /// Records a failed attempt. Returns the final error if a retry cannot help.
     pub fn note(&mut self, error: AttemptError) -> Option<Error> {
         if self.changes && error.applied() == Applied::Unknown {
             self.may_have_run = true;
@@ -73,20 +75,20 @@ impl Attempts {
             AttemptError::NotSent(_) | AttemptError::Lost(_) => return None,
         };
         match failure.reason.advice() {
-            Advice::Stop => Some(self.stop(failure)),
-            Advice::TellUnknown | Advice::NewClientId => Some(self.expired(failure)),
+            Advice::Stop => Some(self.final_error(failure)),
+            Advice::TellUnknown | Advice::NewClientId => Some(self.expiry_error(failure)),
             Advice::Follow | Advice::TryElsewhere => failure.ends_retries().then(|| self.give_up()),
         }
     }
 
-    /// Whether an attempt of a later round that ended with the call's time is worth noting. As a rule it was only cut short, and the attempt
-    /// before it tells better what is wrong.
-    pub(crate) fn learns_at_the_end(&self, error: &AttemptError) -> bool {
+    /// Whether to record an attempt of a later round that ended at the call's deadline. Usually the deadline merely
+    /// interrupted it, and the previous attempt's error is more useful.
+    pub(crate) fn is_informative(&self, error: &AttemptError) -> bool {
         let may_have_run = self.changes && error.applied() == Applied::Unknown;
         error.failure().is_some() || may_have_run || self.last.is_none()
     }
 
-    /// The time is over.
+    /// Returns the error for a request whose deadline has passed.
     pub fn give_up(&self) -> Error {
         let last = self
             .last
@@ -99,24 +101,25 @@ impl Attempts {
             };
         }
         match last {
-            AttemptError::Failure(failure) if storage(failure.reason) => Error::Storage(failure),
+            AttemptError::Failure(failure) if is_storage(failure.reason) => Error::Storage(failure),
             other => Error::Unavailable(other),
         }
     }
 
-    fn stop(&self, failure: Failure) -> Error {
-        self.conclude(Error::certain(failure.for_request(self.may_have_run)))
+    fn final_error(&self, failure: Failure) -> Error {
+        self.finalize(Error::certain(failure.for_request(self.may_have_run)))
     }
 
-    /// The error of the request, if `error` ends its attempts.
-    fn conclude(&self, error: Error) -> Error {
+    /// Returns the request's final error, given that `error` ends its attempts. If an attempt may have run, the error
+    /// says so.
+    fn finalize(&self, error: Error) -> Error {
         match self.may_have_run {
             true => error.after_possible_run(self.request_id),
             false => error,
         }
     }
 
-    fn expired(&self, failure: Failure) -> Error {
+    fn expiry_error(&self, failure: Failure) -> Error {
         if self.changes && (self.may_have_run || failure.applied == Applied::Unknown) {
             return Error::Expired {
                 request_id: self.request_id,
@@ -127,30 +130,30 @@ impl Attempts {
     }
 }
 
-fn storage(reason: Reason) -> bool {
+fn is_storage(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::StorageFull | Reason::StorageFailed | Reason::StorageCorrupt
     )
 }
 
-/// What whoever sends the request does next.
+/// The sender's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send the request there. `forward`: a copy that is not the primary may pass it on.
+    /// Send the request to this node. With `forward`, a copy that is not the primary may forward it.
     Ask { node: NodeId, forward: bool },
-    /// Every cached copy was asked: get a fresh list from the managers, then call [`RetryPolicy::on_managers`].
+    /// Every cached copy was tried. Refresh the route from the managers, then call [`RetryPolicy::on_managers`].
     AskManagers,
-    /// Wait so long, or until the route changes, then call [`RetryPolicy::start`] again.
+    /// Wait for this time or until the route changes, then call [`RetryPolicy::start`] again.
     Wait(Duration),
-    /// The client id was refused and the request certainly ran nowhere: give it an id of a client made from this time,
-    /// then call [`RetryPolicy::start`] again.
+    /// The client id was refused, and the request certainly did not run. Give the request a new client id with this
+    /// timestamp, then call [`RetryPolicy::start`] again.
     NewClientId { table_time_ms: Option<u64> },
-    /// Tell the caller.
+    /// Return this error to the caller.
     Stop(Error),
 }
 
-/// Decides for one request, after each attempt, which copy of its shard is asked next, and when. It goes in rounds over the copies.
+/// Decides which copy of a shard a request tries next, and when. Each *round* goes over all cached copies.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
     attempts: Attempts,
@@ -158,15 +161,15 @@ pub struct RetryPolicy {
     order: CopyOrder,
     /// Whether the session may give the request another client id.
     id_replaceable: bool,
-    /// Rounds ended so far.
+    /// The number of completed rounds.
     round: u32,
     /// The epoch when this round began.
     epoch: Epoch,
-    /// Copies asked in this round, with the epoch known then.
-    asked: Vec<(NodeId, Epoch)>,
-    follows: u32,
-    /// The last one asked may pass the request on.
-    passed_on: bool,
+    /// The copies tried in this round, each with the epoch known at the time.
+    tried: Vec<(NodeId, Epoch)>,
+    redirects: u32,
+    /// Whether the last attempt allowed forwarding.
+    may_forward: bool,
 }
 
 impl RetryPolicy {
@@ -183,21 +186,21 @@ impl RetryPolicy {
             id_replaceable,
             round: 0,
             epoch: Epoch::ZERO,
-            asked: Vec::new(),
-            follows: 0,
-            passed_on: false,
+            tried: Vec::new(),
+            redirects: 0,
+            may_forward: false,
         }
     }
 
     /// Begins a round over the shard's copies.
     pub fn start(&mut self, shard: &ShardRoute) -> Step {
         self.epoch = shard.epoch;
-        self.asked.clear();
-        self.follows = 0;
+        self.tried.clear();
+        self.redirects = 0;
         self.next_copy(shard)
     }
 
-    /// The attempt at `from` failed; `shard` is the route with what the failure taught already in it.
+    /// Handles a failed attempt at the node `from`. `shard` must already include any redirect from the failure.
     pub fn on_error(
         &mut self,
         from: NodeId,
@@ -208,11 +211,11 @@ impl RetryPolicy {
     ) -> Step {
         let reason = error.reason();
         let redirect = error.failure().and_then(Redirect::of);
-        if let Some(step) = self.look_at_refusal(&error) {
+        if let Some(step) = self.recover_from_refusal(&error) {
             return step;
         }
         let is_cut_short = left.is_zero() && self.round > 0;
-        if (!is_cut_short || self.attempts.learns_at_the_end(&error))
+        if (!is_cut_short || self.attempts.is_informative(&error))
             && let Some(error) = self.attempts.note(error)
         {
             return Step::Stop(error);
@@ -221,14 +224,14 @@ impl RetryPolicy {
             return Step::Stop(self.attempts.give_up());
         }
         match (reason, redirect) {
-            // Only the primary says either, and no copy knows better.
+            // Only the primary returns these reasons, so trying another copy would not help.
             (Some(Reason::Overloaded | Reason::AwaitsConsent), _) => self.wait(left, jitter),
             (_, Some(redirect)) => self.follow(from, &redirect, shard),
             _ => self.next_copy(shard),
         }
     }
 
-    /// As the first release called [`RetryPolicy::on_error`].
+    /// The name of [`RetryPolicy::on_error`] in the first release.
     #[doc(hidden)]
     pub fn on_trouble(
         &mut self,
@@ -241,7 +244,7 @@ impl RetryPolicy {
         self.on_error(from, error, shard, left, jitter)
     }
 
-    /// The managers were asked; `shard` is the route that they gave.
+    /// Handles the result of a route refresh. `shard` is the refreshed route.
     pub fn on_managers(
         &mut self,
         answer: Result<(), AttemptError>,
@@ -250,7 +253,7 @@ impl RetryPolicy {
         jitter: u32,
     ) -> Step {
         if let Err(error) = answer {
-            // Only the request's own attempts decide whether it may have run; a lost question to a manager does not.
+            // Only the request's own attempts decide whether it may have run. A lost route lookup does not.
             let error = match error {
                 AttemptError::Lost(why) => AttemptError::NotSent(why),
                 AttemptError::Failure(failure) => AttemptError::Failure(Failure {
@@ -259,12 +262,12 @@ impl RetryPolicy {
                 }),
                 other => other,
             };
-            let stops = matches!(
+            let is_final = matches!(
                 error.reason(),
                 Some(Reason::NamespaceUnknown | Reason::FieldInvalid)
             );
-            // The copies' own words say more than that the managers were away as well.
-            if (stops || self.attempts.last.is_none())
+            // Prefer a copy's error, which says more than the failure to reach the managers.
+            if (is_final || self.attempts.last.is_none())
                 && let Some(error) = self.attempts.note(error)
             {
                 return Step::Stop(error);
@@ -280,7 +283,7 @@ impl RetryPolicy {
         self.wait(left, jitter)
     }
 
-    /// The deadline passed while nothing was under way.
+    /// Returns the error for a deadline that passed between attempts.
     pub fn give_up(&self) -> Error {
         self.attempts.give_up()
     }
@@ -290,23 +293,23 @@ impl RetryPolicy {
         self.attempts.may_have_run()
     }
 
-    /// The error of the request, if something other than an attempt ends it with `error`.
+    /// Returns the request's final error, given that something other than an attempt ends it with `error`.
     #[cfg(feature = "grpc")]
-    pub(crate) fn conclude(&self, error: Error) -> Error {
-        self.attempts.conclude(error)
+    pub(crate) fn finalize(&self, error: Error) -> Error {
+        self.attempts.finalize(error)
     }
 
-    /// Like [`RetryPolicy::conclude`], after an attempt that was not passed to [`RetryPolicy::on_error`] yet.
+    /// Like [`RetryPolicy::finalize`], after an attempt that was not passed to [`RetryPolicy::on_error`] yet.
     #[cfg(feature = "grpc")]
-    pub(crate) fn conclude_after(&self, attempt: &AttemptError, error: Error) -> Error {
+    pub(crate) fn finalize_after(&self, attempt: &AttemptError, error: Error) -> Error {
         let mut attempts = self.attempts.clone();
         attempts.note(attempt.clone());
-        attempts.conclude(error)
+        attempts.finalize(error)
     }
 
-    /// Some refusals are no last word: a copy may not have heard of a new namespace yet, and a client id can be replaced while nothing
-    /// ran under it, also one that the cluster ended because it was silent for a day.
-    fn look_at_refusal(&mut self, error: &AttemptError) -> Option<Step> {
+    /// Handles refusals that are not final. A copy may not know a new namespace yet. A client id can be replaced if the
+    /// request has not run under it, including an id that expired after a day of inactivity.
+    fn recover_from_refusal(&mut self, error: &AttemptError) -> Option<Step> {
         let failure = error.failure()?;
         match failure.reason {
             Reason::NamespaceUnknown => {
@@ -321,7 +324,7 @@ impl RetryPolicy {
                     .metadata
                     .get("table_time_ms")
                     .and_then(|text| text.parse().ok());
-                // Once only: a second refusal of a fresh id is the caller's to know.
+                // Replace the id only once. If a fresh id is refused too, the caller gets the error.
                 self.id_replaceable = false;
                 Some(Step::NewClientId { table_time_ms })
             }
@@ -329,14 +332,15 @@ impl RetryPolicy {
         }
     }
 
-    /// Whether this refusal answers the only attempt that can have reached a copy. Nodes of earlier versions may pass a request on
-    /// twice, and tell how the second time ended.
-    fn ran_nowhere(&self, refused: &Failure) -> bool {
-        let once = !self.passed_on || refused.attempt_applied() == Applied::No;
-        once && !self.attempts.may_have_run()
+    /// Whether the request has certainly not run: no earlier attempt may have run, and neither may the refused one. A
+    /// refusal alone does not prove that for a forwarded attempt, because nodes of earlier versions may forward a
+    /// request twice and report only the second result.
+    fn ran_nowhere(&self, refusal: &Failure) -> bool {
+        let sent_once = !self.may_forward || refusal.attempt_applied() == Applied::No;
+        sent_once && !self.attempts.may_have_run()
     }
 
-    /// The new id of a request that was given another client id.
+    /// Sets the request's new id after its client id was replaced.
     pub fn renamed(&mut self, request_id: RequestId) {
         self.attempts.request_id = Some(request_id);
     }
@@ -345,35 +349,35 @@ impl RetryPolicy {
         let Some(primary) = redirect.primary.filter(|primary| *primary != from) else {
             return self.next_copy(shard);
         };
-        let older = redirect.epoch < shard.epoch;
-        let asked_at = self.asked.iter().rfind(|(node, _)| *node == primary);
-        let asked_since = asked_at.is_some_and(|(_, epoch)| *epoch >= redirect.epoch);
-        if older || asked_since || self.follows >= FOLLOWS_MAX {
+        let is_stale = redirect.epoch < shard.epoch;
+        let last_try = self.tried.iter().rfind(|(node, _)| *node == primary);
+        let already_tried = last_try.is_some_and(|(_, epoch)| *epoch >= redirect.epoch);
+        if is_stale || already_tried || self.redirects >= REDIRECTS_MAX {
             return self.next_copy(shard);
         }
-        self.follows += 1;
-        self.ask(primary, shard)
+        self.redirects += 1;
+        self.send_to(primary, shard)
     }
 
-    /// The next server in the cached list, in its order, that this round has not asked; none left: the managers.
+    /// Chooses the next cached copy that this round has not tried, or the managers if none is left.
     fn next_copy(&mut self, shard: &ShardRoute) -> Step {
-        let unasked = |node: &NodeId| !self.asked.iter().any(|(asked, _)| asked == node);
-        match shard.order(self.order).find(unasked) {
-            Some(node) => self.ask(node, shard),
+        let untried = |node: &NodeId| !self.tried.iter().any(|(tried, _)| tried == node);
+        match shard.order(self.order).find(untried) {
+            Some(node) => self.send_to(node, shard),
             None => Step::AskManagers,
         }
     }
 
-    fn ask(&mut self, node: NodeId, shard: &ShardRoute) -> Step {
-        self.asked.push((node, shard.epoch));
-        // The first round is to learn who the primary is; later ones also go through whoever still reaches it.
+    fn send_to(&mut self, node: NodeId, shard: &ShardRoute) -> Step {
+        self.tried.push((node, shard.epoch));
+        // The first round only looks for the primary. Later rounds also forward through copies that may still reach it.
         let forward = self.round > 0 && shard.primary != Some(node);
-        self.passed_on = forward;
+        self.may_forward = forward;
         Step::Ask { node, forward }
     }
 
-    /// Half of what is left stays for the attempt after the wait: one that begins at the last moment would turn a
-    /// certain *no* into an unknown.
+    /// Backs off for at most half of the remaining time. An attempt that starts at the last moment would turn a
+    /// definite failure into an unknown outcome.
     fn wait(&mut self, left: Duration, jitter: u32) -> Step {
         if left < self.backoff.first * 2 {
             return Step::Stop(self.attempts.give_up());

@@ -1,24 +1,25 @@
-//! The cached route of one namespace: its shards, their copies in order, and where the nodes are.
+//! The cached route of one namespace: its shards, their copies in order, and the addresses of the nodes.
 //!
-//! Pure data, changed by redirects, by watches and by what the managers answer. Epochs only move forward: an older answer
-//! never replaces a newer one, so a late packet cannot send a client back to a deposed primary. The order of a shard's
-//! copies is kept: the next server is the next one of this list, and no manager is asked for it.
+//! The route is plain data, updated by redirects, watches and responses from the managers. Epochs only increase: an
+//! older response never replaces a newer one, so a late packet cannot send a client back to a deposed primary. The
+//! order of a shard's copies is preserved, so that a client can fail over to the next copy without contacting a
+//! manager.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Advice, Failure, Reason};
 use understudy_proto::{Epoch, NamespaceId, NodeId, Revision, ShardId, shard_of_key, v1};
 
-/// In which order the copies of a shard are asked.
+/// The order in which a request tries the copies of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyOrder {
     /// The primary, then the others in the cached order.
     Primary,
-    /// Any copy, near ones first, beginning with this one of them (modulo).
+    /// Any copy, near ones first. The number, modulo the count of near copies, selects the first one.
     Any(u32),
 }
 
-/// Where the copies of one shard are.
+/// The location of one shard's copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRoute {
     /// The index inside the namespace.
@@ -26,33 +27,33 @@ pub struct ShardRoute {
     /// The id in the cluster.
     pub shard: ShardId,
     pub epoch: Epoch,
-    /// `None`: the tables name none at the moment.
+    /// `None` if the shard currently has no primary.
     pub primary: Option<NodeId>,
-    /// All complete copies, in the order in which they are asked. Holds the primary when there is one.
+    /// All complete copies, including the primary, in the order in which they are tried.
     pub copies: Vec<NodeId>,
-    /// The same, those at the caller's site first.
-    near: Vec<NodeId>,
-    /// How many of `near` are at the caller's site; all when none is.
+    /// The same copies, with those at the caller's site first.
+    by_site: Vec<NodeId>,
+    /// The number of copies at the caller's site, or of all copies if none is there.
     near_count: usize,
 }
 
 impl ShardRoute {
-    /// The copies in the order in which a request asks them.
+    /// Returns the copies in the order in which a request tries them.
     pub fn order(&self, order: CopyOrder) -> impl Iterator<Item = NodeId> + '_ {
         let (list, start, span) = match order {
             CopyOrder::Primary => {
-                let at = self
+                let primary_at = self
                     .copies
                     .iter()
                     .position(|node| Some(*node) == self.primary);
-                (&self.copies, at.unwrap_or(0), self.copies.len())
+                (&self.copies, primary_at.unwrap_or(0), self.copies.len())
             }
             CopyOrder::Any(spread) => {
                 let span = self.near_count.max(1);
                 (
-                    &self.near,
+                    &self.by_site,
                     spread as usize % span,
-                    span.min(self.near.len()),
+                    span.min(self.by_site.len()),
                 )
             }
         };
@@ -73,7 +74,7 @@ impl ShardRoute {
             shard: ShardId(wire.shard),
             epoch: Epoch(wire.epoch),
             primary,
-            near: copies.clone(),
+            by_site: copies.clone(),
             near_count: copies.len(),
             copies,
         }
@@ -88,11 +89,11 @@ impl ShardRoute {
             near.len()
         };
         near.extend(far);
-        self.near = near;
+        self.by_site = near;
     }
 }
 
-/// A node that the route names.
+/// A node in a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub name: String,
@@ -105,9 +106,9 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     pub namespace: NamespaceId,
-    /// The revision of the tables that the newest full or watched part was read at.
+    /// The revision of the managers' tables that the newest response or watch event was read at.
     pub revision: Revision,
-    /// By index, without a gap.
+    /// All shards, ordered by index and without gaps.
     pub shards: Vec<ShardRoute>,
     pub nodes: BTreeMap<NodeId, Node>,
     /// Public addresses of the managers.
@@ -116,7 +117,7 @@ pub struct Route {
     site: String,
 }
 
-/// A server's hint where the primary is: the metadata of NOT_PRIMARY and STALE_EPOCH.
+/// A server's hint about the current primary, from the metadata of NOT_PRIMARY and STALE_EPOCH.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redirect {
     pub epoch: Epoch,
@@ -125,7 +126,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// `None` when the failure is no redirect to a primary.
+    /// Returns `None` if the failure is not a redirect to a primary.
     pub fn of(failure: &Failure) -> Option<Redirect> {
         if failure.reason.advice() != Advice::Follow || failure.reason == Reason::NotLeader {
             return None;
@@ -144,19 +145,22 @@ impl Redirect {
 }
 
 impl Route {
-    /// The first answer must name every shard once; anything else is no route.
+    /// Builds a route from the first response, which must list every shard exactly once.
     pub fn from_wire(wire: &v1::RouteResponse, site: &str) -> Result<Route, Failure> {
         let mut shards: Vec<ShardRoute> = wire.shards.iter().map(ShardRoute::from_wire).collect();
         shards.sort_by_key(|shard| shard.index);
-        let whole = !shards.is_empty()
+        let is_complete = !shards.is_empty()
             && shards.len() == wire.shard_count as usize
             && shards
                 .iter()
                 .zip(0..)
                 .all(|(shard, index)| shard.index == index);
-        if !whole {
-            let have = shards.len();
-            let message = format!("a route names {have} of {} shards", wire.shard_count);
+        if !is_complete {
+            let count = shards.len();
+            let message = format!(
+                "incomplete route: the response lists {count} of {} shards",
+                wire.shard_count
+            );
             return Err(Failure::no(Reason::Internal, message));
         }
         let mut route = Route {
@@ -172,27 +176,26 @@ impl Route {
         Ok(route)
     }
 
-    /// Takes over what is newer. True when something a request could care about changed.
+    /// Merges the newer parts of a response. Returns true if the shards, nodes or managers changed.
     pub fn apply(&mut self, wire: &v1::RouteResponse) -> bool {
         if wire.namespace_id != self.namespace.0 {
             return self.replace(wire);
         }
-        let before = self.clone();
-        let newer = wire.revision >= self.revision.0;
+        let old = self.clone();
+        let is_newer = wire.revision >= self.revision.0;
         self.learn_nodes(&wire.nodes);
-        if newer && !wire.managers.is_empty() {
+        if is_newer && !wire.managers.is_empty() {
             self.managers.clone_from(&wire.managers);
         }
         for shard in &wire.shards {
-            self.apply_shard(ShardRoute::from_wire(shard), newer);
+            self.apply_shard(ShardRoute::from_wire(shard), is_newer);
         }
         self.revision = self.revision.max(Revision(wire.revision));
         self.sort_by_site();
-        (&before.shards, &before.nodes, &before.managers)
-            != (&self.shards, &self.nodes, &self.managers)
+        (&old.shards, &old.nodes, &old.managers) != (&self.shards, &self.nodes, &self.managers)
     }
 
-    /// Follows a redirect. True when it told something newer than what was known.
+    /// Applies a redirect. Returns true if it changed the route.
     pub fn redirect(&mut self, index: u32, redirect: &Redirect) -> bool {
         if !self.is_news(index, redirect) {
             return false;
@@ -218,15 +221,15 @@ impl Route {
         true
     }
 
-    /// Whether a redirect tells something newer than what is known, and usable.
+    /// Whether a redirect is newer than the route, and names a primary whose address is known.
     pub fn is_news(&self, index: u32, redirect: &Redirect) -> bool {
         let (Some(primary), Some(shard)) = (redirect.primary, self.shards.get(index as usize))
         else {
             return false;
         };
-        let names_first = redirect.epoch == shard.epoch && shard.primary.is_none();
+        let is_first_primary = redirect.epoch == shard.epoch && shard.primary.is_none();
         let reachable = self.nodes.contains_key(&primary) || redirect.address.is_some();
-        reachable && (redirect.epoch > shard.epoch || names_first)
+        reachable && (redirect.epoch > shard.epoch || is_first_primary)
     }
 
     pub fn address(&self, node: NodeId) -> Option<&str> {
@@ -236,16 +239,16 @@ impl Route {
     /// The node that advertises this address. `None` if several do: then the address is a load balancer's, or has changed hands.
     #[cfg(feature = "grpc")]
     pub(crate) fn node_at(&self, address: &str) -> Option<NodeId> {
-        let mut there = self.nodes.iter().filter(|(_, it)| it.address == address);
-        let (node, _) = there.next()?;
-        there.next().is_none().then_some(*node)
+        let mut matching = self.nodes.iter().filter(|(_, it)| it.address == address);
+        let (node, _) = matching.next()?;
+        matching.next().is_none().then_some(*node)
     }
 
     pub fn shard_count(&self) -> u32 {
         self.shards.len() as u32
     }
 
-    /// The shard of all these keys; more than one is CROSS_SHARD.
+    /// Returns the shard of these keys. Fails with CROSS_SHARD if they are in more than one.
     pub fn shard_of<'a>(
         &self,
         mut keys: impl Iterator<Item = &'a Bytes>,
@@ -261,7 +264,7 @@ impl Route {
         Ok(&self.shards[index as usize])
     }
 
-    /// A namespace made again under the same name has another id; the younger id wins.
+    /// Replaces the route of a namespace that was recreated under the same name. The higher namespace id wins.
     fn replace(&mut self, wire: &v1::RouteResponse) -> bool {
         if wire.namespace_id < self.namespace.0 {
             return false;
@@ -275,24 +278,24 @@ impl Route {
         }
     }
 
-    fn apply_shard(&mut self, shard: ShardRoute, newer: bool) {
-        let Some(known) = self.shards.get_mut(shard.index as usize) else {
+    fn apply_shard(&mut self, shard: ShardRoute, is_newer: bool) {
+        let Some(cached) = self.shards.get_mut(shard.index as usize) else {
             return;
         };
-        // Inside an epoch the copies change with the revision; over epochs the higher one wins whatever the revision.
-        if shard.epoch > known.epoch || (shard.epoch == known.epoch && newer) {
-            *known = shard;
+        // Within an epoch the newer revision wins. A higher epoch wins regardless of the revision.
+        if shard.epoch > cached.epoch || (shard.epoch == cached.epoch && is_newer) {
+            *cached = shard;
         }
     }
 
     fn learn_nodes(&mut self, nodes: &[v1::NodeAddress]) {
         for node in nodes {
-            let known = Node {
+            let entry = Node {
                 name: node.name.clone(),
                 site: node.site.clone(),
                 address: node.address.clone(),
             };
-            self.nodes.insert(NodeId(node.node), known);
+            self.nodes.insert(NodeId(node.node), entry);
         }
     }
 

@@ -1,12 +1,13 @@
-//! What to do about a secret that every user of the machine can read.
+//! Advice for fixing a secret file that every user of the machine can read.
 
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Who mounts a file read-only also says who may read it: nobody else can.
-pub fn how_to_close(path: &Path) -> String {
-    // It is opened and not written. A file system that is read-only says so before it asks for rights.
+/// Returns the command or step that restricts the file's permissions. On a read-only file system, only the mount can
+/// change them.
+pub fn permissions_advice(path: &Path) -> String {
+    // Nothing is written. A read-only file system reports that error before it checks permissions.
     let opened = File::options().append(true).open(path);
     match opened.map_err(|error| error.kind()) {
         Err(ErrorKind::ReadOnlyFilesystem) => {
@@ -22,11 +23,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_can_be_changed_is_to_be_changed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+    fn a_writable_file_gets_chmod_advice_and_stays_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         std::fs::write(&path, "secret").unwrap();
-        assert_eq!(how_to_close(&path), format!("chmod 600 {}", path.display()));
+        assert_eq!(
+            permissions_advice(&path),
+            format!("chmod 600 {}", path.display())
+        );
         assert_eq!(std::fs::read(&path).unwrap(), b"secret");
     }
 }

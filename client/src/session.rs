@@ -1,7 +1,7 @@
-//! A session: one client id, its request ids, and how far its reads have seen each shard.
+//! A session: one client id, its request ids, and its read tokens (the log positions that it has seen in each shard).
 //!
-//! The client id is made here, a UUIDv7; nobody is asked for it. When the cluster ends it, the session goes on under a
-//! new one, after the caller was told of every request whose outcome that leaves unknown.
+//! The client generates its id, a UUIDv7, without contacting a server. If the cluster expires the id, the session
+//! continues under a new one, and each request whose outcome is thereby unknown fails with an error.
 
 use crate::error::Error;
 use crate::request_ids::RequestIds;
@@ -25,7 +25,7 @@ struct State {
     tokens: Mutex<HashMap<String, Arc<Tokens>>>,
 }
 
-/// How far a session has seen each shard of one namespace.
+/// A session's read tokens for each shard of one namespace.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens(Mutex<HashMap<u32, ShardTokens>>);
 
@@ -37,8 +37,8 @@ impl Tokens {
             .map_or(LogPosition::ZERO, ShardTokens::newest)
     }
 
-    /// What a session read asks for, oldest first.
-    pub fn pairs(&self, shard: u32) -> Vec<LogPosition> {
+    /// Returns the log positions that a session read requires, oldest first.
+    pub fn positions(&self, shard: u32) -> Vec<LogPosition> {
         let tokens = lock(&self.0);
         tokens.get(&shard).map_or_else(Vec::new, ShardTokens::pairs)
     }
@@ -47,10 +47,10 @@ impl Tokens {
         lock(&self.0).entry(shard).or_default().raise(token);
     }
 
-    /// A session read that asked for these was answered with this one.
-    pub fn settle(&self, shard: u32, asked: &[LogPosition], answer: LogPosition) {
+    /// Records that a session read which required `required` was served at the position `answer`.
+    pub fn settle(&self, shard: u32, required: &[LogPosition], answer: LogPosition) {
         let mut tokens = lock(&self.0);
-        tokens.entry(shard).or_default().settle(asked, answer);
+        tokens.entry(shard).or_default().settle(required, answer);
     }
 
     pub fn forget(&self) {
@@ -91,64 +91,66 @@ impl Session {
         &self.routes
     }
 
-    /// How far this session has seen a namespace.
+    /// Returns this session's tokens for a namespace.
     pub(crate) fn tokens(&self, namespace: &str) -> Arc<Tokens> {
         let mut tokens = lock(&self.state.tokens);
         if let Some(tokens) = tokens.get(namespace) {
             return tokens.clone();
         }
         if tokens.len() >= UNUSED_MAX && tokens.len().is_power_of_two() {
-            // What was seen of a namespace that is gone is seen by nobody again.
-            let counts = |name: &str, it: &Tokens| !it.is_empty() && !self.routes.knows_gone(name);
-            tokens.retain(|name, it| Arc::strong_count(it) > 1 || counts(name, it));
+            // The tokens of a deleted namespace are never needed again.
+            let is_needed =
+                |name: &str, it: &Tokens| !it.is_empty() && !self.routes.is_deleted(name);
+            tokens.retain(|name, it| Arc::strong_count(it) > 1 || is_needed(name, it));
         }
         tokens.entry(namespace.to_string()).or_default().clone()
     }
 
-    /// The client id in use now.
+    /// Returns the current client id.
     pub fn client_id(&self) -> ClientId {
         self.ids().client()
     }
 
-    /// The number that the next request gets: with the client id, what to keep to resume the session later.
+    /// Returns the next request's sequence number. Store it with the client id to resume the session later.
     pub fn next_sequence(&self) -> u64 {
         self.ids().upcoming()
     }
 
-    /// A request id to send a write under, and again after *outcome unknown*. It stays open, and the servers keep its
-    /// outcome, until a write under it is answered or [`Session::forget`] is called.
+    /// Reserves a request id for a write and its retries after *outcome unknown*. The servers keep the outcome until a
+    /// write under this id is answered or [`Session::forget`] is called.
     ///
-    /// The session assumes that only its own writes use the id. Until one of them may have run, errors are certain.
+    /// The session assumes that only its own writes use the id. Errors are definite until one of those writes may have
+    /// run.
     pub fn next_request_id(&self) -> RequestId {
         self.ids().reserve()
     }
 
-    /// A request id that the caller does not know before the write is sent.
+    /// Allocates a request id that the caller does not see before the write is sent.
     pub(crate) fn take_request_id(&self) -> RequestId {
         self.ids().take()
     }
 
-    /// A write begins under an id that the caller chose. Returns true if no earlier write under it can have run.
+    /// Starts a write under an id that the caller chose. Returns true if no earlier write under that id can have run.
     pub(crate) fn begin_write(&self, id: RequestId) -> bool {
         self.ids().begin_write(id)
     }
 
-    /// That write ended, and certainly did not run.
+    /// Records that a write for which `begin_write` returned true ended without running.
     pub(crate) fn on_not_run(&self, id: RequestId) {
         self.ids().on_not_run(id);
     }
 
-    /// The caller will never ask for this request again: the servers may forget its outcome.
+    /// Declares that this request will never be retried or looked up, so that the servers may forget its outcome.
     pub fn forget(&self, id: RequestId) {
         self.ids().answer(id);
     }
 
-    /// Everything numbered up to this is answered; the servers are told with each request.
+    /// Returns the sequence number up to which all requests are answered. Each write sends it to the servers.
     pub fn answered_upto(&self) -> u64 {
         self.ids().answered_upto()
     }
 
-    /// A number that the caller chose.
+    /// Records a request id that the caller chose, so that later sequence numbers are higher.
     pub(crate) fn note_used(&self, id: RequestId) {
         let mut ids = self.ids();
         if ids.client() == id.client {
@@ -156,7 +158,7 @@ impl Session {
         }
     }
 
-    /// What to tell the servers with a request of this id: nothing about other clients' requests.
+    /// Returns the `answered_upto` to send with this request, which is 0 if the id belongs to another client.
     pub(crate) fn answered_before(&self, id: RequestId) -> u64 {
         let ids = self.ids();
         if ids.client() != id.client {
@@ -165,12 +167,13 @@ impl Session {
         ids.answered_upto().min(id.sequence.0.saturating_sub(1))
     }
 
-    /// Whether a request that ran nowhere may be given another client id.
+    /// Whether a request that has not run may get another client id.
     pub(crate) fn replaceable(&self) -> bool {
         !self.ids().resumed()
     }
 
-    /// An id under another client id than this one: of the session's present one when that was replaced already.
+    /// Returns a request id under a client id other than `refused`. Creates a client id unless another request has
+    /// already done so.
     pub(crate) fn replace_id(&self, refused: ClientId, table_time_ms: Option<u64>) -> RequestId {
         let mut ids = self.ids();
         if ids.client() == refused {
@@ -183,15 +186,15 @@ impl Session {
         ids.take()
     }
 
-    /// The cluster ended this client id: later requests go under a new one.
-    pub(crate) fn expire(&self, ended: ClientId) {
+    /// Replaces a client id that the cluster has expired.
+    pub(crate) fn expire(&self, expired_id: ClientId) {
         let mut ids = self.ids();
-        if ids.client() == ended {
+        if ids.client() == expired_id {
             *ids = RequestIds::new(make_client_id(self.shared().time_ms()));
         }
     }
 
-    /// A command that was answered needs no memory of its id; one whose outcome is unknown stays open.
+    /// Releases a command's request id, unless its outcome is unknown.
     pub(crate) fn settle<T>(&self, id: RequestId, answer: &Result<T, Error>) {
         match answer {
             Err(Error::OutcomeUnknown { .. }) => {}
@@ -209,7 +212,7 @@ fn make_client_id(time_ms: u64) -> ClientId {
     ClientId::from_parts(time_ms, rand::random())
 }
 
-/// Each guarded value is whole between any two calls, so a panic elsewhere does not spoil it.
+/// Ignores poisoning, because each guarded value is consistent between any two calls.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

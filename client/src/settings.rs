@@ -1,15 +1,15 @@
-//! Every setting of a client, with its unit, default and reason.
+//! The client's settings, with their defaults and the reasons for them.
 //!
-//! Plain data, passed down by value; nothing reads the environment or a file.
+//! The settings are plain data. No code here reads the environment or a file.
 
 use crate::retry::Backoff;
 use std::time::Duration;
 use understudy_proto::limits;
 
-/// How requests travel.
+/// The way requests are sent to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Transport {
-    /// One pipelined stream per node: what waits goes out together. The default.
+    /// One pipelined stream per node, on which waiting requests are batched. The default.
     #[default]
     Stream,
     /// One unary call per request: for proxies that cannot carry long streams, and for comparison.
@@ -19,40 +19,44 @@ pub enum Transport {
 /// The settings of a [`Client`](crate::Client).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The caller's site. Servers of the same site hand out their inside addresses, and reads of level `Any` prefer
-    /// copies there. Writes tell it: where a namespace wants it, its primaries go where most updates come from. Empty: none.
+    /// The caller's site. Servers at the same site return their site-local addresses, and reads at level `Any` prefer
+    /// copies there. Writes carry the site, so that a namespace can move its primaries to where most updates come from.
+    /// Default: empty, for no site.
     pub site: String,
-    /// How long a call may take over all its attempts, when it does not say itself. 10 s; at most 10 min.
+    /// The time limit for all attempts of a call that sets no deadline of its own. Default: 10 s. Maximum: 10 min.
     pub deadline: Duration,
-    /// How long one attempt may go without progress before the next copy is asked under the same id. A transfer that advances is
-    /// bounded only by the deadline. 1 s: longer than a healthy write takes anywhere, as short as a lease, so a frozen primary costs one
-    /// of these and not the deadline. Writes that ask for `copies` wait as long as their deadline.
+    /// How long one attempt may go without progress before the next copy is tried under the same id. A transfer that
+    /// makes progress is bounded only by the deadline. Writes that request `copies` wait until their deadline.
+    ///
+    /// Default: 1 s. That is longer than any healthy write and as short as a lease, so a frozen primary costs one
+    /// timeout and not the whole deadline.
     pub attempt_timeout: Duration,
-    /// How long a connection may take to be made. 500 ms.
+    /// The timeout for establishing a connection. Default: 500 ms.
     pub connect_timeout: Duration,
-    /// How often an open connection is tested with an HTTP/2 ping. 1 s.
+    /// How often an open connection is tested with an HTTP/2 ping. Default: 1 s.
     pub keepalive_interval: Duration,
-    /// A connection counts as broken if nothing at all has arrived for `keepalive_interval` plus this time. 1 s.
+    /// A connection counts as broken if nothing has arrived for `keepalive_interval` plus this time. Default: 1 s.
     pub keepalive_timeout: Duration,
-    /// The wait between two rounds over all copies: 10 ms, doubling to 500 ms, half of it random.
+    /// The backoff between two rounds over all copies. Default: 10 ms, doubling up to 500 ms, half of it random.
     pub backoff: Backoff,
-    /// How requests travel.
+    /// The way requests are sent to a node.
     pub transport: Transport,
-    /// Requests of one node that are sent and not answered; beyond it callers wait. 1,024.
+    /// The maximum number of requests in flight to one node. Further callers wait. Default: 1,024.
     pub in_flight_max: usize,
-    /// Bytes of such requests: a large one counts for several. 32 MiB.
+    /// The maximum size of the requests in flight to one node. A large request counts as several. Default: 32 MiB.
     pub in_flight_bytes_max: usize,
-    /// Requests in one message. 1,024, which is also the servers' bound.
+    /// The maximum number of requests per message. Default: 1,024, which is also the servers' limit.
     pub batch_max: usize,
-    /// Bytes of one message; a larger request goes alone. 1 MiB.
+    /// The maximum size of a message. A larger request is sent alone. Default: 1 MiB.
     pub batch_bytes_max: usize,
-    /// Follow the changes of the routes in use, so that a failover is learned at once. True.
+    /// Whether to watch the routes in use, so that the client learns of a failover at once. Default: true.
     pub watch_routes: bool,
-    /// One's own certificate and the cluster's CA; then every connection is over TLS, whatever an endpoint begins with. None: plain
-    /// text.
+    /// The client's certificate and the cluster's CA. If set, every connection uses TLS, regardless of the endpoint's
+    /// scheme. Default: `None`, for plain text.
     #[cfg(feature = "grpc")]
     pub tls: Option<crate::tls::Tls>,
-    /// In place of a certificate: who the client is. It takes `tls`, which may then know the CA alone. None.
+    /// An access token that identifies the client instead of a certificate. Requires `tls`, which then needs only the
+    /// CA. Default: `None`.
     #[cfg(feature = "grpc")]
     pub token: Option<crate::access_token::AccessToken>,
 }
@@ -85,7 +89,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The same settings with every bound brought into the range that works.
+    /// Returns these settings with each limit clamped to its valid range.
     pub fn bounded(mut self) -> Settings {
         self.deadline = self
             .deadline

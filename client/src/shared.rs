@@ -1,4 +1,8 @@
-//! What all handles of a client share: its settings and connections, whom it may ask, and the cluster's time.
+//! The state that all handles of a client share: settings, connections, known server addresses, and the cluster's time.
+//!
+//! *Seeds* are the addresses that the caller configured. *Advertised* addresses are those that the cluster reports for
+//! its members. A *tunnel* is a seed through which the client reaches the nodes if their advertised addresses are
+//! unreachable.
 
 use crate::route::Route;
 use crate::routing::tunnel::Tunnel;
@@ -11,7 +15,6 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use understudy_proto::{limits, v1};
 
-/// What all handles of a client share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub settings: Settings,
@@ -19,70 +22,72 @@ pub(crate) struct Shared {
     pub tunnel: Tunnel,
     /// The addresses that the caller gave, in the caller's order.
     seeds: Vec<String>,
-    learned: Mutex<Addresses>,
+    addresses: Mutex<Addresses>,
+    /// A counter that spreads reads over copies and servers.
     spread: AtomicU32,
-    /// How far the cluster's clock is ahead of this machine's, in milliseconds; 0 until it is told.
+    /// How far the cluster's clock is ahead of the local clock, in milliseconds. 0 until a server reports its time.
     clock_ahead_ms: AtomicI64,
-    /// Connections that long streams have to themselves.
+    /// Limits the number of connections that are dedicated to long-lived streams.
     pub long_streams: Arc<Semaphore>,
 }
 
-/// Public addresses as servers told them, for when none of those that the caller gave answers any more.
+/// The advertised public addresses, as a fallback for when no seed responds any more.
 #[derive(Debug, Default)]
 struct Addresses {
-    /// Of the tables, when they were told.
+    /// The revision of the managers' tables that the addresses came from.
     revision: u64,
     managers: Vec<String>,
+    /// Whether any manager has responded at its advertised address.
     manager_answered: bool,
-    /// Where the managers can be asked for when all of them were replaced.
+    /// The nodes, which can report the managers' addresses if all known managers were replaced.
     nodes: Vec<String>,
 }
 
 impl Shared {
-    /// `seeds`: at least one.
+    /// `seeds` must not be empty.
     pub fn new(settings: Settings, seeds: Vec<String>) -> Shared {
         Shared {
             servers: Servers::new(settings.clone()),
             settings,
             tunnel: Tunnel::default(),
             seeds,
-            learned: Mutex::default(),
+            addresses: Mutex::default(),
             spread: AtomicU32::new(rand::random()),
             clock_ahead_ms: AtomicI64::new(0),
             long_streams: Arc::new(Semaphore::new(limits::LONG_STREAM_CONNECTIONS_MAX)),
         }
     }
 
-    /// When a call that may take so long ends.
-    pub fn deadline(&self, asked: Option<Duration>) -> Instant {
+    /// Returns the deadline of a call that starts now. `timeout` defaults to the `deadline` setting.
+    pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
         let longest = Duration::from_millis(limits::DEADLINE_MS_MAX);
-        Instant::now() + asked.unwrap_or(self.settings.deadline).min(longest)
+        Instant::now() + timeout.unwrap_or(self.settings.deadline).min(longest)
     }
 
-    /// The next number for spreading reads over copies.
+    /// Returns the next value of a counter that spreads reads over copies.
     pub fn spread(&self) -> u32 {
         self.spread.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The cluster's time, as a server told it. `false`: the cluster has none yet.
+    /// Records the cluster's time from a response. Returns false if the cluster has no time yet.
     pub fn learn_time(&self, table_time_ms: u64) -> bool {
         let ahead = i128::from(table_time_ms) - i128::from(local_ms());
-        let known = table_time_ms > 0;
-        if known {
+        let has_time = table_time_ms > 0;
+        if has_time {
             let ahead = i64::try_from(ahead).unwrap_or_default();
             self.clock_ahead_ms.store(ahead, Ordering::Relaxed);
         }
-        known
+        has_time
     }
 
-    /// The cluster's time as far as it was told, else this machine's.
+    /// Returns the cluster's time if it is known, and otherwise the local time.
     pub fn time_ms(&self) -> u64 {
         local_ms().saturating_add_signed(self.clock_ahead_ms.load(Ordering::Relaxed))
     }
 
-    /// Takes the managers and nodes that an answer of the naming table names, unless it is older than what is known.
+    /// Stores the addresses of managers and nodes from a route, unless they are older than the known ones.
     pub fn learn_addresses(&self, route: &v1::RouteResponse) {
-        let mut learned = self.learned();
+        let mut learned = self.addresses();
         if route.revision < learned.revision {
             return;
         }
@@ -96,84 +101,90 @@ impl Shared {
         }
     }
 
-    /// Somebody answered there. That a manager is reached says nothing of the nodes.
-    pub fn answered(&self, address: &str) {
-        // Almost always it is known.
-        if self.tunnel.is_needless() {
+    /// Records that this address responded. Reaching a manager does not imply that the nodes are reachable.
+    pub fn on_response(&self, address: &str) {
+        // Fast path: the nodes are almost always known to be reachable.
+        if self.tunnel.is_direct() {
             return;
         }
-        let mut learned = self.learned();
-        if learned.managers.iter().any(|told| told == address) {
+        let mut learned = self.addresses();
+        if learned.managers.iter().any(|known| known == address) {
             learned.manager_answered = true;
-        } else if learned.nodes.iter().any(|told| told == address) {
-            self.tunnel.answered_directly();
+        } else if learned.nodes.iter().any(|known| known == address) {
+            self.tunnel.on_direct_response();
         }
     }
 
-    /// Nobody did. True: a server told that address, and no other of its kind has ever answered from here.
-    pub fn was_silent(&self, address: &str) -> bool {
-        if self.tunnel.is_needless() {
+    /// Records that this address did not respond. Returns true if it is advertised and no server of its role has ever
+    /// responded.
+    pub fn on_no_response(&self, address: &str) -> bool {
+        if self.tunnel.is_direct() {
             return false;
         }
-        let is_among = |told: &[String]| told.iter().any(|told| told == address);
+        let is_among =
+            |advertised: &[String]| advertised.iter().any(|advertised| advertised == address);
         let is_out_of_reach = {
-            let learned = self.learned();
+            let learned = self.addresses();
             is_among(&learned.nodes) || (is_among(&learned.managers) && !learned.manager_answered)
         };
         if is_out_of_reach {
-            let (told, now) = (self.told(), Instant::now());
-            self.tunnel.was_silent(&self.seeds, &told, now);
+            let (advertised, now) = (self.advertised(), Instant::now());
+            self.tunnel.on_unreachable(&self.seeds, &advertised, now);
         }
         is_out_of_reach
     }
 
-    /// The same of one of these nodes: a route names more than are remembered.
-    pub fn node_was_silent(&self, nodes: impl Iterator<Item = String>) {
-        let told: Vec<String> = self.told().into_iter().chain(nodes).collect();
-        self.tunnel.was_silent(&self.seeds, &told, Instant::now());
+    /// Like `on_no_response`, for one of `nodes`. A route can list more nodes than the client remembers.
+    pub fn on_node_unreachable(&self, nodes: impl Iterator<Item = String>) {
+        let advertised: Vec<String> = self.advertised().into_iter().chain(nodes).collect();
+        self.tunnel
+            .on_unreachable(&self.seeds, &advertised, Instant::now());
     }
 
-    fn told(&self) -> Vec<String> {
-        let learned = self.learned();
-        let told = learned.managers.iter().chain(&learned.nodes);
-        told.cloned().collect()
+    fn advertised(&self) -> Vec<String> {
+        let learned = self.addresses();
+        let advertised = learned.managers.iter().chain(&learned.nodes);
+        advertised.cloned().collect()
     }
 
-    /// The managers that servers told of.
+    /// Returns the managers' advertised addresses.
     pub fn managers(&self) -> Vec<String> {
-        self.learned().managers.clone()
+        self.addresses().managers.clone()
     }
 
-    /// Everyone that was ever named: somebody of them may know the managers of today.
-    pub fn everyone(&self) -> Vec<String> {
-        let learned = self.learned();
+    /// Returns all known addresses. Any of these servers may know the current managers.
+    pub fn all_addresses(&self) -> Vec<String> {
+        let learned = self.addresses();
         let (managers, nodes) = (learned.managers.clone(), learned.nodes.clone());
-        each_once(managers.into_iter().chain(nodes).chain(self.seeds()))
+        deduplicate(managers.into_iter().chain(nodes).chain(self.seeds()))
     }
 
-    fn learned(&self) -> MutexGuard<'_, Addresses> {
-        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
+    fn addresses(&self) -> MutexGuard<'_, Addresses> {
+        self.addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn seeds(&self) -> Vec<String> {
         self.seeds.clone()
     }
 
-    /// Who answers for the tables: the managers, then whoever the caller named.
+    /// Returns the addresses to try for a call to the managers: the managers, then the seeds.
     pub fn managers_then_seeds(&self) -> Vec<String> {
-        each_once(self.managers().into_iter().chain(self.seeds()))
+        deduplicate(self.managers().into_iter().chain(self.seeds()))
     }
 
-    /// Everyone, the route's nodes first and in turn: they are many, and answer from what they follow. Before them the one through which
-    /// they are reached, if that is needed.
+    /// Returns the addresses to try for a call that any server can serve. An active tunnel comes first. The route's
+    /// nodes follow in rotating order, because they are many and serve from their own copy of the tables. Seeds and
+    /// managers come last.
     pub fn any_server(&self, route: Option<&Route>) -> Vec<String> {
         let nodes = route.into_iter().flat_map(|route| route.nodes.values());
         let mut nodes: Vec<String> = nodes.map(|node| node.address.clone()).collect();
-        let turn = self.spread() as usize % nodes.len().max(1);
-        nodes.rotate_left(turn);
-        let through = self.tunnel.through(Instant::now());
+        let offset = self.spread() as usize % nodes.len().max(1);
+        nodes.rotate_left(offset);
+        let tunnel = self.tunnel.endpoint(Instant::now());
         let others = nodes.into_iter().chain(self.seeds()).chain(self.managers());
-        each_once(through.into_iter().chain(others))
+        deduplicate(tunnel.into_iter().chain(others))
     }
 }
 
@@ -182,14 +193,14 @@ fn local_ms() -> u64 {
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-fn each_once(addresses: impl Iterator<Item = String>) -> Vec<String> {
-    let mut once = Vec::new();
+fn deduplicate(addresses: impl Iterator<Item = String>) -> Vec<String> {
+    let mut unique = Vec::new();
     for address in addresses {
-        if !address.is_empty() && !once.contains(&address) {
-            once.push(address);
+        if !address.is_empty() && !unique.contains(&address) {
+            unique.push(address);
         }
     }
-    once
+    unique
 }
 
 #[cfg(test)]
@@ -200,21 +211,21 @@ mod tests {
     const MANAGERS: [&str; 2] = ["10.0.0.1:7420", "10.0.0.2:7420"];
     const NODES: [&str; 2] = ["10.0.0.1:7430", "10.0.0.2:7430"];
 
-    /// Through whom a client that came by `PORT` reaches the nodes, after one server answered and another did not.
-    fn way(answered: &str, silent: &str) -> Option<String> {
+    /// Returns the tunnel of a client whose seed is `PORT`, after one server responded and another did not.
+    fn tunnel(answered: &str, silent: &str) -> Option<String> {
         let shared = Shared::new(Settings::default(), vec![PORT.to_string()]);
-        shared.learned().managers = MANAGERS.map(str::to_string).into();
-        shared.learned().nodes = NODES.map(str::to_string).into();
-        shared.answered(answered);
-        shared.was_silent(silent);
-        shared.tunnel.through(Instant::now())
+        shared.addresses().managers = MANAGERS.map(str::to_string).into();
+        shared.addresses().nodes = NODES.map(str::to_string).into();
+        shared.on_response(answered);
+        shared.on_no_response(silent);
+        shared.tunnel.endpoint(Instant::now())
     }
 
     #[test]
-    fn an_answer_tells_only_that_servers_of_its_kind_are_reached() {
-        assert_eq!(way(PORT, MANAGERS[0]).as_deref(), Some(PORT));
-        assert_eq!(way(MANAGERS[0], NODES[0]).as_deref(), Some(PORT));
-        assert_eq!(way(MANAGERS[0], MANAGERS[1]), None);
-        assert_eq!(way(NODES[0], NODES[1]), None);
+    fn a_response_proves_reachability_only_for_servers_of_the_same_role() {
+        assert_eq!(tunnel(PORT, MANAGERS[0]).as_deref(), Some(PORT));
+        assert_eq!(tunnel(MANAGERS[0], NODES[0]).as_deref(), Some(PORT));
+        assert_eq!(tunnel(MANAGERS[0], MANAGERS[1]), None);
+        assert_eq!(tunnel(NODES[0], NODES[1]), None);
     }
 }

@@ -1,18 +1,19 @@
-//! What a session saw of one shard: what its next session read asks a copy to have.
+//! A session's read tokens for one shard: the log positions that a copy must have to serve the next session read.
 //!
-//! One log position is not enough. After a failover a write is answered in the new epoch, with a higher one, though an earlier
-//! write of this session may have been cut off. So the highest position of each epoch is kept until a session read that asked
-//! for all of them is answered: then all lie on one branch, and the answer's own position stands for them.
+//! One position is not enough. After a failover, a write is acknowledged in the new epoch with a higher position,
+//! although the failover may have discarded an earlier write of the session. So the highest position of each epoch is
+//! kept until a session read that required all of them succeeds. That read proves that one log contains them all, and
+//! the position in its response replaces them.
 
 use std::collections::BTreeMap;
 use understudy_proto::{Epoch, LogPosition, Version};
 
-/// The log positions to ask for, one for each epoch.
+/// The log positions that the next session read requires, one per epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardTokens(BTreeMap<Epoch, Version>);
 
 impl ShardTokens {
-    /// An answer other than that of a session read named this one.
+    /// Records the position from any response other than that of a session read.
     pub fn raise(&mut self, position: LogPosition) {
         if position == LogPosition::ZERO {
             return;
@@ -21,9 +22,9 @@ impl ShardTokens {
         *version = position.version.max(*version);
     }
 
-    /// A session read that asked for these was answered with this one.
-    pub fn settle(&mut self, asked: &[LogPosition], answer: LogPosition) {
-        for position in asked {
+    /// Records that a session read which required `required` was served at the position `answer`.
+    pub fn settle(&mut self, required: &[LogPosition], answer: LogPosition) {
+        for position in required {
             if self
                 .0
                 .get(&position.epoch)
@@ -35,7 +36,7 @@ impl ShardTokens {
         self.raise(answer);
     }
 
-    /// The newest; (0, 0): nothing was seen.
+    /// Returns the newest position, or (0, 0) if there is none.
     pub fn newest(&self) -> LogPosition {
         self.0
             .last_key_value()
@@ -45,7 +46,7 @@ impl ShardTokens {
             })
     }
 
-    /// All, oldest first.
+    /// Returns all positions, oldest first.
     pub fn pairs(&self) -> Vec<LogPosition> {
         self.0
             .iter()
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_epoch_does_not_hide_what_was_seen_in_an_earlier_one() {
+    fn a_later_epoch_does_not_replace_the_token_of_an_earlier_one() {
         let mut tokens = ShardTokens::default();
         tokens.raise(LogPosition::new(1, 4));
         tokens.raise(LogPosition::new(1, 9));
@@ -73,18 +74,18 @@ mod tests {
             tokens.pairs(),
             [LogPosition::new(1, 9), LogPosition::new(2, 8)]
         );
-        let asked = tokens.pairs();
-        tokens.settle(&asked, LogPosition::new(2, 11));
+        let required = tokens.pairs();
+        tokens.settle(&required, LogPosition::new(2, 11));
         assert_eq!(tokens.pairs(), [LogPosition::new(2, 11)]);
     }
 
     #[test]
-    fn what_came_after_the_read_began_is_asked_for_by_the_next_one() {
+    fn a_token_raised_during_a_read_is_required_by_the_next_read() {
         let mut tokens = ShardTokens::default();
         tokens.raise(LogPosition::new(1, 4));
-        let asked = tokens.pairs();
+        let required = tokens.pairs();
         tokens.raise(LogPosition::new(1, 6));
-        tokens.settle(&asked, LogPosition::new(2, 8));
+        tokens.settle(&required, LogPosition::new(2, 8));
         assert_eq!(
             tokens.pairs(),
             [LogPosition::new(1, 6), LogPosition::new(2, 8)]
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_seen_asks_for_nothing() {
+    fn a_new_session_requires_no_position() {
         let mut tokens = ShardTokens::default();
         tokens.settle(&[], LogPosition::ZERO);
         assert_eq!(tokens.newest(), LogPosition::ZERO);

@@ -1,15 +1,15 @@
-//! Files that a power cut leaves whole: as they were, or as they are to be.
+//! Replaces files atomically, so that a power failure leaves either the old or the new content.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-/// Puts what was written beside a file in its place. The next start finds it there; only when the folder that this returns is synced,
-/// too, a power cut cannot bring the old one back.
-pub fn put_in_place(written: &File, beside: &Path, path: &Path) -> io::Result<File> {
-    let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
-    let folder = File::open(folder.unwrap_or(Path::new(".")))?;
-    written.sync_all()?;
-    fs::rename(beside, path)?;
-    Ok(folder)
+/// Syncs `file` and renames it from `temp_path` to `path`. Returns the directory, which the caller must sync so that a
+/// power failure cannot bring the old file back.
+pub fn replace_file(file: &File, temp_path: &Path, path: &Path) -> io::Result<File> {
+    let dir = path.parent().filter(|it| !it.as_os_str().is_empty());
+    let dir = File::open(dir.unwrap_or(Path::new(".")))?;
+    file.sync_all()?;
+    fs::rename(temp_path, path)?;
+    Ok(dir)
 }

@@ -1,4 +1,5 @@
-//! Writes against scripted servers: what is asked where, under which id, and what the caller is told.
+//! Tests writes against scripted servers: which server gets each attempt, with which request id, and what the caller
+//! gets.
 #![cfg(feature = "grpc")]
 
 mod fake;
@@ -12,9 +13,11 @@ use std::time::Duration;
 use understudy_client::proto::LogPosition;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::retry::Backoff;
-use understudy_client::{AttemptError, Class, Client, Error, Settings, Transport};
+use understudy_client::{
+    AttemptError, Class, Client, Error, Namespace, Settings, Transport, Written,
+};
 
-/// An attempt waits long enough for a loaded machine; no background watch, so that only calls ask for routes.
+/// Timeouts that suit a loaded machine, and no route watch, so that only calls request routes.
 fn quick() -> Settings {
     Settings {
         attempt_timeout: Duration::from_secs(5),
@@ -24,16 +27,16 @@ fn quick() -> Settings {
     }
 }
 
-/// For servers that stay silent: an attempt costs little.
-fn impatient() -> Settings {
+/// A short attempt timeout, for servers that never respond.
+fn short_attempts() -> Settings {
     Settings {
         attempt_timeout: Duration::from_millis(50),
         ..quick()
     }
 }
 
-/// What holds for a client holds for both ways of sending.
-fn both_ways(settings: Settings) -> [Settings; 2] {
+/// Returns the settings for each transport. The client must behave the same with both.
+fn both_transports(settings: Settings) -> [Settings; 2] {
     [Transport::Stream, Transport::Unary].map(|transport| Settings {
         transport,
         ..settings.clone()
@@ -46,11 +49,31 @@ async fn connect(seed: &Fake, settings: Settings) -> Client {
         .expect("an address")
 }
 
+/// Starts a lone server that applies every write at this version.
+async fn server_applying_at(version: u64) -> Fake {
+    let server = Fake::start_alone().await;
+    server.on_execute(move |_| Reply::Answer(applied(version)));
+    server
+}
+
+/// Writes `count` keys concurrently. Every write must succeed.
+async fn put_many(shop: &Namespace, count: usize) -> Vec<Written> {
+    let writes = (0..count).map(|i| shop.put(format!("k{i}"), "v").send());
+    let results = join_all(writes).await.into_iter();
+    results.map(|written| written.expect("written")).collect()
+}
+
 fn sequences(fake: &Fake) -> Vec<u64> {
     let sequence = |request: &understudy_client::v1::ExecuteRequest| {
         request.request_id.as_ref().map_or(0, |id| id.sequence)
     };
     fake.seen(|seen| seen.executes.iter().map(sequence).collect())
+}
+
+async fn wait_for_route_watches(server: &Fake, count: usize) {
+    while server.seen(|seen| seen.route_watches) < count {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 fn not_primary(epoch: u64, node: u64, at: &Fake) -> Reply {
@@ -63,7 +86,7 @@ fn not_primary(epoch: u64, node: u64, at: &Fake) -> Reply {
 
 #[tokio::test]
 async fn a_redirect_is_followed_once_and_remembered() {
-    for settings in both_ways(quick()) {
+    for settings in both_transports(quick()) {
         let (old, new) = (Fake::start().await, Fake::start().await);
         old.route(route(1, &[1], &[&old, &new], &[]));
         let target = new.clone();
@@ -88,15 +111,14 @@ async fn a_redirect_is_followed_once_and_remembered() {
 
 #[tokio::test]
 async fn a_server_that_dies_is_replaced_by_the_next_copy_under_the_same_id() {
-    for settings in both_ways(quick()) {
+    for settings in both_transports(quick()) {
         let (first, second) = (Fake::start().await, Fake::start().await);
         first.route(route(1, &[1], &[&first, &second], &[]));
         first.on_execute(|_| Reply::Break);
         second.on_execute(|_| Reply::Answer(applied(7)));
         let shop = connect(&first, settings.clone()).await.namespace("shop");
-        let writes = (0..20).map(|i| shop.put(format!("k{i}"), "v").send());
-        for written in join_all(writes).await {
-            assert_eq!(written.expect("written").pair.version.0, 7);
+        for written in put_many(&shop, 20).await {
+            assert_eq!(written.pair.version.0, 7);
         }
         let (mut lost, mut kept) = (sequences(&first), sequences(&second));
         lost.sort_unstable();
@@ -112,10 +134,9 @@ async fn a_server_that_dies_is_replaced_by_the_next_copy_under_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_ends_as_unknown_with_the_id_to_ask_again() {
-    for settings in both_ways(impatient()) {
-        let silent = Fake::start().await;
-        silent.route(route(1, &[1], &[&silent], &[]));
+async fn silent_server_gives_outcome_unknown_with_the_id_for_a_retry() {
+    for settings in both_transports(short_attempts()) {
+        let silent = Fake::start_alone().await;
         let shop = connect(&silent, settings.clone()).await.namespace("shop");
         let error = shop
             .put("a", "1")
@@ -127,10 +148,10 @@ async fn a_server_that_never_answers_ends_as_unknown_with_the_id_to_ask_again() 
         };
         let id = request_id.expect("a write has an id");
         assert_eq!(error.class(), Class::Unknown);
-        let asked = sequences(&silent);
+        let attempts = sequences(&silent);
         assert!(
-            asked.len() > 1 && asked.iter().all(|s| *s == id.sequence.0),
-            "{asked:?}"
+            attempts.len() > 1 && attempts.iter().all(|s| *s == id.sequence.0),
+            "{attempts:?}"
         );
         assert_eq!(shop.session().answered_upto(), 0, "the request stays open");
 
@@ -142,7 +163,7 @@ async fn a_server_that_never_answers_ends_as_unknown_with_the_id_to_ask_again() 
 }
 
 #[tokio::test]
-async fn when_nobody_listens_the_request_certainly_did_not_run() {
+async fn refused_connection_means_the_request_did_not_run() {
     let seed = Fake::start().await;
     let gone = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
@@ -153,11 +174,7 @@ async fn when_nobody_listens_the_request_certainly_did_not_run() {
     nowhere.nodes[0].address = address;
     seed.route(nowhere);
     let shop = connect(&seed, quick()).await.namespace("shop");
-    for transport in [Transport::Stream, Transport::Unary] {
-        let settings = Settings {
-            transport,
-            ..quick()
-        };
+    for settings in both_transports(quick()) {
         let shop = connect(&seed, settings).await.namespace("shop");
         let write = shop.put("a", "1").deadline(Duration::from_millis(100));
         let error = write.await.expect_err("nobody there");
@@ -171,8 +188,8 @@ async fn when_nobody_listens_the_request_certainly_did_not_run() {
 }
 
 #[tokio::test]
-async fn exhausted_copies_lead_to_the_managers_and_their_list_is_used() {
-    for settings in both_ways(quick()) {
+async fn client_fetches_the_route_from_the_managers_after_all_replicas_fail() {
+    for settings in both_transports(quick()) {
         let (node, new, manager) = (
             Fake::start().await,
             Fake::start().await,
@@ -185,10 +202,7 @@ async fn exhausted_copies_lead_to_the_managers_and_their_list_is_used() {
         node.on_execute(|_| Reply::Fail(Failure::no(Reason::NoLease, "none at the moment")));
         new.on_execute(|_| Reply::Answer(applied(1)));
         let shop = connect(&node, settings.clone()).await.namespace("shop");
-        let writes = (0..50).map(|i| shop.put(format!("k{i}"), "v").send());
-        for written in join_all(writes).await {
-            written.expect("written");
-        }
+        put_many(&shop, 50).await;
         assert_eq!(
             manager.seen(|seen| seen.routes),
             1,
@@ -208,9 +222,9 @@ async fn exhausted_copies_lead_to_the_managers_and_their_list_is_used() {
 async fn a_change_of_the_route_ends_the_wait_of_a_request() {
     let (old, new) = (Fake::start().await, Fake::start().await);
     old.route(route(1, &[1], &[&old], &[]));
-    let (told, after) = (old.clone(), route(2, &[2], &[&old, &new], &[]));
+    let (server, after) = (old.clone(), route(2, &[2], &[&old, &new], &[]));
     old.on_execute(move |_| {
-        told.push_route(after.clone());
+        server.push_route(after.clone());
         Reply::Fail(Failure::no(Reason::NoLease, "none at the moment"))
     });
     new.on_execute(|_| Reply::Answer(applied(1)));
@@ -234,8 +248,7 @@ async fn a_change_of_the_route_ends_the_wait_of_a_request() {
 
 #[tokio::test]
 async fn an_error_is_certain_only_if_no_earlier_write_under_the_id_can_have_run() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
+    let server = Fake::start_alone().await;
     let client = connect(&server, quick()).await;
     let shop = client.namespace("shop");
     let class = async |id, failure: Failure| {
@@ -245,7 +258,7 @@ async fn an_error_is_certain_only_if_no_earlier_write_under_the_id_can_have_run(
     };
     let no = |reason| Failure::no(reason, "x");
 
-    // This session made the id, and knows every write under it.
+    // This session created the id, so it knows every attempt that used it.
     let own = client.session().next_request_id();
     assert_eq!(
         class(own, no(Reason::PermissionDenied)).await,
@@ -289,10 +302,9 @@ async fn an_error_is_certain_only_if_no_earlier_write_under_the_id_can_have_run(
 }
 
 #[tokio::test]
-async fn invalid_is_told_at_once_and_never_sent_twice() {
-    for settings in both_ways(quick()) {
-        let server = Fake::start().await;
-        server.route(route(1, &[1], &[&server], &[]));
+async fn invalid_request_fails_at_once_without_a_retry() {
+    for settings in both_transports(quick()) {
+        let server = Fake::start_alone().await;
         server.on_execute(|_| Reply::Fail(Failure::no(Reason::RequestIdReused, "other content")));
         let shop = connect(&server, settings.clone()).await.namespace("shop");
         let error = shop.put("a", "1").await.expect_err("refused");
@@ -316,32 +328,25 @@ async fn invalid_is_told_at_once_and_never_sent_twice() {
 }
 
 #[tokio::test]
-async fn what_waits_goes_out_as_one_message() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
-    server.on_execute(|_| Reply::Answer(applied(1)));
+async fn queued_requests_are_batched() {
+    let server = server_applying_at(1).await;
     let shop = connect(&server, quick()).await.namespace("shop");
-    let writes = (0..500).map(|i| shop.put(format!("k{i}"), "v").send());
-    for written in join_all(writes).await {
-        written.expect("written");
-    }
+    put_many(&shop, 500).await;
     let batches = server.seen(|seen| seen.batches.clone());
     assert_eq!(batches.iter().sum::<usize>(), 500);
-    // How the runtime takes turns decides the number; one by one it would be 500.
+    // The number depends on task scheduling. Without batching it would be 500.
     assert!(batches.len() <= 50, "gathered: {batches:?}");
 }
 
 #[tokio::test]
-async fn a_message_stays_inside_its_bounds() {
+async fn batches_respect_their_limits() {
     let settings = Settings {
         batch_max: 10,
         batch_bytes_max: 4_000,
         ..quick()
     };
-    for (bytes, most) in [(1, 10), (1_500, 2), (100_000, 1)] {
-        let server = Fake::start().await;
-        server.route(route(1, &[1], &[&server], &[]));
-        server.on_execute(|_| Reply::Answer(applied(1)));
+    for (bytes, largest) in [(1, 10), (1_500, 2), (100_000, 1)] {
+        let server = server_applying_at(1).await;
         let shop = connect(&server, settings.clone()).await.namespace("shop");
         let writes = (0..40).map(|i| shop.put(format!("k{i}"), vec![0; bytes]).send());
         for written in join_all(writes).await {
@@ -351,7 +356,7 @@ async fn a_message_stays_inside_its_bounds() {
         assert_eq!(batches.iter().sum::<usize>(), 40);
         assert_eq!(
             batches.iter().max(),
-            Some(&most),
+            Some(&largest),
             "{bytes} bytes each: {batches:?}"
         );
     }
@@ -359,19 +364,15 @@ async fn a_message_stays_inside_its_bounds() {
 
 #[tokio::test]
 async fn no_more_than_the_bound_is_in_flight() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
+    let server = Fake::start_alone().await;
     server.on_execute(|_| Reply::HoldUntil(4, applied(1)));
     let settings = Settings {
         in_flight_max: 4,
         ..quick()
     };
     let shop = connect(&server, settings).await.namespace("shop");
-    let writes = (0..40).map(|i| shop.put(format!("k{i}"), "v").send());
-    for written in join_all(writes).await {
-        written.expect("written");
-    }
-    assert_eq!(server.seen(|seen| seen.most_open), 4);
+    put_many(&shop, 40).await;
+    assert_eq!(server.seen(|seen| seen.in_flight_max), 4);
     assert_eq!(
         server.seen(|seen| seen.executes.len()),
         40,
@@ -380,10 +381,9 @@ async fn no_more_than_the_bound_is_in_flight() {
 }
 
 #[tokio::test]
-async fn a_client_id_from_the_future_is_made_again_from_the_tables_time() {
-    for settings in both_ways(quick()) {
-        let server = Fake::start().await;
-        server.route(route(1, &[1], &[&server], &[]));
+async fn future_dated_client_id_is_replaced_using_the_table_time() {
+    for settings in both_transports(quick()) {
+        let server = Fake::start_alone().await;
         let table_time_ms = 1_600_000_000_000_u64;
         server.on_execute(move |request| {
             let id = request.request_id.clone().unwrap_or_default();
@@ -396,11 +396,8 @@ async fn a_client_id_from_the_future_is_made_again_from_the_tables_time() {
         });
         let client = connect(&server, settings.clone()).await;
         let shop = client.namespace("shop");
-        let writes = (0..10).map(|i| shop.put(format!("k{i}"), "v").send());
-        let mut ids = Vec::new();
-        for written in join_all(writes).await {
-            ids.push(written.expect("written").request_id);
-        }
+        let writes = put_many(&shop, 10).await;
+        let mut ids: Vec<_> = writes.iter().map(|write| write.request_id).collect();
         ids.sort_unstable();
         ids.dedup();
         assert_eq!(ids.len(), 10);
@@ -409,7 +406,8 @@ async fn a_client_id_from_the_future_is_made_again_from_the_tables_time() {
             "one new id for all"
         );
         assert_eq!(shop.session().answered_upto(), 10);
-        // What was learned once holds for every later session: a caller may choose ids of it, and those are never replaced.
+        // Later sessions use the learned time too. They must, because request ids that the caller chooses are never
+        // replaced.
         let dated_ms = client.new_session().client_id().unix_ms();
         assert!((table_time_ms..table_time_ms + 3_600_000).contains(&dated_ms));
 
@@ -431,9 +429,8 @@ async fn a_client_id_from_the_future_is_made_again_from_the_tables_time() {
 
 #[tokio::test]
 async fn a_dropped_call_leaves_no_open_request_behind() {
-    for settings in both_ways(quick()) {
-        let server = Fake::start().await;
-        server.route(route(1, &[1], &[&server], &[]));
+    for settings in both_transports(quick()) {
+        let server = Fake::start_alone().await;
         let answer = Arc::new(AtomicBool::new(false));
         let gate = answer.clone();
         server.on_execute(move |_| match gate.load(Ordering::SeqCst) {
@@ -451,12 +448,11 @@ async fn a_dropped_call_leaves_no_open_request_behind() {
 }
 
 #[tokio::test]
-async fn a_stream_on_which_everything_seems_late_is_left_for_another() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
+async fn stream_is_replaced_if_all_its_requests_seem_late() {
+    let server = Fake::start_alone().await;
     let here = server.clone();
     server.on_execute(move |_| match here.seen(|seen| seen.streams) {
-        // As when this machine's clock stood still since the stream began.
+        // As if the client's clock had stalled since the stream began.
         1 => Reply::Fail(Failure::no(Reason::DeadlinePassed, "it came late")),
         _ => Reply::Answer(applied(1)),
     });
@@ -466,31 +462,29 @@ async fn a_stream_on_which_everything_seems_late_is_left_for_another() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_dropped_leaves_its_streams() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
-    server.on_execute(|_| Reply::Answer(applied(1)));
+async fn dropping_the_client_closes_its_streams() {
+    let server = server_applying_at(1).await;
     let shop = connect(&server, quick()).await.namespace("shop");
     shop.put("a", "1").await.expect("written");
     drop(shop);
-    let left = async {
-        while server.seen(|seen| seen.streams_left) == 0 {
+    let closed = async {
+        while server.seen(|seen| seen.streams_closed) == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    let patience = Duration::from_secs(60);
-    let ended = tokio::time::timeout(patience, left).await;
-    ended.expect("the stream is still open");
+    let limit = Duration::from_secs(60);
+    let result = tokio::time::timeout(limit, closed).await;
+    result.expect("the stream is still open");
 }
 
-/// Whether somebody can ask is a question, which changes nothing.
+/// Probing whether the primary supports consent is read-only, so a timeout there means that the write did not run.
 #[tokio::test]
-async fn what_needs_consent_waits_for_who_can_ask_no_longer_than_other_writes() {
+async fn consent_probe_uses_the_normal_deadline() {
     let (seed, silent) = (Fake::start().await, TcpListener::bind("127.0.0.1:0"));
     let silent = silent.expect("a free port");
-    let mut told = route(1, &[1], &[&seed], &[]);
-    told.nodes[0].address = silent.local_addr().expect("bound").to_string();
-    seed.route(told);
+    let mut silent_route = route(1, &[1], &[&seed], &[]);
+    silent_route.nodes[0].address = silent.local_addr().expect("bound").to_string();
+    seed.route(silent_route);
     let settings = Settings {
         deadline: Duration::from_millis(500),
         ..quick()
@@ -504,10 +498,8 @@ async fn what_needs_consent_waits_for_who_can_ask_no_longer_than_other_writes() 
 }
 
 #[tokio::test]
-async fn nobody_asks_for_a_deleted_namespace_until_it_is_used_again() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
-    server.on_execute(|_| Reply::Answer(applied(1)));
+async fn route_watch_of_a_deleted_namespace_stops_until_it_is_used_again() {
+    let server = server_applying_at(1).await;
     let backoff = Backoff {
         first: Duration::from_millis(1),
         max: Duration::from_millis(2),
@@ -519,59 +511,49 @@ async fn nobody_asks_for_a_deleted_namespace_until_it_is_used_again() {
     };
     let shop = connect(&server, settings).await.namespace("shop");
     shop.put("a", "1").await.expect("written");
-    let watches = || server.seen(|seen| seen.route_watches);
-    while watches() == 0 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait_for_route_watches(&server, 1).await;
     server.delete_namespace(true);
-    while watches() < 4 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    // Fifty times as long as it would wait for the next try.
+    wait_for_route_watches(&server, 4).await;
+    // Fifty times the retry backoff.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(watches(), 4, "the first, and three that were refused");
+    let watches = server.seen(|seen| seen.route_watches);
+    assert_eq!(watches, 4, "the first, and three that were refused");
     let error = shop.put("a", "2").await.expect_err("it is deleted");
     assert_eq!(error.class(), Class::NotFound);
     server.delete_namespace(false);
     shop.put("a", "3").await.expect("made again");
-    while watches() < 5 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait_for_route_watches(&server, 5).await;
 }
 
-/// Far more than a client remembers without need.
-fn name_many_namespaces(client: &Client) {
+/// Opens far more namespaces than the client caches unused.
+fn open_many_namespaces(client: &Client) {
     for number in 0..1_000 {
         client.namespace(&format!("other-{number}"));
     }
 }
 
 #[tokio::test]
-async fn a_route_that_nobody_uses_is_let_go_and_what_the_session_saw_is_not() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
-    server.on_execute(|_| Reply::Answer(applied(7)));
+async fn unused_route_is_evicted_but_the_session_token_is_kept() {
+    let server = server_applying_at(7).await;
     let client = connect(&server, quick()).await;
-    let asked = || server.seen(|seen| seen.routes);
+    let route_requests = || server.seen(|seen| seen.routes);
     let shop = client.namespace("shop");
     shop.put("a", "1").await.expect("written");
-    let first = asked();
-    name_many_namespaces(&client);
+    let first = route_requests();
+    open_many_namespaces(&client);
     client.namespace("shop").route().await.expect("a route");
-    assert_eq!(asked(), first, "it is in use");
+    assert_eq!(route_requests(), first, "it is in use");
     drop(shop);
-    name_many_namespaces(&client);
+    open_many_namespaces(&client);
     let shop = client.namespace("shop");
     shop.route().await.expect("a route");
-    assert_eq!(asked(), first + 1, "it was let go");
+    assert_eq!(route_requests(), first + 1, "it was let go");
     assert_eq!(shop.token(0), LogPosition::new(1, 7));
 }
 
 #[tokio::test]
-async fn what_a_session_saw_of_a_deleted_namespace_is_let_go() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
-    server.on_execute(|_| Reply::Answer(applied(7)));
+async fn session_token_of_a_deleted_namespace_is_evicted() {
+    let server = server_applying_at(7).await;
     let settings = Settings {
         watch_routes: true,
         ..quick()
@@ -579,16 +561,14 @@ async fn what_a_session_saw_of_a_deleted_namespace_is_let_go() {
     let client = connect(&server, settings).await;
     let shop = client.namespace("shop");
     shop.put("a", "1").await.expect("written");
-    while server.seen(|seen| seen.route_watches) == 0 {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait_for_route_watches(&server, 1).await;
     server.delete_namespace(true);
-    // The route is given until the client knows that the namespace is gone.
+    // The cached route is returned until the client learns that the namespace is gone.
     while shop.route().await.is_ok() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(shop.token(0), LogPosition::new(1, 7));
     drop(shop);
-    name_many_namespaces(&client);
+    open_many_namespaces(&client);
     assert_eq!(client.namespace("shop").token(0), LogPosition::ZERO);
 }

@@ -1,8 +1,10 @@
-//! A subscriber that is stopped before it has shown anything: it says goodbye, and refuses nothing that it did not look at.
+//! A subscriber that is stopped before it has a valid state must deregister, and must not refuse an update that it has
+//! not checked. An *open update* is a write that waits for the subscribers' consent. To *leave* is to deregister.
 #![cfg(feature = "subscriber")]
 
 use std::pin::Pin;
 use std::sync::Mutex;
+// `plain` is the blocking channel, for the synchronous check callback.
 use std::sync::mpsc as plain;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -13,19 +15,19 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_client::Subscription;
 use understudy_client::v1::distribution_server::{Distribution, DistributionServer};
-use understudy_client::v1::subscribe_request::{Answer, Kind as Said};
+use understudy_client::v1::subscribe_request::{Answer, Kind as RequestKind};
 use understudy_client::v1::subscribe_response::{Begun, Kind, Offer, Standing, Update};
 use understudy_client::v1::{self, SubscribeRequest, SubscribeResponse};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Tells a state and an open update, and what one subscriber says until it leaves.
-struct Told(Mutex<Option<oneshot::Sender<Vec<Answer>>>>);
+/// A server that sends a state and an open update, and collects one subscriber's answers until it leaves.
+struct FakeDistribution(Mutex<Option<oneshot::Sender<Vec<Answer>>>>);
 
 type Messages = Pin<Box<dyn Stream<Item = Result<SubscribeResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Distribution for Told {
+impl Distribution for FakeDistribution {
     type SubscribeStream = Messages;
 
     async fn subscribe(
@@ -39,6 +41,8 @@ impl Distribution for Told {
             pair: at(version),
             components: Vec::new(),
         };
+        // `Begun` accepts the stream. `Update` is a full (`whole`) state at the log position `through`. `Offer` is an
+        // open update, with `left_ms` remaining until its deadline.
         let begun = Begun {
             cluster_id: vec![3; 16].into(),
             namespace_id: 9,
@@ -60,29 +64,32 @@ impl Distribution for Told {
             objects: vec![object(2)],
             ..Offer::default()
         };
-        let tell = |kind| SubscribeResponse { kind: Some(kind) };
+        let message = |kind| SubscribeResponse { kind: Some(kind) };
         for kind in [Kind::Begun(begun), Kind::Update(update), Kind::Offer(offer)] {
-            out.try_send(Ok(tell(kind))).expect("there is room");
+            out.try_send(Ok(message(kind))).expect("there is room");
         }
+        // `left` passes the collected answers to the test when the subscriber leaves.
         let left = self.0.lock().unwrap().take();
         tokio::spawn(async move {
-            let (mut said, mut answers) = (request.into_inner(), Vec::new());
-            while let Some(Ok(SubscribeRequest { kind: Some(kind) })) = said.next().await {
+            let (mut requests, mut answers) = (request.into_inner(), Vec::new());
+            while let Some(Ok(SubscribeRequest { kind: Some(kind) })) = requests.next().await {
                 let report = match kind {
-                    Said::Report(report) => report,
-                    Said::Answer(answer) => {
+                    RequestKind::Report(report) => report,
+                    RequestKind::Answer(answer) => {
                         answers.push(answer);
                         continue;
                     }
                     _ => continue,
                 };
+                // `Standing` is the response to a report: all changes up to `through` have been sent.
                 let standing = Standing {
                     tag: report.tag,
                     through: at(1),
                     age_ms: Some(0),
                 };
-                let _ = out.send(Ok(tell(Kind::Standing(standing)))).await;
+                let _ = out.send(Ok(message(Kind::Standing(standing)))).await;
                 if report.leaves {
+                    // The subscriber opens only one stream, and the test still holds the receiver.
                     let left = left.expect("it comes once");
                     left.send(answers).expect("somebody waits");
                     return;
@@ -108,31 +115,34 @@ impl Distribution for Told {
 }
 
 #[tokio::test]
-async fn who_is_stopped_before_a_first_good_state_says_goodbye_and_refuses_nothing() {
+async fn subscriber_stopped_before_its_first_state_leaves_without_refusing() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
+    // The server sends on `leave` when the subscriber deregisters, and the test receives on `left`.
     let (leave, left) = oneshot::channel();
-    let server = DistributionServer::new(Told(Mutex::new(Some(leave))));
+    let server = DistributionServer::new(FakeDistribution(Mutex::new(Some(leave))));
     let server = Server::builder().add_service(server);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    // It rejects the state, and is stopped while it looks at the update.
-    let (looks, looked) = oneshot::channel();
-    let (go_on, waits) = plain::channel::<()>();
-    let looks = Mutex::new(Some(looks));
+    // The subscriber rejects the state, and is stopped while it checks the update: the check sends on `check_started`,
+    // whose receiver is the stop signal, and then blocks until `release` is dropped.
+    let (check_started, stop) = oneshot::channel();
+    let (release, released) = plain::channel::<()>();
+    let check_started = Mutex::new(Some(check_started));
     let subscription = Subscription::to("config", [address]).check(move |next| {
         if next.is_open() {
-            if let Some(looks) = looks.lock().unwrap().take() {
-                let _ = looks.send(());
+            if let Some(check_started) = check_started.lock().unwrap().take() {
+                let _ = check_started.send(());
             }
-            let _ = waits.recv();
+            let _ = released.recv();
         }
         Err("it is not what this application wants")
     });
-    let started = subscription.start_until(|_| {}, looked);
+    let started = subscription.start_until(|_| {}, stop);
+    // The start must return without a state, and the subscriber must deregister without having voted on the update.
     let started = timeout(LIMIT, started).await.expect("it ends").unwrap();
     assert!(started.is_none());
     let answers = timeout(LIMIT, left).await.expect("it says so").unwrap();
     assert_eq!(answers, [], "it said nothing of the update yet");
-    drop(go_on);
+    drop(release);
 }

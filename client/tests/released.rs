@@ -1,8 +1,9 @@
-//! A program that uses every function and type of the client as they were released. That it compiles is the test: who
-//! wrote one like it does not have to change it. A name may move on when the old one stays as an alias.
+//! A program that uses every released function and type of the client. The test is that it compiles, so that users'
+//! programs keep compiling. An item may be renamed if the old name stays as an alias.
 //!
-//! The messages of `v1` are made from their defaults, so they may get further fields. `Settings` may not, because programs
-//! list all of its fields. Enums that are not `non_exhaustive` may get no further variant, because programs match on them.
+//! The messages of `v1` are built from their defaults, so they may get further fields. `Settings` may not, because
+//! programs list all of its fields. Enums that are not `non_exhaustive` may get no further variant, because programs
+//! match on them.
 
 #![cfg(feature = "grpc")]
 
@@ -73,9 +74,9 @@ async fn a_subscriber_compiles_and_runs() {
         deadline: Duration::from_millis(50),
         ..Settings::default()
     };
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let config = Subscription::to("config", ["127.0.0.1:1"]).scope(["host/a/", "all/"]);
-    let config = config.name("a").cache(folder.path()).fresh();
+    let config = config.name("a").cache(dir.path()).fresh();
     let config = config.settings(settings);
     let config = config.check(|next: &Values| next.parse::<u32>("threads").map(drop));
     let ended = match config.start().await {
@@ -167,8 +168,8 @@ async fn objects(client: &Client) -> Result<(), Error> {
         return Ok(());
     };
     let _: (Vec<Object>, Bytes) = (objects, token);
-    is_stream::<Page>(shop.scan().pages());
-    is_stream::<Object>(shop.scan().objects());
+    assert_stream::<Page>(shop.scan().pages());
+    assert_stream::<Object>(shop.scan().objects());
 
     let _: Arc<Route> = shop.route().await?;
     let _: Pair = shop.token(0);
@@ -278,7 +279,7 @@ async fn log_and_watches(shop: &Namespace, id: RequestId) -> Result<(), Error> {
         }
         Some(LogEvent::Gap { first_version: _ } | LogEvent::Progress { through: _ }) | None => {}
     }
-    is_stream::<LogEvent>(log.into_stream());
+    assert_stream::<LogEvent>(log.into_stream());
 
     let mut watch: Watch = shop.watch("a").after(0, Pair::ZERO);
     let _: &BTreeMap<u32, Pair> = watch.positions();
@@ -299,7 +300,7 @@ async fn log_and_watches(shop: &Namespace, id: RequestId) -> Result<(), Error> {
             let _: BTreeMap<u32, Pair> = positions;
         }
     }
-    is_stream::<Event>(watch.into_stream());
+    assert_stream::<Event>(watch.into_stream());
 
     let look_up: LookUp = shop.outcome(id).shard(0);
     let traces: Traces = look_up.await?;
@@ -398,7 +399,7 @@ async fn names(naming: Naming) -> Result<(), Error> {
         }
         NamingEvent::Gap { first: _ } => {}
     }
-    is_stream::<NamingEvent>(watch.into_stream());
+    assert_stream::<NamingEvent>(watch.into_stream());
     Ok(())
 }
 
@@ -431,7 +432,7 @@ async fn cluster(cluster: Cluster) -> Result<(), Error> {
     Ok(())
 }
 
-fn is_stream<T>(_: impl Stream<Item = Result<T, Error>> + Send) {}
+fn assert_stream<T>(_: impl Stream<Item = Result<T, Error>> + Send) {}
 
 fn what_went_wrong(error: &Error) -> &'static str {
     match error {

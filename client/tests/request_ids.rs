@@ -1,13 +1,14 @@
-//! Request ids and marks: against a plain set, over many orders of answers.
+//! Tests request ids, and compares `Marks` (the record of answered requests) with a plain set over many response
+//! orders.
 
 use std::collections::BTreeSet;
 use understudy_client::request_ids::{Marks, RequestIds};
 use understudy_client::{ClientId, RequestId, Sequence};
 
-/// A small generator, so that the test needs no crate and repeats itself.
-struct Numbers(u64);
+/// A small deterministic random generator, so that the test needs no dependency.
+struct Lcg(u64);
 
-impl Numbers {
+impl Lcg {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self
             .0
@@ -18,12 +19,12 @@ impl Numbers {
 }
 
 #[test]
-fn marks_are_the_longest_answered_beginning_in_any_order() {
+fn marks_track_the_longest_answered_prefix_in_any_order() {
     for seed in 0..200 {
-        let mut numbers = Numbers(seed);
+        let mut rng = Lcg(seed);
         let (mut marks, mut model) = (Marks::default(), BTreeSet::new());
         for _ in 0..150 {
-            let number = 1 + numbers.below(60);
+            let number = 1 + rng.below(60);
             marks.answer(number);
             model.insert(number);
             let upto = (1..).take_while(|n| model.contains(n)).last().unwrap_or(0);
@@ -36,7 +37,7 @@ fn marks_are_the_longest_answered_beginning_in_any_order() {
 }
 
 #[test]
-fn numbers_are_never_given_twice_and_start_at_one() {
+fn sequence_numbers_are_unique_and_start_at_one() {
     let client = ClientId::from_parts(5, 5);
     let mut ids = RequestIds::new(client);
     let first = ids.take();
@@ -48,7 +49,7 @@ fn numbers_are_never_given_twice_and_start_at_one() {
 }
 
 #[test]
-fn an_open_request_holds_the_mark_and_a_strangers_answer_moves_nothing() {
+fn open_request_holds_the_mark_and_foreign_ids_do_not_move_it() {
     let mut ids = RequestIds::new(ClientId::from_parts(5, 5));
     let (first, second) = (ids.take(), ids.take());
     ids.answer(second);
@@ -63,7 +64,7 @@ fn an_open_request_holds_the_mark_and_a_strangers_answer_moves_nothing() {
 }
 
 #[test]
-fn a_resumed_client_id_goes_on_and_claims_nothing_about_the_past() {
+fn resumed_client_id_continues_and_reports_nothing_as_answered() {
     let mut ids = RequestIds::resume(ClientId::from_parts(5, 5), 8);
     let id = ids.take();
     assert_eq!(id.sequence, Sequence(8));

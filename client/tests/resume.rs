@@ -1,4 +1,4 @@
-//! Watches, logs, scans and naming calls across breaks: nothing twice, no silent hole.
+//! Tests watches, logs, scans and naming calls across broken connections: no duplicates and no unreported gaps.
 #![cfg(feature = "grpc")]
 
 mod fake;
@@ -25,9 +25,11 @@ async fn client(seeds: &[&Fake]) -> Client {
         .expect("addresses")
 }
 
-async fn shop(server: &Fake, shards: usize) -> Namespace {
-    server.route(route(1, &vec![1; shards], &[server], &[]));
-    client(&[server]).await.namespace("shop")
+async fn start_shop(shards: usize) -> (Fake, Namespace) {
+    let server = Fake::start().await;
+    server.route(route(1, &vec![1; shards], &[&server], &[]));
+    let shop = client(&[&server]).await.namespace("shop");
+    (server, shop)
 }
 
 fn wire(version: u64) -> Option<v1::Pair> {
@@ -45,7 +47,7 @@ fn change(shard: u32, version: u64) -> v1::WatchResponse {
     }
 }
 
-fn told(event: Event) -> String {
+fn describe(event: Event) -> String {
     match event {
         Event::Change(change) => format!("{}:{}", change.shard, change.pair),
         Event::Gap { shard, first } => format!("gap {shard} {first:?}"),
@@ -54,9 +56,8 @@ fn told(event: Event) -> String {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_where_it_broke_and_names_what_it_cannot_know() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 2).await;
+async fn watch_resumes_after_a_break_and_reports_possible_gaps() {
+    let (server, shop) = start_shop(2).await;
     let mut opened = 0;
     server.on_watch(move |_| {
         opened += 1;
@@ -69,26 +70,19 @@ async fn a_watch_goes_on_where_it_broke_and_names_what_it_cannot_know() {
     let mut watch = shop.watch("");
     let mut events = Vec::new();
     for _ in 0..6 {
-        events.push(told(watch.next().await.expect("an event")));
+        events.push(describe(watch.next().await.expect("an event")));
     }
     let expected = ["0:1.1", "0:1.2", "gap 1 None", "0:1.3", "1:1.8", "1:1.9"];
     assert_eq!(events, expected);
     let after = server.seen(|seen| seen.watches[1].after.clone());
-    assert_eq!(
-        after.get(&0),
-        Some(&v1::Pair {
-            epoch: 1,
-            version: 2
-        })
-    );
+    assert_eq!(after.get(&0), wire(2).as_ref());
     assert!(!after.contains_key(&1));
     assert_eq!(watch.positions().get(&1), Some(&LogPosition::new(1, 9)));
 }
 
 #[tokio::test]
-async fn a_gap_of_the_servers_is_passed_on_and_again_after_a_break() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+async fn server_gap_is_reported_and_repeated_after_a_break() {
+    let (server, shop) = start_shop(1).await;
     let mut opened = 0;
     server.on_watch(move |_| {
         opened += 1;
@@ -106,18 +100,14 @@ async fn a_gap_of_the_servers_is_passed_on_and_again_after_a_break() {
         })
     });
     let mut watch = shop.watch("").after(0, LogPosition::new(1, 3));
-    assert_eq!(
-        told(watch.next().await.expect("an event")),
-        "gap 0 Some(1.50)"
-    );
-    assert_eq!(told(watch.next().await.expect("an event")), "gap 0 None");
-    assert_eq!(told(watch.next().await.expect("an event")), "0:1.60");
+    for expected in ["gap 0 Some(1.50)", "gap 0 None", "0:1.60"] {
+        assert_eq!(describe(watch.next().await.expect("an event")), expected);
+    }
 }
 
 #[tokio::test]
-async fn a_watch_on_a_branch_that_was_cut_off_says_so() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+async fn watch_on_a_diverged_position_fails_with_forked() {
+    let (server, shop) = start_shop(1).await;
     server.on_watch(|_| {
         Err(Failure::no(Reason::Forked, "cut off")
             .with("cut", "1.2")
@@ -150,8 +140,7 @@ fn logged(event: Option<LogEvent>) -> u64 {
 
 #[tokio::test]
 async fn the_log_is_followed_over_breaks_with_each_record_once() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+    let (server, shop) = start_shop(1).await;
     let mut opened = 0;
     server.on_follow(move |_| {
         opened += 1;
@@ -167,15 +156,14 @@ async fn the_log_is_followed_over_breaks_with_each_record_once() {
     }
     assert_eq!(log.next().await.expect("the end"), None, "the limit holds");
     assert_eq!(log.cursor(), Some(LogPosition::new(1, 6)));
-    let asked = server.seen(|seen| seen.follows.clone());
-    assert_eq!(asked[1].after, wire(3));
-    assert_eq!((asked[1].limit, asked[2].limit), (3, 2));
+    let requests = server.seen(|seen| seen.follows.clone());
+    assert_eq!(requests[1].after, wire(3));
+    assert_eq!((requests[1].limit, requests[2].limit), (3, 2));
 }
 
 #[tokio::test]
-async fn a_filtered_log_goes_on_where_it_was_looked_through() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+async fn filtered_log_resumes_at_its_progress_position() {
+    let (server, shop) = start_shop(1).await;
     let mut opened = 0;
     server.on_follow(move |_| {
         opened += 1;
@@ -202,17 +190,16 @@ async fn a_filtered_log_goes_on_where_it_was_looked_through() {
     assert_eq!(log.cursor(), Some(LogPosition::new(1, 8)));
     assert_eq!(logged(log.next().await.expect("a record")), 11);
     assert_eq!(log.next().await.expect("the end"), None, "two that fit");
-    let asked = server.seen(|seen| seen.follows.clone());
-    assert_eq!((asked[1].after, asked[1].limit), (wire(8), 1));
-    assert_eq!(asked[1].client_id, vec![7; 16]);
-    assert_eq!(asked[1].key_prefix, "orders/");
-    assert_eq!(asked[1].view(), v1::follow_request::View::Requests);
+    let requests = server.seen(|seen| seen.follows.clone());
+    assert_eq!((requests[1].after, requests[1].limit), (wire(8), 1));
+    assert_eq!(requests[1].client_id, vec![7; 16]);
+    assert_eq!(requests[1].key_prefix, "orders/");
+    assert_eq!(requests[1].view(), v1::follow_request::View::Requests);
 }
 
 #[tokio::test]
-async fn a_log_that_no_longer_reaches_back_is_a_gap_and_a_cut_branch_is_forked() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+async fn compacted_log_is_a_gap_and_diverged_position_is_forked() {
+    let (server, shop) = start_shop(1).await;
     server.on_follow(|request| {
         if request.after.is_none() && request.from_version == 40 {
             return Ok(vec![records(&[40])]);
@@ -236,7 +223,7 @@ async fn a_log_that_no_longer_reaches_back_is_a_gap_and_a_cut_branch_is_forked()
 }
 
 #[tokio::test]
-async fn a_scan_asks_for_a_page_again_elsewhere_and_joins_the_pages() {
+async fn scan_retries_a_page_on_another_replica_and_joins_the_pages() {
     let (down, server) = (Fake::start().await, Fake::start().await);
     server.route(route(1, &[1], &[&down, &server], &[]));
     server.on_scan(|request| {
@@ -276,9 +263,8 @@ async fn a_scan_asks_for_a_page_again_elsewhere_and_joins_the_pages() {
 }
 
 #[tokio::test]
-async fn a_session_scan_asks_for_what_was_seen_and_notes_what_it_saw() {
-    let server = Fake::start().await;
-    server.route(route(1, &[1], &[&server], &[]));
+async fn session_scan_sends_and_updates_its_tokens() {
+    let server = Fake::start_alone().await;
     server.on_scan(|request| {
         let (epoch, version, page_token) = match (request.level(), request.page_token.is_empty()) {
             (v1::ReadLevel::Session, true) => (2, 8, "more"),
@@ -297,13 +283,13 @@ async fn a_session_scan_asks_for_what_was_seen_and_notes_what_it_saw() {
     let mut scan = shop.scan().level(ReadLevel::Session);
     while scan.next_page().await.expect("a page").is_some() {}
     assert_eq!(shop.token(0), understudy_proto::LogPosition::new(2, 9));
-    let asked = server.seen(|seen| {
+    let sent_tokens = server.seen(|seen| {
         let versions = |saw: &v1::SessionTokens| saw.pairs.iter().map(|p| p.version).collect();
         let saw = |scan: &v1::ScanRequest| scan.tokens.get(&0).map_or(Vec::new(), versions);
         seen.scans.iter().map(saw).collect::<Vec<_>>()
     });
-    // The answer that had all of them stands for them.
-    assert_eq!(asked, [vec![], vec![7], vec![8]]);
+    // A response that covers all the tokens sent replaces them.
+    assert_eq!(sent_tokens, [vec![], vec![7], vec![8]]);
 }
 
 #[tokio::test]
@@ -316,10 +302,10 @@ async fn a_binding_follows_the_leader_and_keeps_its_id_after_a_lost_answer() {
             .with("address", &away)
             .into())
     });
-    let mut asked = 0;
+    let mut attempts = 0;
     leader.on_bind(move |_| {
-        asked += 1;
-        if asked == 1 {
+        attempts += 1;
+        if attempts == 1 {
             Err(Status::unknown("lost"))
         } else {
             Ok(5)
@@ -342,8 +328,7 @@ async fn a_binding_follows_the_leader_and_keeps_its_id_after_a_lost_answer() {
 
 #[tokio::test]
 async fn reads_send_their_level_and_the_session_its_token() {
-    let server = Fake::start().await;
-    let shop = shop(&server, 1).await;
+    let (server, shop) = start_shop(1).await;
     server.script(|request| match request {
         stream_item::Kind::Execute(_) => Reply::Answer(fake::applied(9)),
         stream_item::Kind::Read(request) => {

@@ -1,4 +1,4 @@
-//! What the client does after each failure, told as stories: no network, no clock.
+//! Tests the client's retry policy after each kind of failure, without network or clock.
 
 use std::time::Duration;
 use understudy_client::proto::failure::{Applied, Failure, Reason};
@@ -51,24 +51,16 @@ fn shard() -> ShardRoute {
 }
 
 fn write() -> RetryPolicy {
-    RetryPolicy::new(
-        Attempts::new(Some(id()), true),
-        CopyOrder::Primary,
-        BACKOFF,
-        true,
-    )
+    let attempts = Attempts::new(Some(id()), true);
+    RetryPolicy::new(attempts, CopyOrder::Primary, BACKOFF, true)
 }
 
 fn read() -> RetryPolicy {
-    RetryPolicy::new(
-        Attempts::new(None, false),
-        CopyOrder::Primary,
-        BACKOFF,
-        false,
-    )
+    let attempts = Attempts::new(None, false);
+    RetryPolicy::new(attempts, CopyOrder::Primary, BACKOFF, false)
 }
 
-fn ask(node: u64) -> Step {
+fn send_to(node: u64) -> Step {
     Step::Ask {
         node: NodeId(node),
         forward: false,
@@ -91,77 +83,112 @@ fn not_primary(epoch: u64, primary: u64) -> AttemptError {
     AttemptError::Failure(failure)
 }
 
-/// Gives an error to the policy as the client does: the route learns first.
-fn meet(policy: &mut RetryPolicy, route: &mut Route, from: u64, error: AttemptError) -> Step {
-    if let Some(redirect) = error.failure().and_then(Redirect::of) {
-        route.redirect(0, &redirect);
+fn started_write() -> RetryPolicy {
+    let mut policy = write();
+    policy.start(&shard());
+    policy
+}
+
+#[track_caller]
+fn stop_error(step: Step) -> Error {
+    match step {
+        Step::Stop(error) => error,
+        step => panic!("{step:?}"),
     }
-    policy.on_error(NodeId(from), error, &route.shards[0], LEFT, JITTER)
+}
+
+/// A write and the route that its redirects update.
+struct Call {
+    policy: RetryPolicy,
+    route: Route,
+}
+
+impl Call {
+    fn new() -> Call {
+        let (policy, route) = (write(), route());
+        Call { policy, route }
+    }
+
+    fn started() -> Call {
+        let mut call = Call::new();
+        call.start();
+        call
+    }
+
+    fn start(&mut self) -> Step {
+        self.policy.start(&self.route.shards[0])
+    }
+
+    /// Passes an error to the policy as the client does: a redirect updates the route first.
+    fn fail(&mut self, from: u64, error: AttemptError) -> Step {
+        if let Some(redirect) = error.failure().and_then(Redirect::of) {
+            self.route.redirect(0, &redirect);
+        }
+        let (from, shard) = (NodeId(from), &self.route.shards[0]);
+        self.policy.on_error(from, error, shard, LEFT, JITTER)
+    }
+
+    fn managers_answer(&mut self, jitter: u32) -> Step {
+        let shard = &self.route.shards[0];
+        self.policy.on_managers(Ok(()), shard, LEFT, jitter)
+    }
 }
 
 #[test]
-fn a_round_asks_the_cached_copies_in_their_order_and_then_the_managers() {
-    let (mut policy, mut route) = (write(), route());
-    assert_eq!(policy.start(&route.shards[0]), ask(1));
-    assert_eq!(meet(&mut policy, &mut route, 1, lost()), ask(2));
-    assert_eq!(
-        meet(&mut policy, &mut route, 2, no(Reason::NoPrimary)),
-        ask(3)
-    );
-    let end = meet(&mut policy, &mut route, 3, no(Reason::Stopping));
+fn round_tries_the_cached_replicas_in_order_and_then_the_managers() {
+    let mut call = Call::new();
+    assert_eq!(call.start(), send_to(1));
+    assert_eq!(call.fail(1, lost()), send_to(2));
+    assert_eq!(call.fail(2, no(Reason::NoPrimary)), send_to(3));
+    let end = call.fail(3, no(Reason::Stopping));
     assert_eq!(end, Step::AskManagers);
 }
 
 #[test]
-fn the_order_goes_on_after_the_primary_wherever_it_stands() {
-    let mut route = route();
+fn order_continues_after_the_primary_and_wraps_around() {
+    let mut call = Call::new();
     let redirect = Redirect {
         epoch: Epoch(6),
         primary: Some(NodeId(2)),
         address: None,
     };
-    assert!(route.redirect(0, &redirect));
-    let mut policy = write();
-    assert_eq!(policy.start(&route.shards[0]), ask(2));
-    assert_eq!(meet(&mut policy, &mut route, 2, lost()), ask(3));
-    assert_eq!(meet(&mut policy, &mut route, 3, lost()), ask(1));
+    assert!(call.route.redirect(0, &redirect));
+    assert_eq!(call.start(), send_to(2));
+    assert_eq!(call.fail(2, lost()), send_to(3));
+    assert_eq!(call.fail(3, lost()), send_to(1));
 }
 
 #[test]
 fn a_redirect_is_followed_also_to_a_node_that_no_list_names() {
-    let (mut policy, mut route) = (write(), route());
-    policy.start(&route.shards[0]);
-    assert_eq!(meet(&mut policy, &mut route, 1, not_primary(6, 4)), ask(4));
-    assert_eq!(route.shards[0].primary, Some(NodeId(4)));
+    let mut call = Call::started();
+    assert_eq!(call.fail(1, not_primary(6, 4)), send_to(4));
+    assert_eq!(call.route.shards[0].primary, Some(NodeId(4)));
 }
 
 #[test]
 fn a_redirect_to_a_node_that_just_failed_is_not_followed() {
-    let (mut policy, mut route) = (write(), route());
-    policy.start(&route.shards[0]);
-    assert_eq!(meet(&mut policy, &mut route, 1, lost()), ask(2));
-    // Node 2 still believes in node 1.
-    assert_eq!(meet(&mut policy, &mut route, 2, not_primary(5, 1)), ask(3));
-    // Node 3 knows that node 1 was made primary again: worth asking.
-    assert_eq!(meet(&mut policy, &mut route, 3, not_primary(6, 1)), ask(1));
+    let mut call = Call::started();
+    assert_eq!(call.fail(1, lost()), send_to(2));
+    // Node 2 still thinks that node 1 is primary.
+    assert_eq!(call.fail(2, not_primary(5, 1)), send_to(3));
+    // Node 3 knows that node 1 is primary of a newer epoch, so node 1 is tried again.
+    assert_eq!(call.fail(3, not_primary(6, 1)), send_to(1));
 }
 
 #[test]
-fn a_redirect_into_the_past_is_not_followed() {
-    let (mut policy, mut route) = (write(), route());
-    policy.start(&route.shards[0]);
-    assert_eq!(meet(&mut policy, &mut route, 1, not_primary(4, 3)), ask(2));
-    assert_eq!(route.shards[0].epoch, Epoch(5));
+fn redirect_to_an_older_epoch_is_not_followed() {
+    let mut call = Call::started();
+    assert_eq!(call.fail(1, not_primary(4, 3)), send_to(2));
+    assert_eq!(call.route.shards[0].epoch, Epoch(5));
 }
 
 #[test]
-fn servers_that_name_each_other_do_not_catch_a_client() {
-    let (mut policy, mut route) = (write(), route());
-    policy.start(&route.shards[0]);
+fn redirect_loop_ends() {
+    let mut call = Call::started();
     let mut from = 1;
     for epoch in 6..100 {
         let to = 3 - from;
-        match meet(&mut policy, &mut route, from, not_primary(epoch, to)) {
+        match call.fail(from, not_primary(epoch, to)) {
             Step::Ask { node, .. } => from = node.0,
             step => {
                 assert_eq!(step, Step::AskManagers);
@@ -169,10 +196,7 @@ fn servers_that_name_each_other_do_not_catch_a_client() {
             }
         }
         if from == 3 {
-            assert_eq!(
-                meet(&mut policy, &mut route, 3, not_primary(epoch, 3)),
-                Step::AskManagers
-            );
+            assert_eq!(call.fail(3, not_primary(epoch, 3)), Step::AskManagers);
             return;
         }
     }
@@ -181,38 +205,37 @@ fn servers_that_name_each_other_do_not_catch_a_client() {
 
 #[test]
 fn a_newer_epoch_from_the_managers_begins_a_round_at_once() {
-    let (mut policy, mut route) = (write(), route());
-    policy.start(&route.shards[0]);
+    let mut call = Call::started();
     for from in 1..=3 {
-        meet(&mut policy, &mut route, from, lost());
+        call.fail(from, lost());
     }
-    route.shards[0].epoch = Epoch(6);
-    route.shards[0].primary = Some(NodeId(3));
-    let step = policy.on_managers(Ok(()), &route.shards[0], LEFT, JITTER);
-    assert_eq!(step, ask(3));
+    call.route.shards[0].epoch = Epoch(6);
+    call.route.shards[0].primary = Some(NodeId(3));
+    let step = call.managers_answer(JITTER);
+    assert_eq!(step, send_to(3));
 }
 
 #[test]
-fn without_news_it_waits_longer_each_time_and_lets_others_pass_it_on() {
-    let (mut policy, mut route) = (write(), route());
+fn without_a_new_route_backoff_grows_and_forwarding_is_allowed() {
+    let mut call = Call::new();
     let mut waits = Vec::new();
     for _ in 0..8 {
-        policy.start(&route.shards[0]);
+        call.start();
         for from in 1..=3 {
-            meet(&mut policy, &mut route, from, no(Reason::NoLease));
+            call.fail(from, no(Reason::NoLease));
         }
-        match policy.on_managers(Ok(()), &route.shards[0], LEFT, u32::MAX) {
+        match call.managers_answer(u32::MAX) {
             Step::Wait(pause) => waits.push(pause.as_millis()),
             step => panic!("{step:?}"),
         }
     }
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 500, 500]);
-    assert_eq!(policy.start(&route.shards[0]), ask(1));
+    assert_eq!(call.start(), send_to(1));
     let forwarded = Step::Ask {
         node: NodeId(2),
         forward: true,
     };
-    assert_eq!(meet(&mut policy, &mut route, 1, lost()), forwarded);
+    assert_eq!(call.fail(1, lost()), forwarded);
 }
 
 #[test]
@@ -223,14 +246,13 @@ fn jitter_moves_a_wait_inside_its_upper_half() {
 }
 
 #[test]
-fn an_overloaded_primary_is_given_time_and_nobody_else_is_bothered() {
-    // So is one where another update waits for its subscribers.
+fn overloaded_primary_is_retried_after_a_wait() {
+    // The same applies if another update is waiting for its subscribers' consent.
     for reason in [Reason::Overloaded, Reason::AwaitsConsent] {
-        let (mut policy, mut route) = (write(), route());
-        policy.start(&route.shards[0]);
-        let step = meet(&mut policy, &mut route, 1, no(reason));
+        let mut call = Call::started();
+        let step = call.fail(1, no(reason));
         assert_eq!(step, Step::Wait(Duration::from_millis(5)));
-        assert_eq!(policy.start(&route.shards[0]), ask(1));
+        assert_eq!(call.start(), send_to(1));
     }
 }
 
@@ -242,26 +264,20 @@ fn wrong_input_stops_at_once_even_after_a_lost_attempt() {
         Reason::CrossShard,
         Reason::RequestIdReused,
     ] {
-        let (mut policy, mut route) = (write(), route());
-        policy.start(&route.shards[0]);
-        meet(&mut policy, &mut route, 1, lost());
-        match meet(&mut policy, &mut route, 2, no(reason)) {
-            Step::Stop(error) => assert_eq!(error.class(), Class::Invalid),
-            step => panic!("{step:?}"),
-        }
+        let mut call = Call::started();
+        call.fail(1, lost());
+        let step = call.fail(2, no(reason));
+        assert_eq!(stop_error(step).class(), Class::Invalid);
     }
 }
 
 #[test]
-fn once_an_attempt_may_have_run_the_end_is_unknown_and_bears_the_id() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+fn after_an_ambiguous_attempt_the_error_is_unknown_and_has_the_id() {
+    let (mut policy, shard) = (started_write(), shard());
     policy.on_error(NodeId(1), lost(), &shard, LEFT, JITTER);
     let full = no(Reason::StorageFull);
     let step = policy.on_error(NodeId(2), full.clone(), &shard, Duration::ZERO, JITTER);
-    let Step::Stop(error) = step else {
-        panic!("{step:?}");
-    };
+    let error = stop_error(step);
     let unknown = Error::OutcomeUnknown {
         request_id: Some(id()),
         last: full,
@@ -279,18 +295,10 @@ fn a_refusal_that_depends_on_state_is_certain_only_for_the_first_attempt() {
             (no(Reason::NoLease), Class::Invalid),
             (lost(), Class::Unknown),
         ] {
-            let (mut policy, mut route) = (write(), route());
-            policy.start(&route.shards[0]);
-            meet(&mut policy, &mut route, 1, earlier);
-            match meet(
-                &mut policy,
-                &mut route,
-                2,
-                AttemptError::Failure(refused.clone()),
-            ) {
-                Step::Stop(error) => assert_eq!(error.class(), class),
-                step => panic!("{step:?}"),
-            }
+            let mut call = Call::started();
+            call.fail(1, earlier);
+            let step = call.fail(2, AttemptError::Failure(refused.clone()));
+            assert_eq!(stop_error(step).class(), class);
         }
     }
 }
@@ -298,8 +306,7 @@ fn a_refusal_that_depends_on_state_is_certain_only_for_the_first_attempt() {
 #[test]
 fn unknown_from_a_server_is_never_reported_as_no() {
     for reason in Reason::ALL {
-        let (mut policy, shard) = (write(), shard());
-        policy.start(&shard);
+        let (mut policy, shard) = (started_write(), shard());
         let error = AttemptError::Failure(Failure::unknown(*reason, "forwarded twice"));
         let error = match policy.on_error(NodeId(1), error, &shard, LEFT, JITTER) {
             // The only attempt was refused because of its id.
@@ -313,8 +320,7 @@ fn unknown_from_a_server_is_never_reported_as_no() {
 
 #[test]
 fn a_failure_that_says_unknown_counts_like_a_lost_answer() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+    let (mut policy, shard) = (started_write(), shard());
     let begun = AttemptError::Failure(Failure::unknown(
         Reason::InSyncTooFew,
         "written, not committed",
@@ -325,14 +331,12 @@ fn a_failure_that_says_unknown_counts_like_a_lost_answer() {
 }
 
 #[test]
-fn the_three_classes_stay_apart_when_the_time_is_over() {
+fn error_classes_stay_distinct_at_the_deadline() {
     let end = |mut policy: RetryPolicy, error: AttemptError| {
         let shard = shard();
         policy.start(&shard);
-        match policy.on_error(NodeId(1), error, &shard, Duration::ZERO, JITTER) {
-            Step::Stop(error) => error.class(),
-            step => panic!("{step:?}"),
-        }
+        let step = policy.on_error(NodeId(1), error, &shard, Duration::ZERO, JITTER);
+        stop_error(step).class()
     };
     let refused = || AttemptError::NotSent("connection refused".to_string());
     assert_eq!(end(write(), no(Reason::FieldInvalid)), Class::Invalid);
@@ -353,26 +357,24 @@ fn expired() -> AttemptError {
 }
 
 #[test]
-fn an_expired_request_that_may_have_run_is_unknown_and_not_asked_for_again() {
-    let told = |step| match step {
+fn expired_request_that_may_have_run_is_unknown_and_not_retried() {
+    let assert_expired = |step| match step {
         Step::Stop(Error::Expired { request_id, .. }) => assert_eq!(request_id, Some(id())),
         step => panic!("{step:?}"),
     };
     let shard = shard();
-    let mut policy = write();
-    policy.start(&shard);
+    let mut policy = started_write();
     policy.on_error(NodeId(1), lost(), &shard, LEFT, JITTER);
-    told(policy.on_error(NodeId(2), expired(), &shard, LEFT, JITTER));
+    assert_expired(policy.on_error(NodeId(2), expired(), &shard, LEFT, JITTER));
 
     // An id that the caller chose may have been used before.
     let attempts = Attempts::new(Some(id()), true);
     let mut chosen = RetryPolicy::new(attempts, CopyOrder::Primary, BACKOFF, false);
     chosen.start(&shard);
-    told(chosen.on_error(NodeId(1), expired(), &shard, LEFT, JITTER));
+    assert_expired(chosen.on_error(NodeId(1), expired(), &shard, LEFT, JITTER));
 
-    // Whoever passed it on may have done so twice.
-    let mut policy = write();
-    policy.start(&shard);
+    // A forwarding node may have sent the request twice.
+    let mut policy = started_write();
     let overloaded = no(Reason::Overloaded);
     let step = policy.on_error(NodeId(1), overloaded, &shard, LEFT, JITTER);
     assert!(matches!(step, Step::Wait(_)), "{step:?}");
@@ -380,17 +382,16 @@ fn an_expired_request_that_may_have_run_is_unknown_and_not_asked_for_again() {
     let (node, forward) = (NodeId(2), true);
     let step = policy.on_error(NodeId(1), no(Reason::NoLease), &shard, LEFT, JITTER);
     assert_eq!(step, Step::Ask { node, forward });
-    told(policy.on_error(NodeId(2), expired(), &shard, LEFT, JITTER));
+    assert_expired(policy.on_error(NodeId(2), expired(), &shard, LEFT, JITTER));
 }
 
 #[test]
-fn a_client_that_was_ended_while_it_slept_goes_on_under_a_new_id() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+fn expired_client_continues_with_a_new_id() {
+    let (mut policy, shard) = (started_write(), shard());
     let step = policy.on_error(NodeId(1), expired(), &shard, LEFT, JITTER);
     let table_time_ms = None;
     assert_eq!(step, Step::NewClientId { table_time_ms });
-    assert_eq!(policy.start(&shard), ask(1));
+    assert_eq!(policy.start(&shard), send_to(1));
 }
 
 #[test]
@@ -400,17 +401,15 @@ fn a_refused_client_id_is_replaced_once_and_only_when_nothing_can_have_run() {
         AttemptError::Failure(failure.with("table_time_ms", "4711"))
     };
     let shard = shard();
-    let mut policy = write();
-    policy.start(&shard);
+    let mut policy = started_write();
     let step = policy.on_error(NodeId(1), refused(), &shard, LEFT, JITTER);
     let table_time_ms = Some(4711);
     assert_eq!(step, Step::NewClientId { table_time_ms });
-    assert_eq!(policy.start(&shard), ask(1));
+    assert_eq!(policy.start(&shard), send_to(1));
     let again = policy.on_error(NodeId(1), refused(), &shard, LEFT, JITTER);
     assert!(matches!(again, Step::Stop(Error::Refused(_))), "{again:?}");
 
-    let mut policy = write();
-    policy.start(&shard);
+    let mut policy = started_write();
     policy.on_error(NodeId(1), lost(), &shard, LEFT, JITTER);
     let step = policy.on_error(NodeId(2), refused(), &shard, LEFT, JITTER);
     assert!(
@@ -420,9 +419,8 @@ fn a_refused_client_id_is_replaced_once_and_only_when_nothing_can_have_run() {
 }
 
 #[test]
-fn a_copy_that_does_not_know_the_namespace_is_no_proof_but_the_managers_are() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+fn only_the_managers_can_confirm_an_unknown_namespace() {
+    let (mut policy, shard) = (started_write(), shard());
     let unknown = no(Reason::NamespaceUnknown);
     let step = policy.on_error(NodeId(1), unknown.clone(), &shard, LEFT, JITTER);
     assert_eq!(step, Step::AskManagers);
@@ -433,9 +431,8 @@ fn a_copy_that_does_not_know_the_namespace_is_no_proof_but_the_managers_are() {
 }
 
 #[test]
-fn managers_that_are_away_say_nothing_about_the_request() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+fn unreachable_managers_do_not_make_the_outcome_unknown() {
+    let (mut policy, shard) = (started_write(), shard());
     for from in 1..=3 {
         policy.on_error(NodeId(from), no(Reason::NoPrimary), &shard, LEFT, JITTER);
     }
@@ -445,11 +442,10 @@ fn managers_that_are_away_say_nothing_about_the_request() {
 }
 
 #[test]
-fn a_change_of_leader_is_waited_for_and_missing_managers_are_told() {
-    let (mut policy, shard) = (write(), shard());
-    policy.start(&shard);
+fn leader_change_is_retried_and_lasting_loss_of_managers_is_reported() {
+    let (mut policy, shard) = (started_write(), shard());
     let step = policy.on_error(NodeId(1), no(Reason::NoManager), &shard, LEFT, JITTER);
-    assert_eq!(step, ask(2));
+    assert_eq!(step, send_to(2));
     let lasting =
         || AttemptError::Failure(Failure::no(Reason::NoManager, "x").with("lasting", "true"));
     let step = policy.on_error(NodeId(2), lasting(), &shard, LEFT, JITTER);
@@ -458,8 +454,7 @@ fn a_change_of_leader_is_waited_for_and_missing_managers_are_told() {
         "{step:?}"
     );
 
-    let mut policy = write();
-    policy.start(&shard);
+    let mut policy = started_write();
     policy.on_error(NodeId(1), lost(), &shard, LEFT, JITTER);
     let step = policy.on_error(NodeId(2), lasting(), &shard, LEFT, JITTER);
     assert!(
@@ -489,7 +484,7 @@ fn no_attempt_begins_at_the_last_moment() {
 }
 
 #[test]
-fn an_attempt_that_the_deadline_cuts_short_does_not_hide_what_is_wrong() {
+fn attempt_cut_short_by_the_deadline_does_not_hide_the_earlier_error() {
     let not_sent = |why: &str| AttemptError::NotSent(why.to_string());
     let end = |mut policy: RetryPolicy, last: AttemptError| {
         let shard = shard();
@@ -498,10 +493,8 @@ fn an_attempt_that_the_deadline_cuts_short_does_not_hide_what_is_wrong() {
         let step = policy.on_managers(Ok(()), &shard, LEFT, JITTER);
         assert!(matches!(step, Step::Wait(_)), "{step:?}");
         policy.start(&shard);
-        match policy.on_error(NodeId(1), last, &shard, Duration::ZERO, JITTER) {
-            Step::Stop(error) => error,
-            step => panic!("{step:?}"),
-        }
+        let step = policy.on_error(NodeId(1), last, &shard, Duration::ZERO, JITTER);
+        stop_error(step)
     };
     let revoked = Error::Unavailable(not_sent("revoked"));
     assert_eq!(end(write(), not_sent("time passed")), revoked);

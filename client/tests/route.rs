@@ -1,4 +1,4 @@
-//! The cached route: what it takes over, what it keeps, and in which order it is asked.
+//! Tests the cached route: which updates it accepts, and the order in which replicas are tried.
 
 use bytes::Bytes;
 use understudy_client::proto::failure::Reason;
@@ -39,15 +39,15 @@ fn route(site: &str) -> Route {
     Route::from_wire(&wire(10, shards), site).expect("whole")
 }
 
-fn order(route: &Route, index: usize, wanted: CopyOrder) -> Vec<u64> {
+fn order(route: &Route, index: usize, copy_order: CopyOrder) -> Vec<u64> {
     route.shards[index]
-        .order(wanted)
+        .order(copy_order)
         .map(|node| node.0)
         .collect()
 }
 
 #[test]
-fn a_route_without_all_shards_is_none() {
+fn incomplete_route_is_rejected() {
     assert!(Route::from_wire(&wire(10, vec![shard(0, 5, 1, &[])]), "").is_err());
     let twice = vec![shard(0, 5, 1, &[]), shard(0, 5, 1, &[])];
     assert!(Route::from_wire(&wire(10, twice), "").is_err());
@@ -101,7 +101,7 @@ fn a_redirect_moves_the_primary_and_keeps_the_order() {
 }
 
 #[test]
-fn a_shard_without_a_primary_is_asked_from_the_first_copy_on() {
+fn shard_without_a_primary_is_tried_from_the_first_replica() {
     let mut route = route("");
     assert!(route.apply(&wire(11, vec![shard(0, 6, 0, &[3, 2])])));
     assert_eq!(order(&route, 0, CopyOrder::Primary), [3, 2]);
@@ -118,7 +118,7 @@ fn a_shard_without_a_primary_is_asked_from_the_first_copy_on() {
 }
 
 #[test]
-fn reads_of_any_copy_take_turns_among_the_near_ones() {
+fn any_reads_rotate_among_the_near_replicas() {
     let route = route("eu");
     assert_eq!(order(&route, 0, CopyOrder::Any(0)), [1, 2, 3]);
     assert_eq!(order(&route, 0, CopyOrder::Any(1)), [2, 1, 3]);
@@ -128,7 +128,7 @@ fn reads_of_any_copy_take_turns_among_the_near_ones() {
 }
 
 #[test]
-fn a_namespace_that_was_made_again_replaces_the_old_one_and_never_the_other_way_round() {
+fn recreated_namespace_replaces_the_old_one_and_not_vice_versa() {
     let mut route = route("");
     let mut again = wire(50, vec![shard(0, 1, 4, &[])]);
     again.namespace_id = 12;

@@ -1,9 +1,9 @@
-//! Timeouts over a link on which one transfer takes several of them: progress keeps an attempt alive, and nothing else does.
+//! Tests timeouts on a link so slow that one transfer takes several timeouts. Only progress keeps an attempt alive.
 #![cfg(feature = "grpc")]
 
 mod fake;
 
-use fake::{Fake, Reply, applied, route};
+use fake::{Fake, Reply, applied, shop};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use understudy_client::v1::{self, stream_answer, stream_item};
-use understudy_client::{Client, Namespace, Settings, Transport};
+use understudy_client::{Namespace, Settings, Transport};
 
 const TIMEOUT: Duration = Duration::from_millis(300);
 /// The link carries 400 kB a second in each direction.
@@ -24,7 +24,7 @@ const TRANSPORTS: [Transport; 2] = [Transport::Stream, Transport::Unary];
 
 /// A server behind a slow link. Like a kernel or a tunnel, the link accepts all bytes at once.
 struct SlowServer {
-    /// Its address is that of the link.
+    /// The server, with its `address` replaced by that of the link.
     fake: Fake,
     /// How many bytes the link still delivers in each direction of a connection before it freezes.
     freeze_after: watch::Sender<usize>,
@@ -80,12 +80,6 @@ fn settings(transport: Transport) -> Settings {
     }
 }
 
-async fn shop(servers: &[&Fake], settings: Settings) -> Namespace {
-    servers[0].route(route(1, &[1], servers, &[]));
-    let client = Client::connect_with([&servers[0].address], settings).await;
-    client.unwrap().namespace("shop")
-}
-
 fn object(bytes: usize) -> v1::Object {
     v1::Object {
         key: vec![7; bytes].into(),
@@ -93,7 +87,7 @@ fn object(bytes: usize) -> v1::Object {
     }
 }
 
-/// Reads get an object of that size, and writes the version.
+/// Responds to reads with an object of `bytes` bytes, and to writes with `version`.
 fn serve(fake: &Fake, bytes: usize, version: u64) {
     fake.script(move |request| match request {
         stream_item::Kind::Execute(_) => Reply::Answer(applied(version)),
@@ -109,7 +103,8 @@ fn found(bytes: usize) -> stream_answer::Kind {
     })
 }
 
-/// Runs the large transfer, and a small write behind it, which must not be left for the second server.
+/// Runs the large transfer with a small write queued behind it. The small write must not fail over to the second
+/// server.
 async fn small_write_behind(transport: Transport, large: impl AsyncFnOnce(&Namespace)) {
     let (slow, other) = (SlowServer::start().await, Fake::start().await);
     serve(&slow.fake, LARGE, 1);
@@ -156,7 +151,7 @@ async fn a_long_download_completes() {
 }
 
 #[tokio::test]
-async fn a_server_that_freezes_during_a_transfer_is_left() {
+async fn client_fails_over_if_the_server_freezes_during_a_transfer() {
     let only_attempt_timeout = Settings {
         keepalive_timeout: Duration::MAX,
         ..settings(Transport::Stream)

@@ -1,9 +1,10 @@
-//! The stream of requests to a node: that ends midway, that nobody reads, that carries much, that several runtimes use.
+//! Tests the request stream to a node: early end, a server that does not read, large loads, and use from several
+//! runtimes.
 #![cfg(feature = "grpc")]
 
 mod fake;
 
-use fake::{Fake, Reply, applied, route};
+use fake::{Fake, Reply, applied, route, shop};
 use futures::future::join_all;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -14,21 +15,15 @@ use understudy_client::proto::failure::{Applied, Failure, Reason};
 use understudy_client::proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_client::retry::Backoff;
 use understudy_client::v1::{self, op, stream_answer, stream_item};
-use understudy_client::{Class, Client, Namespace, Settings, Transport};
+use understudy_client::{Class, Settings, Transport};
 
-fn patient() -> Settings {
+fn long_timeouts() -> Settings {
     Settings {
         attempt_timeout: Duration::from_secs(60),
         deadline: Duration::from_secs(120),
         watch_routes: false,
         ..Settings::default()
     }
-}
-
-async fn shop(servers: &[&Fake], settings: Settings) -> Namespace {
-    servers[0].route(route(1, &[1], servers, &[]));
-    let client = Client::connect_with([&servers[0].address], settings).await;
-    client.expect("an address").namespace("shop")
 }
 
 fn runtime(threads: usize) -> Runtime {
@@ -42,7 +37,7 @@ fn sequences(fake: &Fake) -> Vec<u64> {
         let ids = seen
             .executes
             .iter()
-            .filter_map(|asked| asked.request_id.as_ref());
+            .filter_map(|request| request.request_id.as_ref());
         ids.map(|id| id.sequence).collect()
     });
     sequences.sort_unstable();
@@ -50,7 +45,7 @@ fn sequences(fake: &Fake) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn what_a_stream_leaves_unanswered_when_it_ends_goes_to_the_next_copy() {
+async fn unanswered_requests_of_an_ended_stream_go_to_the_next_replica() {
     let (first, second) = (Fake::start().await, Fake::start().await);
     let mut answered = 0;
     first.on_execute(move |_| {
@@ -61,7 +56,7 @@ async fn what_a_stream_leaves_unanswered_when_it_ends_goes_to_the_next_copy() {
         }
     });
     second.on_execute(|_| Reply::Answer(applied(2)));
-    let shop = shop(&[&first, &second], patient()).await;
+    let shop = shop(&[&first, &second], long_timeouts()).await;
     for i in 0..10 {
         let written = shop.put(format!("k{i}"), "v").await.expect("written");
         assert_eq!(written.pair.version.0, 1);
@@ -76,12 +71,12 @@ async fn what_a_stream_leaves_unanswered_when_it_ends_goes_to_the_next_copy() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_read_holds_back_what_is_sent_and_then_gets_it_once() {
+async fn unread_stream_applies_backpressure_and_sends_each_request_once() {
     let server = Fake::start().await;
     server.on_execute(|_| Reply::Answer(applied(1)));
     let settings = Settings {
         batch_bytes_max: 100_000,
-        ..patient()
+        ..long_timeouts()
     };
     let shop = shop(&[&server], settings).await;
     shop.put("first", "v").await.expect("written");
@@ -92,7 +87,7 @@ async fn a_server_that_does_not_read_holds_back_what_is_sent_and_then_gets_it_on
     while shop.session().next_sequence() <= 201 {
         yield_now().await;
     }
-    // Ten megabytes are ahead of this one, and the connection takes one or two.
+    // Ten megabytes are queued before this write, and the connection buffers only one or two.
     let late = shop.put("late", "v").deadline(Duration::from_millis(50));
     let error = late.await.expect_err("nobody reads");
     assert_eq!(error.applied(), Applied::No, "it was never sent: {error}");
@@ -122,16 +117,16 @@ fn found(bytes: usize) -> stream_answer::Kind {
     })
 }
 
-/// Servers of the first release put all that gathered into one message.
+/// Servers of the first release put all pending responses into one message.
 #[tokio::test]
-async fn answers_that_are_large_together_are_taken_in_one_message() {
+async fn oversized_batch_of_responses_is_accepted() {
     let server = Fake::start().await;
     let answer = found(1024 * 1024);
     server.script(move |request| match request {
         stream_item::Kind::Read(_) => Reply::HoldUntil(10, answer.clone()),
         stream_item::Kind::Execute(_) => Reply::Silence,
     });
-    let shop = shop(&[&server], patient()).await;
+    let shop = shop(&[&server], long_timeouts()).await;
     for found in join_all((0..10).map(|_| shop.get("k").send())).await {
         let object = found.expect("read").expect("there");
         assert_eq!(object.value().map(|value| value.len()), Some(1024 * 1024));
@@ -145,7 +140,7 @@ async fn a_call_whose_answer_is_too_large_is_not_repeated() {
     server.script(|_| Reply::Answer(found(PUBLIC_MESSAGE_BYTES_MAX)));
     let settings = Settings {
         transport: Transport::Unary,
-        ..patient()
+        ..long_timeouts()
     };
     let shop = shop(&[&server], settings).await;
     let error = shop.get("k").await.expect_err("too large");
@@ -154,7 +149,7 @@ async fn a_call_whose_answer_is_too_large_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn ten_thousand_requests_at_once_are_each_asked_and_answered_once() {
+async fn ten_thousand_concurrent_requests_are_each_sent_and_answered_once() {
     for transport in [Transport::Stream, Transport::Unary] {
         let server = Fake::start().await;
         server.on_execute(|request| {
@@ -163,7 +158,7 @@ async fn ten_thousand_requests_at_once_are_each_asked_and_answered_once() {
         });
         let settings = Settings {
             transport,
-            ..patient()
+            ..long_timeouts()
         };
         let shop = shop(&[&server], settings).await;
         let writes = (0..10_000).map(|i| shop.put(format!("k{i}"), "v").send());
@@ -176,14 +171,14 @@ async fn ten_thousand_requests_at_once_are_each_asked_and_answered_once() {
     }
 }
 
-/// The heads of small operations are several times as large as their keys and values.
+/// The encoding overhead of a small operation is several times the size of its key and value.
 #[tokio::test]
 async fn messages_stay_inside_their_bounds_with_many_small_operations() {
     let server = Fake::start().await;
     server.on_execute(|_| Reply::Answer(applied(1)));
     let settings = Settings {
         batch_bytes_max: 4_000,
-        ..patient()
+        ..long_timeouts()
     };
     let shop = shop(&[&server], settings).await;
     let adds = |_| {
@@ -196,12 +191,12 @@ async fn messages_stay_inside_their_bounds_with_many_small_operations() {
     }
     let batches = server.seen(|seen| seen.batches.clone());
     assert_eq!(batches.iter().sum::<usize>(), 40);
-    // Each has 18 bytes.
+    // Each operation takes 18 bytes.
     let fit = 4_000 / (20 * 18);
     assert!(batches.iter().all(|count| *count <= fit), "{batches:?}");
 }
 
-/// So a node tells that the answer is larger than a message may be. Asking again would not help.
+/// A node reports in this way that the response exceeds the message limit. A retry would not help.
 #[tokio::test]
 async fn a_write_whose_answer_cannot_be_sent_is_unknown_at_once() {
     let server = Fake::start().await;
@@ -209,28 +204,28 @@ async fn a_write_whose_answer_cannot_be_sent_is_unknown_at_once() {
         let why = "the write ran, but its answer is too large";
         Reply::Fail(Failure::unknown(Reason::NotAllowed, why))
     });
-    let shop = shop(&[&server], patient()).await;
+    let shop = shop(&[&server], long_timeouts()).await;
     let error = shop.put("a", "1").await.expect_err("no answer");
     assert_eq!(error.class(), Class::Unknown, "{error}");
     assert_eq!(sequences(&server), [1], "asked once");
 }
 
 #[test]
-fn when_the_runtime_of_a_connection_ends_its_users_in_others_go_on() {
+fn other_runtimes_reconnect_when_the_connections_runtime_ends() {
     for transport in [Transport::Stream, Transport::Unary] {
         let (servers, first, second) = (runtime(1), runtime(1), runtime(1));
         let server = servers.block_on(Fake::start());
-        let mut asked = 0;
+        let mut requests = 0;
         server.on_execute(move |_| {
-            asked += 1;
-            match asked {
+            requests += 1;
+            match requests {
                 2 => Reply::Silence,
                 _ => Reply::Answer(applied(1)),
             }
         });
         let settings = Settings {
             transport,
-            ..patient()
+            ..long_timeouts()
         };
         let shop = first.block_on(shop(&[&server], settings));
         let written = first.block_on(shop.put("a", "1").send());
@@ -249,7 +244,7 @@ fn when_the_runtime_of_a_connection_ends_its_users_in_others_go_on() {
 }
 
 #[test]
-fn routes_are_watched_again_after_the_runtime_ended_in_which_that_began() {
+fn route_watch_restarts_after_its_runtime_ends() {
     let (servers, first, second) = (runtime(1), runtime(1), runtime(1));
     let (old, new) = (
         servers.block_on(Fake::start()),
@@ -266,15 +261,15 @@ fn routes_are_watched_again_after_the_runtime_ended_in_which_that_began() {
             first: minute,
             max: minute,
         },
-        ..patient()
+        ..long_timeouts()
     };
     let shop = first.block_on(shop(&[&old], settings));
     let written = first.block_on(shop.put("a", "1").send());
     written.expect("written");
     drop(first);
-    let (told, after) = (old.clone(), route(2, &[2], &[&old, &new], &[]));
+    let (server, after) = (old.clone(), route(2, &[2], &[&old, &new], &[]));
     old.on_execute(move |_| {
-        told.push_route(after.clone());
+        server.push_route(after.clone());
         Reply::Fail(Failure::no(Reason::NoLease, "none at the moment"))
     });
     let put = shop.put("a", "2").send();
@@ -285,7 +280,7 @@ fn routes_are_watched_again_after_the_runtime_ended_in_which_that_began() {
 }
 
 #[test]
-fn a_caller_that_keeps_its_thread_holds_up_nobody() {
+fn caller_that_blocks_its_thread_does_not_block_others() {
     let (servers, clients) = (runtime(1), runtime(2));
     let server = servers.block_on(Fake::start());
     server.on_execute(|request| {
@@ -295,23 +290,23 @@ fn a_caller_that_keeps_its_thread_holds_up_nobody() {
             _ => Reply::Answer(applied(1)),
         }
     });
-    let shop = clients.block_on(shop(&[&server], patient()));
-    // Which thread has which task is chance.
+    let shop = clients.block_on(shop(&[&server], long_timeouts()));
+    // Repeat, because the assignment of tasks to threads is random.
     for _ in 0..20 {
         let (answered, wait) = mpsc::channel();
-        let (computing, asking) = (shop.clone(), shop.clone());
+        let (computing, writing) = (shop.clone(), shop.clone());
         let computes = clients.spawn(async move {
             let written = computing.put("together", "v").await;
             written.expect("written");
             wait.recv().expect("the other one is answered meanwhile");
         });
-        let asks = clients.spawn(async move {
+        let writes = clients.spawn(async move {
             for key in ["together", "alone"] {
-                asking.put(key, "v").await.expect("written");
+                writing.put(key, "v").await.expect("written");
             }
             answered.send(()).expect("somebody waits");
         });
-        clients.block_on(asks).expect("answered");
+        clients.block_on(writes).expect("answered");
         clients.block_on(computes).expect("answered");
     }
 }

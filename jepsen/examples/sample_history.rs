@@ -1,7 +1,8 @@
-//! Writes a history of a key-value store that is linearizable (or, with `spoil`, has one stale read), to measure checkers
-//! with: `cargo run --release -p understudy-jepsen --example sample_history -- OPERATIONS CLIENTS [SEED] [spoil]`.
+//! Writes a linearizable history of a key-value store (or, with `spoil`, one with a single wrong read), for
+//! benchmarking checkers: `cargo run --release -p understudy-jepsen --example sample_history -- OPERATIONS CLIENTS
+//! [SEED] [spoil]`.
 //!
-//! The store is a map; an operation takes effect at a moment between its invocation and its end, both drawn from the seed.
+//! The store is a map. The seed determines when each operation is invoked, takes effect and ends.
 
 use anyhow::Context;
 use rand::{Rng, RngExt, SeedableRng};
@@ -9,15 +10,16 @@ use rand_chacha::ChaCha8Rng;
 use std::io::{BufWriter, Write};
 
 const KEYS: u32 = 100;
-/// A put begins a string anew about so often, so that strings stay short.
-const APPENDS_TO_A_PUT: u32 = 10;
+/// The average number of appends per put. A put resets the string, so strings stay short.
+const APPENDS_PER_PUT: u32 = 10;
 
-struct Open {
+struct PendingOp {
+    /// The operation's name, which Jepsen histories call `:f`.
     f: &'static str,
     key: u32,
     value: String,
-    /// It has taken effect.
-    done: bool,
+    /// The operation has taken effect.
+    applied: bool,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -33,15 +35,15 @@ fn main() -> anyhow::Result<()> {
         .then_some(operations * 3 / 4);
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut store = vec![String::new(); KEYS as usize];
-    let mut open: Vec<Option<Open>> = (0..clients).map(|_| None).collect();
-    let (mut begun, mut ended, mut spoiled) = (0, 0, false);
-    while ended < operations {
+    let mut open: Vec<Option<PendingOp>> = (0..clients).map(|_| None).collect();
+    let (mut invoked, mut completed, mut spoiled) = (0, 0, false);
+    while completed < operations {
         let client = rng.random_range(0..clients);
         match &mut open[client] {
-            None if begun < operations => {
-                let operation = drawn(&mut rng, begun);
-                begun += 1;
-                line(
+            None if invoked < operations => {
+                let operation = random_op(&mut rng, invoked);
+                invoked += 1;
+                write_event(
                     &mut out,
                     client,
                     ":invoke",
@@ -51,31 +53,31 @@ fn main() -> anyhow::Result<()> {
                 open[client] = Some(operation);
             }
             None => {}
-            Some(operation) if !operation.done => {
+            Some(operation) if !operation.applied => {
                 apply(&mut store[operation.key as usize], operation);
-                operation.done = true;
+                operation.applied = true;
             }
             Some(operation) => {
-                if operation.f == "get" && !spoiled && spoil_at.is_some_and(|at| ended > at) {
+                if operation.f == "get" && !spoiled && spoil_at.is_some_and(|at| completed > at) {
                     operation.value += "never written";
                     spoiled = true;
                 }
-                line(&mut out, client, ":ok", operation, true)?;
+                write_event(&mut out, client, ":ok", operation, true)?;
                 open[client] = None;
-                ended += 1;
+                completed += 1;
             }
         }
     }
     Ok(out.flush()?)
 }
 
-fn drawn(rng: &mut impl Rng, number: u64) -> Open {
-    let f = match rng.random_range(0..2 * APPENDS_TO_A_PUT) {
+fn random_op(rng: &mut impl Rng, number: u64) -> PendingOp {
+    let f = match rng.random_range(0..2 * APPENDS_PER_PUT) {
         0 => "put",
-        n if n <= APPENDS_TO_A_PUT => "append",
+        n if n <= APPENDS_PER_PUT => "append",
         _ => "get",
     };
-    Open {
+    PendingOp {
         f,
         key: rng.random_range(0..KEYS),
         value: if f == "get" {
@@ -83,11 +85,11 @@ fn drawn(rng: &mut impl Rng, number: u64) -> Open {
         } else {
             format!("x {number} y")
         },
-        done: false,
+        applied: false,
     }
 }
 
-fn apply(stored: &mut String, operation: &mut Open) {
+fn apply(stored: &mut String, operation: &mut PendingOp) {
     match operation.f {
         "get" => operation.value.clone_from(stored),
         "put" => stored.clone_from(&operation.value),
@@ -95,14 +97,14 @@ fn apply(stored: &mut String, operation: &mut Open) {
     }
 }
 
-fn line(
+fn write_event(
     out: &mut impl Write,
     client: usize,
     kind: &str,
-    operation: &Open,
+    operation: &PendingOp,
     with_value: bool,
 ) -> std::io::Result<()> {
-    let Open { f, key, value, .. } = operation;
+    let PendingOp { f, key, value, .. } = operation;
     let value = if with_value {
         format!("\"{value}\"")
     } else {

@@ -1,10 +1,10 @@
-//! What the streams of random numbers of this package are for.
+//! The independent streams of random numbers in this package.
 //!
-//! A fault more or a message more must not shift the workload, so each purpose has a stream of its own.
+//! An additional fault or message must not change the workload, so each purpose has its own stream.
 
-pub use understudy_forecast::dice::Dice;
+pub use understudy_forecast::dice::{SeededRng, SeededRng as Dice};
 
-/// What a stream of random numbers is for.
+/// The purpose of a stream of random numbers.
 #[derive(Clone, Copy, Debug)]
 #[repr(u64)]
 pub enum Purpose {
@@ -16,42 +16,42 @@ pub enum Purpose {
     Hosts = 6,
     MoreFaults = 7,
     LeaseFaults = 8,
-    /// The agents' own, and one for the world's use of them.
+    /// One stream for each agent, and one for the world's use of the agents.
     Agents = 20,
     StoreFaults = 30,
-    /// Promotions that a person forces, and what that person says of each.
+    /// Promotions that the operator forces, and what the operator declares for each.
     ForcedFaults = 50,
-    /// Which policy the namespaces have for what failovers cut off.
+    /// The namespaces' policy for writes that a failover orphans.
     Policies = 60,
-    /// When clients decide conflicts, and how.
+    /// When and how clients resolve conflicts.
     Decisions = 70,
-    /// Whether there are sites, and who is where.
+    /// Whether there are sites, and the site of each process.
     Sites = 80,
-    /// In which format the namespaces send records to the copies.
+    /// The namespaces' replication format.
     ReplicationFormat = 90,
     /// Faults, subscribers and publishers of a distribution.
     Distribution = 1_000,
-    /// The first client; the next ones follow.
+    /// One stream per client, starting here.
     Clients = 100,
     /// Which members begin with an older version.
     Versions = 200,
-    /// When clients ask what became of a request: the first client's, and the next ones.
+    /// When clients look up the outcome of a request. One stream per client, starting here.
     Questions = 5_000,
-    /// Which situations a world has: one stream for each.
+    /// The situations that a world includes. One stream per situation.
     Worlds = 10_000,
-    /// Faults that follow what happens.
+    /// Faults that are triggered by events in the run.
     FollowUps = 10_100,
-    /// What happens after a near miss instead.
+    /// Alternative continuations of a run after a near miss.
     Futures = 10_200,
-    /// In which order everything stops and starts.
+    /// The order in which processes stop and start.
     Stops = 10_300,
-    /// The first program that starts; the next ones follow.
+    /// One stream per program start, starting here.
     Programs = 20_000,
-    /// Of runs of real processes: which faults come when and to whom.
+    /// The kinds, times and targets of faults in live runs.
     LiveFaults = 1 << 32,
-    /// What becomes of single packets.
+    /// The fate of individual packets in live runs.
     LivePackets = (1 << 32) + 10,
-    /// The first worker; the next ones follow.
+    /// One stream per worker, starting here.
     LiveWorkers = 1 << 33,
 }
 
@@ -66,8 +66,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_replays_and_the_streams_are_apart() {
-        let draw = |purpose, number| Dice::new(7, purpose, number).word();
+    fn seed_replays_and_streams_are_independent() {
+        let draw = |purpose, number| SeededRng::new(7, purpose, number).next_u64();
         assert_eq!(draw(Purpose::Faults, 0), draw(Purpose::Faults, 0));
         assert_ne!(draw(Purpose::Faults, 0), draw(Purpose::Network, 0));
         assert_ne!(draw(Purpose::Clients, 0), draw(Purpose::Clients, 1));

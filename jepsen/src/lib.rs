@@ -1,8 +1,8 @@
 //! Understudy's test harness.
 //!
-//! `sim` is a simulated cluster, with its faults and its workload; `live` breaks real processes, with faults and workloads of
-//! its own; `checker`, a package of its own, reads and judges histories, of `live` and of other systems. Each has its commands in
-//! `cli`.
+//! `sim` is a simulated cluster with its faults and workload. `live` injects faults into real processes, with its own
+//! faults and workloads. `checker`, a separate package, reads and checks histories from `live` and from other systems.
+//! Each of the three has its commands in a `cli` module.
 
 pub mod dice;
 pub mod duration;

@@ -1,4 +1,4 @@
-//! `understudy-jepsen`: the commands of `sim`, `live` and `checker`. Each says what its exit codes mean.
+//! `understudy-jepsen`: the commands of `sim`, `live` and `checker`. Each command documents its exit codes.
 
 use clap::{Parser, Subcommand};
 use mimalloc::MiMalloc;
@@ -10,7 +10,7 @@ use understudy_jepsen::note;
 use understudy_jepsen::sim::cli::{Fuzz, Mutants, Replay};
 use understudy_protocol::mutant;
 
-/// Simulated writes allocate so often that the system's allocator takes a good part of the time.
+/// Simulated writes allocate so often that the system allocator would take a large share of the time.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -23,15 +23,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Judge a history, of this system or of another one
+    /// Check a history, of this system or of another one
     Check(Check),
     /// Run simulated clusters under faults, one for each seed
     Fuzz(Fuzz),
     /// Print what happens in one seed, line by line
     Replay(Replay),
-    /// Show that each built-in mistake is caught (needs a build with the feature `mutants`)
+    /// Show that each built-in bug (mutant) is caught (needs a build with the feature `mutants`)
     Mutants(Mutants),
-    /// Break a cluster of real processes, and judge what its clients saw
+    /// Inject faults into a cluster of real processes, and check the history of its clients
     #[cfg(feature = "live")]
     Test(Test),
     /// Compare forecasts with a cluster of real processes

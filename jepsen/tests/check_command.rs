@@ -1,4 +1,4 @@
-//! The verb `check` as a stranger uses it: exit statuses, standard input, what is printed, and the timeline.
+//! End-to-end tests of the `check` command: exit statuses, standard input, output and the timeline.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -25,18 +25,18 @@ fn check(input: &str, arguments: &[&str]) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // One that refuses its arguments does not read.
+    // The write fails if the program rejects its arguments without reading.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
 }
 
-fn printed(output: &Output) -> String {
+fn stdout_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Whoever has read the verdict may go.
+/// A reader such as `head` may close the pipe after the verdict.
 #[test]
-fn a_reader_that_goes_away_does_not_change_the_exit_status() {
+fn closed_stdout_does_not_change_the_exit_status() {
     let program = env!("CARGO_BIN_EXE_understudy-jepsen");
     let mut child = Command::new(program)
         .args(["check", "-", "--model", "cas-register"])
@@ -57,14 +57,14 @@ fn the_exit_status_is_the_verdict() {
     let good = check(GOOD, &["-", "--model", "register"]);
     assert_eq!(good.status.code(), Some(0));
     assert!(
-        printed(&good).starts_with("linearizable\n"),
+        stdout_of(&good).starts_with("linearizable\n"),
         "{}",
-        printed(&good)
+        stdout_of(&good)
     );
 
     let stale = check(STALE, &["-", "--model", "cas-register"]);
     assert_eq!(stale.status.code(), Some(1));
-    let text = printed(&stale);
+    let text = stdout_of(&stale);
     assert!(text.starts_with("not-linearizable\n"), "{text}");
     // Both writes and the read, and nothing else.
     for line in [
@@ -104,11 +104,11 @@ fn the_exit_status_is_the_verdict() {
 fn without_memory_the_verdict_is_unknown() {
     let output = check(GOOD, &["-", "--model", "register", "--memory", "0"]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(printed(&output).starts_with("unknown: "));
+    assert!(stdout_of(&output).starts_with("unknown: "));
 }
 
 #[test]
-fn machines_get_json_and_people_a_page() {
+fn writes_json_and_an_html_timeline() {
     let page =
         std::env::temp_dir().join(format!("understudy-timeline-{}.html", std::process::id()));
     let file = page.to_str().unwrap();
@@ -118,72 +118,75 @@ fn machines_get_json_and_people_a_page() {
         &["-", "--model", "register", "--json", "--timeline", file],
     );
     assert_eq!(output.status.code(), Some(1));
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(told["verdict"], "not-linearizable");
-    assert_eq!(told["operations"], 3);
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(json["verdict"], "not-linearizable");
+    assert_eq!(json["operations"], 3);
     assert_eq!(
-        told["findings"][0]["operations"].as_array().unwrap().len(),
+        json["findings"][0]["operations"].as_array().unwrap().len(),
         3
     );
-    let drawn = std::fs::read_to_string(&page).unwrap();
+    let html = std::fs::read_to_string(&page).unwrap();
     std::fs::remove_file(&page).unwrap();
-    assert!(drawn.contains("class=\"shown\"") && drawn.contains("process 1"));
-    assert!(!drawn.contains("<script"), "what a history says is no HTML");
-    assert!(!drawn.contains("http"), "the page needs no network");
+    assert!(html.contains("class=\"shown\"") && html.contains("process 1"));
+    assert!(
+        !html.contains("<script"),
+        "values from the history must be escaped"
+    );
+    assert!(!html.contains("http"), "the page needs no network");
 }
 
-/// Histories, models and exit statuses that came out otherwise once.
+/// Histories that once got a wrong exit status.
 #[test]
-fn what_once_came_out_wrong_comes_out_right() {
+fn regression_histories_get_the_right_exit_status() {
     let line = |process: &str, kind: &str, rest: &str| {
         format!("{{\"process\":{process},\"type\":\"{kind}\",{rest}}}\n")
     };
-    let pair = |process: usize, asked: &str, answered: &str| {
+    let operation = |process: usize, invocation: &str, completion: &str| {
         let process = process.to_string();
-        line(&process, "invoke", asked) + &line(&process, "ok", answered)
+        line(&process, "invoke", invocation) + &line(&process, "ok", completion)
     };
-    // The keys of a transaction may be told only with its answer.
-    let told_late = pair(
+    // The keys of a transaction may appear only in its completion.
+    let late_keys = operation(
         0,
         r#""f":"txn","value":[["write",1,5]]"#,
         r#""f":"txn","value":[["write",1,5]]"#,
-    ) + &pair(1, r#""f":"txn""#, r#""f":"txn","value":[["read",1,5]]"#);
-    // A process is a number; what is none is not left out in silence.
+    ) + &operation(1, r#""f":"txn""#, r#""f":"txn","value":[["read",1,5]]"#);
+    // A process that is not a number is an error, and is not silently skipped.
     let named = line("\"client-1\"", "invoke", r#""f":"read""#);
-    // A model without keys does not mix what is about several.
-    let keyed = pair(
+    // A model without keys rejects keyed operations instead of mixing their keys.
+    let keyed = operation(
         0,
         r#""f":"write","key":"x","value":1"#,
         r#""f":"write","key":"x","value":1"#,
     );
     let large = r#""f":"add","value":4611686018427387903"#;
-    let sums = pair(0, large, large).repeat(3);
-    // A text that is appended very often, all of it read: no table of all calls by all places.
-    let often = pair(
+    let sums = operation(0, large, large).repeat(3);
+    // A long text built by many appends must not need memory quadratic in its length.
+    let many_appends = operation(
         0,
         r#""f":"append","key":1,"value":"a""#,
         r#""f":"append","key":1,"value":"a""#,
     )
     .repeat(20_000)
-        + &pair(
+        + &operation(
             1,
             r#""f":"get","key":1"#,
             &format!(r#""f":"get","key":1,"value":"{}""#, "a".repeat(20_000)),
         );
-    // Many calls that are alike at the same time: which of them came first makes no difference.
+    // Many identical concurrent operations: the search must not try all their orders.
     let adds = |kind: &str| -> String {
         (0..40)
             .map(|process| line(&process.to_string(), kind, r#""f":"add","value":1"#))
             .collect()
     };
     let too_much =
-        adds("invoke") + &adds("ok") + &pair(50, r#""f":"read""#, r#""f":"read","value":41"#);
+        adds("invoke") + &adds("ok") + &operation(50, r#""f":"read""#, r#""f":"read","value":41"#);
     for (history, model, status) in [
-        (&told_late, "multi-register", 0),
+        (&late_keys, "multi-register", 0),
         (&named, "register", 2),
         (&keyed, "register", 2),
         (&sums, "counter", 0),
-        (&often, "kv", 0),
+        (&many_appends, "kv", 0),
         (&too_much, "counter", 1),
     ] {
         let output = check(history, &["-", "--model", model, "--memory", "256"]);
@@ -191,7 +194,7 @@ fn what_once_came_out_wrong_comes_out_right() {
             output.status.code(),
             Some(status),
             "{model}: {}",
-            printed(&output)
+            stdout_of(&output)
         );
     }
 }

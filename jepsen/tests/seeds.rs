@@ -1,12 +1,12 @@
-//! Every seed that once showed a mistake ends clean, and the same seed twice leaves the same trace.
+//! Regression seeds of the simulator must pass, and a seed must always produce the same trace.
 
 use understudy_jepsen::sim::{SeedResult, TraceMode, seeds};
 
-/// The seeds of the folder `seeds`: the first line of each file is `seed NUMBER`, the rest says what it showed.
+/// Returns the seeds in the directory `seeds`. Each file begins with `seed NUMBER`, followed by the bug that it found.
 fn known_seeds() -> Vec<u64> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds");
-    let mut seeds: Vec<u64> = std::fs::read_dir(folder)
-        .expect("the folder of seeds is there")
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/seeds");
+    let mut seeds: Vec<u64> = std::fs::read_dir(dir)
+        .expect("the directory of seeds is there")
         .map(|entry| {
             let path = entry.expect("it can be listed").path();
             let text = std::fs::read_to_string(&path).expect("it can be read");
@@ -22,9 +22,9 @@ fn known_seeds() -> Vec<u64> {
     seeds
 }
 
-// I1 and I2 are looked at in every world.
+// Every world checks I1 and I2.
 #[test]
-fn a_seed_that_showed_a_mistake_stays_clean() {
+fn regression_seeds_stay_clean() {
     for seed in known_seeds() {
         let report = seeds::run(seed, TraceMode::Nothing);
         assert_eq!(report.result, SeedResult::Clean, "seed {seed}");
@@ -40,7 +40,7 @@ fn the_same_seed_twice_gives_the_same_trace() {
     }
 }
 
-/// Less would not reach the interesting orders of events. A world may have few faults, but others have more.
+/// Shorter runs would miss the interesting interleavings. Faults are counted in total, since one world may have few.
 #[test]
 fn seeds_have_enough_events_and_faults() {
     let mut faults = 0;

@@ -1,34 +1,34 @@
-//! How long the store takes for a round of puts, sync and all: `cargo bench --package understudy-node --bench round`.
+//! Benchmarks one write round of the store, including the sync: `cargo bench --package understudy-node --bench round`.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use understudy_ports::clock;
 use understudy_proto::ShardId;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Batch;
 use understudy_protocol::testing::History;
+use understudy_runtime::clock;
 use understudy_store::storage::{Database, Options, Report, Sink, Writer};
 
 const SHARD: ShardId = ShardId(1);
 
-struct ToHere(Sender<Report>);
+struct ChannelSink(Sender<Report>);
 
-impl Sink for ToHere {
+impl Sink for ChannelSink {
     fn report(&self, report: Report) {
-        // Nobody listens any more when the benchmark is over.
+        // The receiver is gone when the benchmark is over.
         let _ = self.0.send(report);
     }
 }
 
 fn round(criterion: &mut Criterion) {
-    let folder = tempfile::tempdir().expect("there is a folder for temporary files");
-    let database = Database::open(folder.path(), &Options::default()).expect("a new store opens");
+    let dir = tempfile::tempdir().expect("there is a directory for temporary files");
+    let database = Database::open(dir.path(), &Options::default()).expect("a new store opens");
     let database = Arc::new(database);
     database.raise_feature_level(FeatureLevel::KNOWN);
     let writer = Writer::start(database, Arc::new(clock::now));
     let (sender, reports) = channel();
-    let submitter = writer.submitter(ToHere(sender));
+    let submitter = writer.submitter(ChannelSink(sender));
 
     let mut history = History::new(SHARD);
     let mut number = 1;
@@ -53,7 +53,7 @@ fn round(criterion: &mut Criterion) {
                 }
             });
             let batches: Vec<Batch> = batches.collect();
-            // What was written is the store's: here it would only take memory.
+            // The store has the data, so keeping it in the history would only use memory.
             history.records.clear();
             history.objects.clear();
             (number, batches)

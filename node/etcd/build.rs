@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("etcd.bin"), descriptors.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
-    // By which the descriptors find them.
+    // Type names are needed to look up the messages' descriptors.
     config.enable_type_names();
     tonic_prost_build::configure()
         .bytes(".")

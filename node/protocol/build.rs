@@ -1,4 +1,5 @@
-//! Builds mistakes in when the feature `mutants` asks for them; else there is nothing to do.
+//! With the feature `mutants`, generates copies of the sources with the deliberate bugs woven in. Otherwise does
+//! nothing.
 
 #![allow(clippy::disallowed_methods)] // A build script does I/O.
 
@@ -8,7 +9,7 @@ mod weave;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// The modules that `src/lib.rs` takes from here.
+/// The modules that `src/lib.rs` includes from the generated sources.
 const MODULES: [&str; 4] = ["control", "shard", "tables", "testing"];
 
 fn main() {
@@ -28,18 +29,18 @@ fn main() {
     }
     let modules = MODULES.map(|name| {
         let path = out.join("src").join(name).join("mod.rs");
-        // What its text is, clippy looks at without the feature.
+        // Clippy checks these sources in the build without the feature.
         format!("#[allow(warnings, clippy::all)]\n#[path = {path:?}]\npub mod {name};\n")
     });
     write(&out.join("with_mistakes.rs"), &modules.concat());
 }
 
-/// What did not change keeps its time, for incremental builds.
+/// Skips unchanged files, so that their modification times allow incremental builds.
 fn write(path: &Path, text: &str) {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return;
     }
-    let folder = path.parent().expect("it is in a folder");
-    fs::create_dir_all(folder).expect("OUT_DIR can be written to");
+    let dir = path.parent().expect("it is in a folder");
+    fs::create_dir_all(dir).expect("OUT_DIR can be written to");
     fs::write(path, text).expect("OUT_DIR can be written to");
 }

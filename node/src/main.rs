@@ -1,10 +1,10 @@
-//! The one binary, `understudy`: server roles, a cluster for trying out, and the client verbs.
+//! The `understudy` binary: the server roles, a local test cluster, and the client commands.
 
 use mimalloc::MiMalloc;
 use std::process::ExitCode;
 
-/// A request allocates some dozens of times, and much of it is freed by another thread: the system's allocator takes a tenth of a
-/// server's time for that.
+/// A request makes dozens of allocations, many of which another thread frees. The system allocator would spend a tenth
+/// of a server's time on that.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -20,13 +20,14 @@ const LAYERS: &[(&str, &str, &str)] = &[
     ("etcd", "proto protocol", "tokio rocksdb openraft"),
     // The store blocks on its own threads, and knows no network.
     ("store", "proto protocol", "tokio tonic openraft"),
-    ("ports", "proto protocol client", "rocksdb openraft"),
-    ("managers", "proto protocol ports store", ""),
+    ("wire", "proto protocol client", "tokio rocksdb openraft"),
+    ("runtime", "proto protocol client wire", "rocksdb openraft"),
+    ("managers", "proto protocol runtime store wire", ""),
     // A data node reaches the disk only through the store.
-    ("server", "proto protocol client etcd ports store", "rocksdb openraft"),
+    ("server", "proto protocol client etcd runtime store wire", "rocksdb openraft"),
     // The demo and the benchmarks see a cluster as any client does.
-    ("tools", "proto forecast client ports", "openraft"),
-    ("cli", "proto protocol forecast client etcd ports store managers server tools", "rocksdb openraft"),
+    ("devcluster", "proto forecast client runtime", "openraft"),
+    ("cli", "proto protocol forecast client etcd runtime store managers server devcluster wire", "rocksdb openraft"),
     ("node", "cli", HEAVY),
 ];
 const HEAVY: &str = "tokio tonic rocksdb openraft";
@@ -62,17 +63,17 @@ fn packages() -> Vec<Package> {
 fn is_allowed(package: &str, dependency: &Dependency) -> bool {
     let layer = LAYERS.iter().find(|layer| layer.0 == package);
     let (_, internal, banned) = layer.unwrap_or_else(|| panic!("add {package} to LAYERS"));
-    let lists = |list: &str, name: &str| list.split(' ').any(|word| word == name);
+    let contains = |list: &str, name: &str| list.split(' ').any(|word| word == name);
     let enables = |feature: &str| dependency.features.iter().any(|name| name == feature);
     match dependency.name.strip_prefix("understudy-") {
         Some(name) => {
             let needs_network = enables("grpc")
                 || enables("subscriber")
                 || (name == "client" && dependency.uses_default_features);
-            lists(internal, name) && !enables("mutants") && !(needs_network && *banned == HEAVY)
+            contains(internal, name) && !enables("mutants") && !(needs_network && *banned == HEAVY)
         }
-        None if package == "protocol" => lists(PROTOCOL_CRATES, &dependency.name),
-        None => dependency.optional || !lists(banned, &dependency.name),
+        None if package == "protocol" => contains(PROTOCOL_CRATES, &dependency.name),
+        None => dependency.optional || !contains(banned, &dependency.name),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Parses the addresses that users write, for every setting, flag and client. An address that no server can have is refused with its cause.
+//! Parses the addresses in settings, flags and clients. An invalid address is refused with the reason.
 
 use std::net::Ipv6Addr;
 
@@ -17,39 +17,39 @@ pub struct Endpoint<'a> {
 impl Endpoint<'_> {
     pub fn parse(text: &str) -> Result<Endpoint<'_>, String> {
         let text = text.trim();
-        let wrong = |why: &str| format!("'{}': {why}", without_user(text));
-        check_single(text).map_err(wrong)?;
+        let invalid = |why: &str| format!("'{}': {why}", without_user(text));
+        check_single(text).map_err(invalid)?;
         let (is_https, address) = match text.split_once("://") {
             None => (None, text),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(false), rest),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => (Some(true), rest),
-            Some(_) => return Err(wrong("an endpoint begins with http:// or https://")),
+            Some(_) => return Err(invalid("an endpoint begins with http:// or https://")),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
         match split(address) {
-            Ok((_, 0)) => Err(wrong("no server listens on port 0")),
+            Ok((_, 0)) => Err(invalid("no server listens on port 0")),
             Ok(_) => Ok(Endpoint { address, is_https }),
-            Err(why) => Err(wrong(why.unwrap_or("an endpoint is http://host:port"))),
+            Err(why) => Err(invalid(why.unwrap_or("an endpoint is http://host:port"))),
         }
     }
 }
 
-/// Host and port of `host:port` or `[v6]:port`. Port 0 is allowed, because a listener takes a free port for it.
+/// Splits `host:port` or `[v6]:port` into host and port. Port 0 is allowed, because a listener then picks a free port.
 pub fn split_address(address: &str) -> Result<(&str, u16), String> {
-    let shown = without_user(address);
-    let wrong = |why: &str| format!("'{shown}': {why}");
-    check_single(address).map_err(wrong)?;
+    let redacted = without_user(address);
+    let invalid = |why: &str| format!("'{redacted}': {why}");
+    check_single(address).map_err(invalid)?;
     if let Some((scheme, _)) = address.split_once("://") {
         let scheme = without_user(scheme);
-        return Err(wrong(&format!("write host:port, without {scheme}://")));
+        return Err(invalid(&format!("write host:port, without {scheme}://")));
     }
     split(address).map_err(|why| match why {
-        Some(why) => wrong(why),
-        None => format!("'{shown}' is no address, write host:port"),
+        Some(why) => invalid(why),
+        None => format!("'{redacted}' is no address, write host:port"),
     })
 }
 
-/// The same for the address of another process, which cannot have port 0.
+/// Checks the address of another process, which cannot have port 0.
 pub fn check_remote_address(address: &str) -> Result<(), String> {
     match split_address(address)? {
         (_, 0) => Err(format!("'{address}': no server listens on port 0")),
@@ -57,7 +57,7 @@ pub fn check_remote_address(address: &str) -> Result<(), String> {
     }
 }
 
-/// The text before an `@` may be a password.
+/// Redacts the text before an `@`, which may be a password.
 fn without_user(text: &str) -> String {
     match text.rsplit_once('@') {
         Some((_, rest)) => format!("...@{rest}"),
@@ -75,7 +75,7 @@ fn check_single(text: &str) -> Result<(), &'static str> {
     }
 }
 
-/// The error is the cause, or `None` if the host or the port is missing.
+/// Splits an address into host and port. The error is the cause, or `None` if the host or the port is missing.
 fn split(address: &str) -> Result<(&str, u16), Option<&'static str>> {
     if address.contains('@') {
         return Err(Some("an address has no user name or password"));

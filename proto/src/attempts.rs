@@ -1,11 +1,13 @@
-//! What the failure of one attempt says about a request that may have been sent several times under one id.
+//! Derives the outcome of a request from the failure of one attempt, given that the request may have been sent several
+//! times under one id.
 //!
 //! A server sees only one attempt, so `applied = no` usually means "this attempt did not run". Only the sender knows whether there were
 //! others. Every sender (the Rust client, the HTTP and etcd gateways) combines the two facts with the rule in this file.
 
 use crate::failure::{Advice, Applied, Failure, Reason};
 
-/// Metadata: this attempt did not run, for a reason that depends on the server's state. `applied` then refers to earlier attempts.
+/// The metadata entry `attempt = refused` says that this attempt did not run, for a reason that depends on the server's
+/// state. `applied` then refers to earlier attempts.
 const ATTEMPT: &str = "attempt";
 const REFUSED: &str = "refused";
 
@@ -15,7 +17,7 @@ impl Failure {
         match self.reason.advice() {
             Advice::Stop | Advice::TellUnknown | Advice::NewClientId => true,
             Advice::Follow | Advice::TryElsewhere => {
-                self.reason == Reason::NoManager && self.has("lasting", "true")
+                self.reason == Reason::NoManager && self.has_metadata("lasting", "true")
             }
         }
     }
@@ -30,12 +32,12 @@ impl Failure {
                 | Reason::RequestIdReused
                 | Reason::ClientIdRefused
         );
-        is_about_request && self.applied == Applied::No && !self.has(ATTEMPT, REFUSED)
+        is_about_request && self.applied == Applied::No && !self.has_metadata(ATTEMPT, REFUSED)
     }
 
     /// Whether the attempt that received this failure was applied, regardless of other attempts.
     pub fn attempt_applied(&self) -> Applied {
-        match self.has(ATTEMPT, REFUSED) {
+        match self.has_metadata(ATTEMPT, REFUSED) {
             true => Applied::No,
             false => self.applied,
         }
@@ -81,7 +83,7 @@ impl Failure {
         }
     }
 
-    fn has(&self, key: &str, value: &str) -> bool {
+    fn has_metadata(&self, key: &str, value: &str) -> bool {
         self.metadata.get(key).is_some_and(|found| found == value)
     }
 }

@@ -1,4 +1,5 @@
-//! Messages as gRPC calls and streams send them: as tonic-prost does it, with less memory for each of thousands of open streams.
+//! The gRPC codec. It works like tonic-prost's, but uses less memory per stream, because a server may have thousands
+//! open.
 
 use prost::Message;
 use std::marker::PhantomData;
@@ -6,16 +7,16 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// Of a stream that says little, for each way.
+/// The initial buffer size for each direction of a stream.
 const BUFFER_BYTES: usize = 1024;
-/// Small messages that are ready are sent together, up to here.
-const TOGETHER_BYTES: usize = 32 * 1024;
+/// Small messages that are ready are sent together, up to this size.
+const BATCH_BYTES: usize = 32 * 1024;
 
 fn settings() -> BufferSettings {
-    BufferSettings::new(BUFFER_BYTES, TOGETHER_BYTES)
+    BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
 }
 
-/// Sends `T` and takes `U`.
+/// A codec that encodes `T` and decodes `U`.
 #[derive(Debug)]
 pub struct Messages<T, U>(PhantomData<(T, U)>);
 
@@ -44,7 +45,8 @@ where
     }
 }
 
-/// Takes no more memory than a message needs. What is left of a large one tonic would use for those that follow, and so keep all of it.
+/// An encoder that reserves exactly the size of each message. tonic would use the spare capacity of a large buffer for
+/// later messages, and so keep the whole buffer allocated.
 #[derive(Debug)]
 pub struct Exact<T>(PhantomData<T>);
 
@@ -60,7 +62,9 @@ impl<T: Message> Encoder for Exact<T> {
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());
-        message.encode(buffer).expect("there is room for it");
+        message
+            .encode(buffer)
+            .expect("the buffer has enough capacity");
         Ok(())
     }
 

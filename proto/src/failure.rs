@@ -1,8 +1,9 @@
-//! The failures a caller can act on: a stable reason, whether the request was applied, and what the client does next.
+//! Failures that a caller can act on. Each has a stable reason, says whether the request was applied, and advises the
+//! client what to do next.
 //!
-//! Three questions decide a class: did it happen, may it have happened, can the caller do better elsewhere? The three
-//! classes stay apart. *Unknown* is never reported as failed.
-//! The entries of `docs/errors.md` are made from the comments of the reasons.
+//! Callers must be able to distinguish three cases: the request did not run, it may have run, or another server may be
+//! able to run it. An *unknown* outcome is never reported as failed. The entries of `docs/errors.md` are generated from
+//! the comments of the reasons.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,9 +14,10 @@ pub const ERROR_DOMAIN: &str = "understudy";
 /// Whether a failed request was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Applied {
-    /// Certainly not, and it will not be. From a server this describes one attempt, unless [`Failure::covers_all_attempts`].
+    /// The request was not applied and will not be. From a server, this describes only one attempt, unless
+    /// [`Failure::covers_all_attempts`].
     No,
-    /// It may have been, or may yet be. Ask again under the same request id.
+    /// The request may have been applied, or may be applied later. Retry with the same request id.
     Unknown,
 }
 
@@ -28,7 +30,7 @@ impl Applied {
     }
 }
 
-/// The gRPC code of a reason, by its number in the gRPC specification, so that this crate needs no tonic for it.
+/// The gRPC status code of a reason, numbered as in the gRPC specification so that this crate does not need tonic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(i32)]
 pub enum Code {
@@ -47,16 +49,16 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
-/// What a careful client does with a failure.
+/// The recommended reaction of a client to a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Advice {
-    /// Tell the caller; trying again cannot help.
+    /// Report the failure to the caller. A retry cannot help.
     Stop,
-    /// The answer names who can do it; ask there, under the same id.
+    /// Retry with the same id at the server that the response names.
     Follow,
-    /// Another server, or this one a little later, under the same id.
+    /// Retry with the same id at another server, or at this one after a pause.
     TryElsewhere,
-    /// The outcome can no longer be told; the caller must know.
+    /// Report to the caller that the outcome can no longer be determined.
     TellUnknown,
     /// Make a new client id from the time in the metadata, if nothing else was sent under the old one.
     NewClientId,
@@ -64,7 +66,7 @@ pub enum Advice {
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $code:ident, $advice:ident;)*) => {
-        /// Why a request failed. The text is stable: programs compare it.
+        /// The reason why a request failed. Its text is stable, because programs compare it.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, PartialOrd, Ord)]
         pub enum Reason { $($(#[$doc])* $name,)* }
 
@@ -108,12 +110,12 @@ reasons! {
     /// - Applied: no
     /// - What to do: Give keys that belong together the same [tag in braces](limits.md#data-model), or send several requests.
     CrossShard = "CROSS_SHARD", InvalidArgument, Stop;
-    /// The id was used before, for a request with other content. Or somebody asked for the outcome of this request while no
-    /// server had it; since then it must not run. The message says which of the two it is.
+    /// The id was used before, for a request with other content. Or the id was fenced: its outcome was looked up before
+    /// any server had the request, so the request must not run. The message says which of the two applies.
     ///
     /// - Applied: no
     /// - Metadata: `first_pair`: the log position of the record that has the id
-    /// - What to do: Take a new number. Two processes must not use the same client id.
+    /// - What to do: Use a new sequence number. Two processes must not use the same client id.
     RequestIdReused = "REQUEST_ID_REUSED", InvalidArgument, Stop;
     /// There is no such namespace. Before a node says so, it asks the managers for up to 500 ms. The Rust client accepts this
     /// answer only from a manager.
@@ -131,14 +133,14 @@ reasons! {
     /// - Applied: no
     /// - What to do: Choose another name, or change what is there.
     AlreadyExists = "ALREADY_EXISTS", AlreadyExists, Stop;
-    /// The caller showed neither a certificate nor a valid token. A token is not valid if it has expired, was revoked, or belongs
-    /// to another cluster.
+    /// The caller presented neither a certificate nor a valid token. A token is not valid if it has expired, was
+    /// revoked, or belongs to another cluster.
     ///
     /// - Applied: no
     /// - What to do: Give the client a [certificate or a token](security.md).
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, Stop;
     /// The caller has no [grant](security.md#who-may-do-what) for this call, or its certificate lacks the role that the call
-    /// needs. Or the client id belongs to somebody else.
+    /// needs. Or the client id belongs to another caller.
     ///
     /// - Applied: no
     /// - Metadata: `grant`: the command with which an admin grants what is missing. `ListSessions` also has `table_time_ms`, the
@@ -180,7 +182,7 @@ reasons! {
     ///
     /// - Applied: no
     /// - Metadata: `first`: the first one that is kept
-    /// - What to do: Read everything, then go on from `first`. [Keep more log](replication.md#how-long-a-log-is-kept).
+    /// - What to do: Read everything, then continue from `first`. [Keep more log](replication.md#how-long-a-log-is-kept).
     Compacted = "COMPACTED", OutOfRange, Stop;
     /// The primary has no [lease](protocol.md#leases), because it reaches neither the managers nor its witnesses. Or another
     /// primary took its place before it could answer.
@@ -236,12 +238,12 @@ reasons! {
     /// The disk is nearly full. The node still accepts deletes.
     ///
     /// - Applied: no or unknown
-    /// - What to do: [Make room](repair.md#a-full-disk).
+    /// - What to do: [Free disk space](repair.md#a-full-disk).
     StorageFull = "STORAGE_FULL", ResourceExhausted, TryElsewhere;
     /// The disk has failed.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Replace the disk, and start the node with an empty folder. It gets its copies from other nodes.
+    /// - What to do: Replace the disk, and start the node with an empty directory. It gets its copies from other nodes.
     StorageFailed = "STORAGE_FAILED", Internal, TryElsewhere;
     /// The data on the node's disk is damaged.
     ///
@@ -249,8 +251,9 @@ reasons! {
     /// - What to do: Find the cause, so that it does not damage [another copy](repair.md#a-damaged-store).
     StorageCorrupt = "STORAGE_CORRUPT", Internal, TryElsewhere;
     /// The servers no longer keep the outcome of this request: its number is at or below the client's
-    /// [floor](client.md#sessions-and-request-ids), or the client id has expired. Or somebody [asked](cli.md#request) for the
-    /// request when no server had it, and after a failover a record under its id became a [conflict](cli.md#conflicts).
+    /// [floor](client.md#sessions-and-request-ids), or the client id has expired. Or the outcome was [looked
+    /// up](cli.md#request) when no server had the request, and after a failover a record with its id became a
+    /// [conflict](cli.md#conflicts).
     ///
     /// - Applied: unknown
     /// - Metadata: `floor`, when the number is at or below it
@@ -270,8 +273,8 @@ reasons! {
     /// = `no` the request will not run.
     ///
     /// - Applied: no or unknown
-    /// - What to do: Ask again under the same id, maybe with a longer deadline. If a stream with `sent_us` gives this answer at
-    ///   once, the sender's clock stood still, for example in a laptop that slept. Open another stream.
+    /// - What to do: Retry with the same id, maybe with a longer deadline. If a stream with `sent_us` returns this
+    ///   error at once, the sender's clock was paused, for example in a laptop that slept. Open another stream.
     DeadlinePassed = "DEADLINE_PASSED", DeadlineExceeded, TryElsewhere;
     /// This version does not have the call, or has it on another port.
     ///
@@ -305,14 +308,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// One failure: the reason, whether the request was applied, a sentence for people, and facts for programs.
+/// A failed request: the reason, whether it was applied, a readable message, and metadata for programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub reason: Reason,
     pub applied: Applied,
-    /// One line: what, why, and what to do.
+    /// One line that says what failed, why, and what to do.
     pub message: String,
-    /// Further facts; keys as the reasons say. Never `applied`, which has its field.
+    /// Details, with the keys that each reason documents. Never contains `applied`, which is a field of its own.
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -331,12 +334,12 @@ impl Failure {
         Failure::new(reason, Applied::No, message)
     }
 
-    /// A failure of which nobody knows whether it changed something.
+    /// A failure after which the request may or may not have been applied.
     pub fn unknown(reason: Reason, message: impl Into<String>) -> Failure {
         Failure::new(reason, Applied::Unknown, message)
     }
 
-    /// As it came in a message, whose metadata say, too, whether the request was applied.
+    /// Builds a failure from a received message. The metadata key `applied` says whether the request was applied.
     pub fn received(
         reason: Reason,
         message: String,
@@ -355,12 +358,12 @@ impl Failure {
         }
     }
 
-    /// A malformed field, by its name in the `.proto` file.
+    /// A failure for a malformed field. `field` is the name in the `.proto` file.
     pub fn field(field: &str, message: impl Into<String>) -> Failure {
         Failure::no(Reason::FieldInvalid, message).with("field", field)
     }
 
-    /// A crossed limit, by the field's name in the `.proto` file.
+    /// A failure for an exceeded limit. `field` is the name in the `.proto` file.
     pub fn too_large(field: &str, size: usize, limit: usize) -> Failure {
         Failure::no(
             Reason::TooLarge,
@@ -413,7 +416,8 @@ mod status {
     }
 
     impl Failure {
-        /// The failure in a status of ours; `None` for a status without our `ErrorInfo`, of which nothing is known.
+        /// Extracts the failure from a status. Returns `None` if the status has no Understudy `ErrorInfo` with a known
+        /// reason.
         pub fn from_status(status: &Status) -> Option<Failure> {
             let info = status.get_error_details().error_info().cloned()?;
             if info.domain != ERROR_DOMAIN {
@@ -440,7 +444,7 @@ mod tests {
 
     #[cfg(feature = "grpc")]
     #[test]
-    fn a_failure_survives_its_status() {
+    fn a_failure_round_trips_through_a_status() {
         let failure = Failure::unknown(Reason::StorageFailed, "the disk failed").with("node", "3");
         let status = tonic::Status::from(failure.clone());
         assert_eq!(Failure::from_status(&status), Some(failure));

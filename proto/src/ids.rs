@@ -1,6 +1,6 @@
-//! Newtypes for every id and count that could be swapped with another, with how each is shown and parsed.
+//! Newtypes for ids and counters that could be confused with each other, with their text formats.
 //!
-//! What identifies a record is never a version alone but the [`LogPosition`] (epoch, version), ordered epoch first.
+//! A record is identified by its [`LogPosition`] (epoch, version), never by a version alone.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -16,7 +16,7 @@ macro_rules! counter {
         impl $name {
             pub const ZERO: $name = $name(0);
 
-            /// The next one. Panics at the end of u64, which no run reaches.
+            /// Returns the next value. Panics on u64 overflow, which cannot happen in practice.
             #[must_use]
             pub fn next(self) -> $name {
                 $name(self.0.checked_add(1).expect(concat!(stringify!($name), " exhausted")))
@@ -51,27 +51,27 @@ macro_rules! counter {
 }
 
 counter!(
-    /// A data node or a manager; given by the manager group at the first join, never reused.
+    /// Identifies a data node or a manager. The manager group assigns it at the first join and never reuses it.
     NodeId
 );
 counter!(
-    /// A shard, unique over all namespaces for the life of the cluster, never reused.
+    /// Identifies a shard across all namespaces. Never reused during the life of the cluster.
     ShardId
 );
 counter!(
-    /// A namespace, never reused, also not by one that is made again under the same name.
+    /// Identifies a namespace. Never reused, even if a namespace of the same name is created again.
     NamespaceId
 );
 counter!(
-    /// A process start of a node; raised by the manager at each registration.
+    /// Counts the starts of a node's process. The managers increment it at each registration.
     Incarnation
 );
 counter!(
-    /// A shard's counter of configurations; every change of its primary raises it.
+    /// A shard's counter of primaries, like a Raft term. Every change of the primary increments it.
     Epoch
 );
 counter!(
-    /// A shard's counter of update attempts.
+    /// The number of a record in a shard's log, like a Raft index.
     Version
 );
 counter!(
@@ -79,7 +79,7 @@ counter!(
     Revision
 );
 counter!(
-    /// A client's number of a request, from 1.
+    /// The sequence number of a client's request, starting at 1.
     Sequence
 );
 
@@ -94,7 +94,7 @@ macro_rules! wide {
                 self.0.to_be_bytes()
             }
 
-            /// Exactly 16 bytes, big-endian; anything else is no id.
+            /// Parses exactly 16 big-endian bytes. Returns `None` for any other length.
             pub fn from_slice(bytes: &[u8]) -> Option<Self> {
                 <[u8; 16]>::try_from(bytes).ok().map(|bytes| $name(u128::from_be_bytes(bytes)))
             }
@@ -144,19 +144,19 @@ macro_rules! wide {
 }
 
 wide!(
-    /// A client: a UUIDv7 that the client makes itself.
+    /// Identifies a client: a UUIDv7 that the client generates itself.
     ClientId
 );
 wide!(
-    /// A node's data folder; drawn when it is created, discarded or restored.
+    /// Identifies a node's data directory. Chosen at random when the directory is created, discarded or restored.
     StoreId
 );
 wide!(
-    /// The cluster; drawn when the first manager initialises the group.
+    /// Identifies the cluster. Chosen at random when the first manager initialises the group.
     ClusterId
 );
 wide!(
-    /// A subscriber of a distribution; drawn with its cache.
+    /// Identifies a subscriber of a distribution. Chosen at random when its cache is created.
     SubscriberId
 );
 
@@ -184,7 +184,7 @@ impl ClientId {
     }
 }
 
-/// Names an update for ever: a retry bears the same one, and runs not again.
+/// Identifies an update permanently. A retry carries the same id, so the update does not run twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId {
     pub client: ClientId,
@@ -209,14 +209,14 @@ impl FromStr for RequestId {
     }
 }
 
-/// The place of a record in its shard's log, which identifies it: (epoch, version), ordered epoch first.
+/// Identifies a record in its shard's log: (epoch, version), ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LogPosition {
     pub epoch: Epoch,
     pub version: Version,
 }
 
-/// As the first release called it; the messages still do.
+/// The name of `LogPosition` in the first release. The gRPC messages still use it.
 #[doc(hidden)]
 pub type Pair = LogPosition;
 
@@ -259,7 +259,7 @@ impl FromStr for LogPosition {
     }
 }
 
-/// A copy's place: tables name a copy by (node, store), so that a discarded store is a new copy.
+/// Identifies a copy (replica) by node and store, so that a node with a new store has a different copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct CopyId {
     pub node: NodeId,
@@ -272,7 +272,7 @@ impl fmt::Display for CopyId {
     }
 }
 
-/// One process: a copy's place and the start of the process that holds it. Leases are for exactly one of these.
+/// Identifies one run of a node's process on one store. A lease is granted to exactly one `ProcessId`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ProcessId {
     pub node: NodeId,
@@ -295,7 +295,7 @@ impl fmt::Display for ProcessId {
     }
 }
 
-/// A text that is not the id it should be.
+/// The error for a text that cannot be parsed as the expected kind of id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidId {
     kind: &'static str,
@@ -313,7 +313,7 @@ impl InvalidId {
 
 impl fmt::Display for InvalidId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "'{}' is no {}", self.text, self.kind)
+        write!(f, "'{}' is not a valid {}", self.text, self.kind)
     }
 }
 
@@ -334,11 +334,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_refused_by_name() {
+    fn invalid_ids_are_rejected_and_the_error_names_the_type() {
         assert!("12:x".parse::<RequestId>().is_err());
         assert!("1-2".parse::<LogPosition>().is_err());
         let error = "zz".parse::<ClientId>().unwrap_err();
-        assert_eq!(error.to_string(), "'zz' is no ClientId");
+        assert_eq!(error.to_string(), "'zz' is not a valid ClientId");
         assert_eq!(ClientId::from_slice(&[0; 15]), None);
         assert!("é".repeat(16).parse::<ClientId>().is_err());
     }

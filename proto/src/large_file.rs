@@ -1,8 +1,9 @@
-//! Files that are too large for a value: how an object names one, and the keys under which its parts are kept.
+//! Files that are too large for one value: how an object refers to such a file, and the keys of the file's parts.
 //!
-//! Such an object has a single component, `understudy.file`, whose text is like `sha256=HEX bytes=N part_bytes=N`, so that people see what
-//! it is wherever values are shown. The parts are ordinary objects below a key prefix that no subscriber's scope holds: whoever has an
-//! object that names a file in its scope gets the file's parts, too. docs/distribution.md tells who writes and removes them.
+//! The referring object has a single component, `understudy.file`. Its value is the text `sha256=HEX bytes=N
+//! part_bytes=N`, which is readable wherever values are displayed. The parts are ordinary objects under a key prefix
+//! that is outside every subscriber's scope. A subscriber gets a file's parts if an object in its scope refers to the
+//! file. docs/distribution.md describes how parts are written and removed.
 
 use crate::limits::{LARGE_FILE_BYTES_MAX, LARGE_FILE_PART_BYTES, VALUE_BYTES_MAX};
 use crate::v1;
@@ -10,21 +11,21 @@ use bytes::Bytes;
 use std::fmt;
 use std::str::FromStr;
 
-/// The one component of an object that names a file.
+/// The name of the only component of an object that refers to a large file.
 pub const COMPONENT: &str = "understudy.file";
 
-/// Keys that begin so hold what distributions are made of, and are nobody's values.
+/// The reserved key prefix for the internal objects of distributions. These objects are not user values.
 pub const APART_PREFIX: &str = ".understudy/";
 
-/// What is known of each file whose parts are kept: the keys are these and the file's hash, as hexadecimal digits.
+/// The key prefix of the metadata of large files. The file's hash follows in hexadecimal.
 pub const FILES_PREFIX: &str = ".understudy/files/";
 
 const PARTS_PREFIX: &str = ".understudy/parts/";
 
-/// Smaller parts are not taken: there would be too many of them.
+/// The minimum part size, which limits the number of parts.
 const PART_BYTES_MIN: u32 = 64 * 1024;
 
-/// Whether an object is none that subscribers get, whatever their scope is.
+/// Whether the key is reserved. Subscribers never get such an object, whatever their scope is.
 pub fn is_apart(key: &[u8]) -> bool {
     key.starts_with(APART_PREFIX.as_bytes())
 }
@@ -34,7 +35,7 @@ pub fn is_part(key: &[u8]) -> bool {
     key.starts_with(PARTS_PREFIX.as_bytes())
 }
 
-/// The SHA-256 of a file, which names it.
+/// The SHA-256 of a file, which identifies the file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileHash(pub [u8; 32]);
 
@@ -47,22 +48,24 @@ impl FileHash {
         Bytes::copy_from_slice(&self.0)
     }
 
-    /// The object with what is known of the file.
+    /// Returns the key of the file's metadata object.
     pub fn key(&self) -> Bytes {
         format!("{FILES_PREFIX}{self}").into()
     }
 
-    /// The object that says that another one, of which `of` is the hash, names the file.
+    /// Returns the key of the object which records that another object refers to this file. `of` is the hash of the
+    /// referring object's key.
     pub fn use_key(&self, of: FileHash) -> Bytes {
         format!("{FILES_PREFIX}{self}/{of}").into()
     }
 
-    /// The object with a part of the file, from 0 on.
+    /// Returns the key of a part of the file. Parts are numbered from 0.
     pub fn part_key(&self, number: u32) -> Bytes {
         format!("{PARTS_PREFIX}{self}/{number:05}").into()
     }
 
-    /// The file of which such an object tells, and whether that is all that is known of it (else it is a use).
+    /// Parses a key under `FILES_PREFIX`. Returns the file's hash, with true for its metadata key and false for a use
+    /// key.
     pub fn of_key(key: &[u8]) -> Option<(FileHash, bool)> {
         let rest = key.strip_prefix(FILES_PREFIX.as_bytes())?;
         let rest = std::str::from_utf8(rest).ok()?;
@@ -88,14 +91,14 @@ impl fmt::Debug for FileHash {
     }
 }
 
-/// The text is no hash, or names no file.
+/// The error for a text that is not a valid hash or file reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoFile;
 
 impl FromStr for FileHash {
     type Err = NoFile;
 
-    /// 64 lower-case digits: a hash has one text only.
+    /// Accepts exactly 64 lower-case hexadecimal digits, so that a hash has only one text form.
     fn from_str(text: &str) -> Result<FileHash, NoFile> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Ok(byte - b'0'),
@@ -107,24 +110,24 @@ impl FromStr for FileHash {
             return Err(NoFile);
         }
         let mut hash = [0; 32];
-        for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = digit(pair[0])? << 4 | digit(pair[1])?;
+        for (byte, byte_digits) in hash.iter_mut().zip(digits.chunks_exact(2)) {
+            *byte = digit(byte_digits[0])? << 4 | digit(byte_digits[1])?;
         }
         Ok(FileHash(hash))
     }
 }
 
-/// A file that is kept in parts.
+/// A file that is stored in parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LargeFile {
     pub hash: FileHash,
     pub bytes: u64,
-    /// Each part but the last has so many bytes.
+    /// The size of every part except the last.
     pub part_bytes: u32,
 }
 
 impl LargeFile {
-    /// `None`: there are no files of that length.
+    /// Returns `None` if `bytes` is 0 or above `LARGE_FILE_BYTES_MAX`.
     pub fn new(hash: FileHash, bytes: u64) -> Option<LargeFile> {
         let part_bytes = LARGE_FILE_PART_BYTES as u32;
         let file = LargeFile {
@@ -140,24 +143,24 @@ impl LargeFile {
             && (PART_BYTES_MIN..=VALUE_BYTES_MAX as u32).contains(&self.part_bytes)
     }
 
-    /// How many there are.
+    /// Returns the number of parts.
     pub fn parts(&self) -> u32 {
         // At most 512 MiB / 64 KiB.
         self.bytes.div_ceil(self.part_bytes.into()) as u32
     }
 
-    /// Where a part begins.
+    /// Returns the byte offset of a part.
     pub fn part_at(&self, number: u32) -> u64 {
         u64::from(number) * u64::from(self.part_bytes)
     }
 
-    /// How long a part is; 0: there is none of that number.
+    /// Returns the length of a part, or 0 if the file has no such part.
     pub fn part_length(&self, number: u32) -> usize {
         let left = self.bytes.saturating_sub(self.part_at(number));
         left.min(self.part_bytes.into()) as usize
     }
 
-    /// The file that an object names by its components, each with its bytes if it has some.
+    /// Returns the file that an object refers to, given the name and, if it has one, the byte value of each component.
     pub fn named_by<'a>(
         components: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Option<LargeFile> {
@@ -169,7 +172,7 @@ impl LargeFile {
         std::str::from_utf8(value?).ok()?.parse().ok()
     }
 
-    /// The file that an object names.
+    /// Returns the file that the object refers to, if any.
     pub fn of(object: &v1::Object) -> Option<LargeFile> {
         LargeFile::named_by(object.components.iter().map(|component| {
             let kind = component
@@ -185,7 +188,7 @@ impl LargeFile {
     }
 }
 
-/// As the component has it.
+/// Formats the value of the `understudy.file` component.
 impl fmt::Display for LargeFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LargeFile {
@@ -200,7 +203,7 @@ impl fmt::Display for LargeFile {
 impl FromStr for LargeFile {
     type Err = NoFile;
 
-    /// Exactly what `to_string` gives.
+    /// Accepts only the exact text that `to_string` produces.
     fn from_str(text: &str) -> Result<LargeFile, NoFile> {
         let mut fields = text.split(' ');
         let mut field = |name: &str| {
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_one_text_and_its_parts_are_all_of_it() {
+    fn a_reference_round_trips_and_the_parts_cover_the_file() {
         let file = LargeFile::new(hash(0xa1), 40 * MIB + 3).unwrap();
         assert_eq!(file.to_string().parse(), Ok(file));
         assert_eq!((file.parts(), file.part_length(40)), (41, 3));
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_write_is_not_taken_for_a_file() {
+    fn user_values_are_not_parsed_as_file_references() {
         let file = LargeFile::new(hash(7), 5 * MIB).unwrap().to_string();
         let named = |components: &[(&str, &str)]| {
             let components = components.iter();
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_say_of_which_file_they_are() {
+    fn keys_identify_their_file() {
         let (file, other) = (hash(1), hash(2));
         assert_eq!(FileHash::of_key(&file.key()), Some((file, true)));
         assert_eq!(FileHash::of_key(&file.use_key(other)), Some((file, false)));

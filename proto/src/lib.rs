@@ -1,8 +1,8 @@
-//! The words of Understudy: ids, limits, failure classes, and the messages of package `understudy.v1`.
+//! The shared types of Understudy: ids, limits, failure reasons, and the messages of package `understudy.v1`.
 //!
-//! Everything here is data. `ids` has a newtype for every id and count that could be swapped with another, `limits`
-//! every bound with what happens at it, `failure` the reasons a caller can act on. `v1` is generated from the `.proto`
-//! files, with tonic stubs when the feature `grpc` is on.
+//! This crate contains only data types. `ids` has a newtype for every id and count that could be confused with another.
+//! `limits` has every limit, with the behaviour at that limit. `failure` has the reasons that a caller can act on. `v1`
+//! is generated from the `.proto` files, with tonic stubs if the feature `grpc` is on.
 
 pub mod address;
 mod attempts;

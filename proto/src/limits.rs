@@ -1,8 +1,9 @@
-//! Every limit on sizes, counts and times. `docs/limits.md` is made from this file: a section there is a section here, and a row is a
-//! constant with its comment.
+//! All limits on sizes, counts and times. `docs/limits.md` is generated from this file: each section here becomes a
+//! section there, and each constant with its comment becomes a row.
 //!
-//! Sizes are in bytes, times in milliseconds. After a semicolon a comment says what happens beyond the limit. Without one, it is
-//! `TOO_LARGE` or `FIELD_INVALID`, and nothing is applied. Where a setting can change a limit, this is its default.
+//! Sizes are in bytes, times in milliseconds. The part of a comment after the semicolon says what happens beyond the
+//! limit. Without such a part, the request fails with `TOO_LARGE` or `FIELD_INVALID`, and nothing is applied. If a
+//! setting can change a limit, the constant is its default.
 
 // ---- Keys, values, requests
 
@@ -71,7 +72,7 @@ pub const DEADLINE_MS_DEFAULT: u64 = 10_000;
 pub const DEADLINE_MS_MAX: u64 = 10 * 60 * 1_000;
 /// How far in the future a client id may be dated, by the cluster's clock; `CLIENT_ID_REFUSED`.
 pub const CLIENT_ID_FUTURE_MS: u64 = 60_000;
-/// The age of a client id at its first use; `CLIENT_ID_REFUSED`. A client id that writes nothing for so long expires.
+/// The age of a client id at its first use; `CLIENT_ID_REFUSED`. A client id that writes nothing for this time expires.
 pub const SESSION_HORIZON_MS: u64 = 24 * 3_600 * 1_000;
 
 // ---- Outcomes and logs that are kept
@@ -79,15 +80,15 @@ pub const SESSION_HORIZON_MS: u64 = 24 * 3_600 * 1_000;
 /// Outcomes that a shard keeps for each client (`--dedup-entries`), at times an eighth more. Those with the lowest numbers
 /// are forgotten first, but none newer than an open cut; `REQUEST_EXPIRED`. There is no limit for all clients together.
 pub const DEDUP_ENTRIES_PER_CLIENT: usize = 10_000;
-/// How long an outcome is kept (`--dedup-age-ms`), at most a twelfth longer. With a new primary this time begins anew.
+/// How long an outcome is kept (`--dedup-age-ms`), at most a twelfth longer. A new primary restarts this time.
 pub const DEDUP_AGE_MS: u64 = 24 * 3_600 * 1_000;
 /// The smallest `--log-bytes`.
 pub const LOG_BYTES_MIN: u64 = 256 * 1024;
-/// The largest.
+/// The largest `--log-bytes`.
 pub const LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024 * 1024;
 /// The smallest `--log-age-ms`.
 pub const LOG_AGE_MS_MIN: u64 = 1_000;
-/// The largest.
+/// The largest `--log-age-ms`.
 pub const LOG_AGE_MS_MAX: u64 = 10 * 365 * 24 * 3_600 * 1_000;
 
 // ---- The cluster
@@ -112,7 +113,7 @@ pub const LOST_STORES_MAX: usize = 10_000;
 pub const FAILOVERS_KEPT: usize = 1_000;
 /// Changes of the tables that a manager keeps for watchers; a watcher that needs older ones gets `COMPACTED`.
 pub const TABLE_CHANGES_MAX: usize = 16_384;
-/// Bytes of these changes; the same.
+/// Bytes of these changes; a watcher that needs older ones gets `COMPACTED`.
 pub const TABLE_CHANGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A manager's log after its snapshot, unless the snapshot is larger; the manager makes a new snapshot.
 pub const MANAGER_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -146,7 +147,7 @@ pub const SUBMIT_BYTES_MAX: usize = 256 * 1024;
 pub const GIVEN_BACK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Orphans in a copy's orphan log on which the primary has decided; others wait.
 pub const ORPHANS_JUDGED_MAX: usize = 100_000;
-/// Nodes that are asked at the same time what became of a request; others wait.
+/// Nodes that are queried at the same time for the outcome of a request; others wait.
 pub const OUTCOME_NODES_MAX: usize = 32;
 /// Nodes to which a node measures round trips for [`advise`](forecast.md#advice); others are left out.
 pub const ROUND_TRIP_NODES_MAX: usize = 32;
@@ -178,10 +179,10 @@ pub const RECORDS_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const STREAM_CREDIT_BYTES: u64 = 8 * 1024 * 1024;
 /// The same for records that are read from the store, for copies that catch up. The streams of a data thread to one node share it.
 pub const CATCH_UP_BYTES: u64 = 8 * 1024 * 1024;
-/// Messages that wait at a node for one other node. Beyond three quarters of it only those that somebody waits for are queued; the
-/// others are dropped and requested again.
+/// Messages that are queued at a node for one other node. Beyond three quarters of the limit, only messages that a
+/// caller waits for are queued; the others are dropped and requested again.
 pub const PEER_QUEUE_BYTES_MAX: usize = 96 * 1024 * 1024;
-/// The least share of a stream, and about what a copy gets before its first acknowledgement.
+/// The smallest share of a stream in `CATCH_UP_BYTES`, and about what a copy gets before its first acknowledgement.
 pub const CATCH_UP_STEP_BYTES: usize = 64 * 1024;
 /// Objects compared in one page.
 pub const SCRUB_PAGE_BYTES: usize = 64 * 1024;
@@ -210,11 +211,11 @@ pub const SUBSCRIBER_RECORDS_MAX: u64 = 10_000;
 pub const SHARED_UPDATE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// [a file](distribution.md#large-files) that `publish` sends.
 pub const LARGE_FILE_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// A part of it.
+/// One part of such a file.
 pub const LARGE_FILE_PART_BYTES: usize = 1024 * 1024;
 /// Such files that a node or relay sends to subscribers at the same time; others wait.
 pub const LARGE_FILES_SENT_MAX: usize = 32;
-/// A value that a subscriber's `get` gives; a larger one is read with `open`.
+/// A value that a subscriber's `get` returns; a larger one is read with `open`.
 pub const VALUE_IN_MEMORY_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The key prefixes of a subscriber that is asked for consent.
 pub const CONSENT_SCOPE_BYTES_MAX: usize = 8 * 1024;
@@ -224,7 +225,7 @@ pub const OPEN_UPDATES_MAX: usize = 64;
 pub const CONSENT_MS_MAX: u64 = 3_600 * 1_000;
 /// Messages of subscribers in one call of `Distribution.Tell`.
 pub const WORDS_PER_CALL_MAX: usize = 1_000;
-/// A subscriber's reason for declining an update; the rest is cut off.
+/// A subscriber's reason for declining an update; the rest is truncated.
 pub const REFUSAL_BYTES_MAX: usize = 1_024;
 /// Subscribers named when an update is declined; all are counted.
 pub const REFUSALS_TOLD_MAX: usize = 100;
@@ -238,7 +239,7 @@ pub const DELTA_STAGED_BYTES_MAX: usize = 2 * DELTA_BYTES_MAX;
 pub const DELTA_READ_BYTES: usize = 256 * 1024;
 /// Objects or dedup entries in one step or message of a delta.
 pub const DELTA_ITEMS_PER_STEP: usize = 1_000;
-/// Deltas that a node prepares at the same time, at least one for each data thread; other copies ask again.
+/// Deltas that a node prepares at the same time, at least one for each data thread; other copies retry.
 pub const DELTA_SCANS_MAX: usize = 16;
 
 // ---- Connections
@@ -271,10 +272,10 @@ pub const START_CHECK_RECORDS_MAX: usize = 100_000;
 pub const START_CHECK_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Nodes that a process remembers, to ask them for managers.
 pub const KNOWN_NODES_MAX: usize = 16;
-/// Damaged stores in a data folder; with one more the node does not start (status 3).
+/// Damaged stores in a data directory; with one more the node does not start (status 3).
 pub const DAMAGED_STORES_MAX: usize = 3;
 
-/// As the first release called it.
+/// The name of `DELTA_SCANS_MAX` in the first release.
 #[doc(hidden)]
 pub use self::DELTA_SCANS_MAX as DELTA_WALKS_MAX;
 

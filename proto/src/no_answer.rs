@@ -1,30 +1,31 @@
-//! In words for people: why a call to an address got no answer of ours, and what answers there instead.
+//! Explains in a readable message why a call got no response from an Understudy server, and what listens at the address
+//! instead.
 
 use std::error::Error as _;
 use tonic::{Code, ConnectError, Status};
 
-/// The words of tokio for a time limit that passed.
-const TIME_PASSED: &str = "deadline has elapsed";
+/// The error text of tokio for an elapsed timeout.
+const TOKIO_TIMEOUT_TEXT: &str = "deadline has elapsed";
 
-/// Why a status without our `ErrorInfo` came back.
+/// The explanation of a status that has no Understudy `ErrorInfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoAnswer {
-    /// Begins with the address.
+    /// The message, which begins with the address.
     pub why: String,
-    /// Something else answers there, and asking again gives the same.
+    /// True if another kind of server or port responds at the address, so that a retry would fail in the same way.
     pub foreign: bool,
 }
 
 impl NoAnswer {
     pub fn of(address: &str, status: &Status) -> NoAnswer {
         let causes = causes(status);
-        // Whatever begins with text, or with TLS, reads like a frame of a length that nobody sends.
+        // A response that begins with text or TLS is parsed as an HTTP/2 frame of an impossible length.
         let no_http2 = causes.iter().any(|c| c.contains("frame with invalid size"));
-        // The words of h2 for the GOAWAY with which a port of ours that wants TLS answers plain text.
+        // The error text of h2 for the GOAWAY that an Understudy TLS port sends to a plaintext client.
         let wants_tls = causes
             .iter()
             .any(|c| c.contains("security properties do not meet"));
-        // The words of tonic for an answer that is HTTP/2 and no gRPC.
+        // The error text of tonic for a response that is HTTP/2 but not gRPC.
         let no_grpc = causes
             .iter()
             .any(|c| c.contains("grpc-status header missing"));
@@ -35,11 +36,11 @@ impl NoAnswer {
             )
         } else if no_http2 || (no_grpc && unknown_call) {
             format!(
-                "{address} answers, and speaks no gRPC: it is a web server, or the admin port of an understudy process"
+                "{address} answers, but does not speak gRPC: it is a web server, or the admin port of an understudy process"
             )
         } else if unknown_call {
             format!(
-                "{address} speaks gRPC and does not know this call: it is no understudy process, or one of another version"
+                "{address} speaks gRPC but does not know this call: it is not an understudy process, or runs another version"
             )
         } else {
             format!("{address}: {}", innermost(&causes, status))
@@ -51,26 +52,26 @@ impl NoAnswer {
     }
 }
 
-/// [`NoAnswer::why`] alone.
+/// Returns only the message, [`NoAnswer::why`].
 pub fn why_no_answer(address: &str, status: &Status) -> String {
     NoAnswer::of(address, status).why
 }
 
-/// The same without the address.
+/// Returns the innermost cause of the status, without the address.
 pub fn cause(status: &Status) -> String {
     innermost(&causes(status), status).to_string()
 }
 
-/// What the system said.
+/// Returns the last error in the chain, which usually comes from the operating system.
 fn innermost<'a>(causes: &'a [String], status: &Status) -> &'a str {
     match causes.last() {
-        Some(cause) if cause == TIME_PASSED => "it does not answer in time",
+        Some(cause) if cause == TOKIO_TIMEOUT_TEXT => "it does not answer in time",
         Some(cause) => cause,
         None => status.code().description(),
     }
 }
 
-/// Whether no connection was made, so that nothing ran.
+/// Whether the call failed before a connection was made, so that nothing ran.
 pub fn never_connected(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {

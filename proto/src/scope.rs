@@ -1,11 +1,11 @@
-//! The part of a namespace that a subscriber wants: key prefixes, in the order in which their objects count.
+//! The scope of a subscriber: the key prefixes of a namespace that it wants, in order of precedence.
 
 use crate::failure::Failure;
 use crate::large_file::is_apart;
 use crate::limits::{KEY_BYTES_MAX, SCOPE_PREFIXES_MAX};
 use bytes::Bytes;
 
-/// 1 to 64 key prefixes, each once; an empty one is all keys.
+/// 1 to 64 distinct key prefixes. An empty prefix matches all keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope(Vec<Bytes>);
 
@@ -34,32 +34,33 @@ impl Scope {
         &self.0
     }
 
-    /// Whether an object is for whoever has this scope. Parts of large files come with the objects that name these.
+    /// Whether a subscriber with this scope gets the object. Parts of large files are excluded: they come with the
+    /// objects that refer to them.
     pub fn holds(&self, key: &[u8]) -> bool {
-        self.begins(key) && !is_apart(key)
+        self.matches_prefix(key) && !is_apart(key)
     }
 
-    fn begins(&self, key: &[u8]) -> bool {
+    fn matches_prefix(&self, key: &[u8]) -> bool {
         self.0.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Whether it holds every key that the other one holds.
+    /// Whether this scope contains every key that `other` contains.
     pub fn covers(&self, other: &Scope) -> bool {
-        other.0.iter().all(|prefix| self.begins(prefix))
+        other.0.iter().all(|prefix| self.matches_prefix(prefix))
     }
 
-    /// The same keys by the fewest prefixes, in key order: each key begins with one of them.
+    /// Returns the fewest prefixes that cover the same keys, sorted. Each key of the scope matches exactly one of them.
     pub fn apart(&self) -> Vec<Bytes> {
         let mut sorted = self.0.clone();
         sorted.sort();
-        let mut apart: Vec<Bytes> = Vec::new();
+        let mut disjoint: Vec<Bytes> = Vec::new();
         for prefix in sorted {
-            // Whatever a prefix covers follows it at once.
-            if !apart.last().is_some_and(|last| prefix.starts_with(last)) {
-                apart.push(prefix);
+            // In sorted order, the prefixes that a prefix covers follow it directly.
+            if !disjoint.last().is_some_and(|last| prefix.starts_with(last)) {
+                disjoint.push(prefix);
             }
         }
-        apart
+        disjoint
     }
 }
 
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_of_nothing_or_of_too_much_is_refused() {
+    fn an_empty_or_oversized_scope_is_rejected() {
         assert!(scope(&[]).is_err());
         assert!(scope(&[""]).unwrap().holds(b"anything"));
         assert!(!scope(&[""]).unwrap().holds(b".understudy/parts/x"));

@@ -1,7 +1,7 @@
-//! Which shard of its namespace a key belongs to: the same arithmetic at clients and nodes.
+//! Maps a key to a shard of its namespace. Clients and nodes share this computation.
 
-/// The part of a key that decides its shard: what stands between the first `{` and the next `}` when not empty, as in
-/// Redis Cluster; else the whole key.
+/// Returns the part of a key that decides its shard. As in Redis Cluster, this is the text between the first `{` and
+/// the next `}` if that is not empty, and otherwise the entire key.
 pub fn tag(key: &[u8]) -> &[u8] {
     in_braces(key).unwrap_or(key)
 }
@@ -13,7 +13,7 @@ fn in_braces(key: &[u8]) -> Option<&[u8]> {
     (length > 0).then(|| &rest[..length])
 }
 
-/// The shard that has every key that begins so. `None`: they may be in any.
+/// Returns the shard that has all keys with this prefix, or `None` if they may be in any shard.
 pub fn shard_of_prefix(prefix: &[u8], shards: u32) -> Option<u32> {
     match shards {
         1 => Some(0),
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tag_is_what_stands_between_the_first_braces() {
+    fn the_tag_is_the_text_between_the_first_braces() {
         assert_eq!(tag(b"user{7}:name"), b"7");
         assert_eq!(tag(b"user{}:name"), b"user{}:name");
         assert_eq!(tag(b"{a}{b}"), b"a");

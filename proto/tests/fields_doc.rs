@@ -1,43 +1,43 @@
-//! Reads the `.proto` files: each field of a message or oneof, and each value of an enum but its zero, has a comment of its own
-//! directly above or at the end of its line. Whether the comment is true, only a reader can tell.
+//! Checks that every field in the `.proto` files, and every enum value except zero, has a comment of its own, directly
+//! above it or at the end of its line. The test cannot check that the comment is true.
 
 use std::fs;
 use std::path::Path;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/understudy/v1");
+const DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/understudy/v1");
 
-/// A field or an enum's value, and what is said about it.
+/// A field or an enum value, with its comment.
 struct Field {
     /// Like `NamingEvent.kind.bound`.
     path: String,
     comment: String,
-    /// The zero of an enum, which every enum has and which says *not set*.
+    /// True for the zero value of an enum, which means *not set* and needs no comment.
     zero_of_enum: bool,
 }
 
 impl Field {
-    /// Words that only repeat the name say nothing.
+    /// A comment that only repeats the name does not count.
     fn is_documented(&self) -> bool {
         let letters = |text: &str| {
             let plain = text.chars().filter(|c| c.is_alphanumeric());
             plain.collect::<String>().to_lowercase()
         };
         let name = self.path.rsplit('.').next().unwrap_or_default();
-        let said = letters(&self.comment);
-        self.zero_of_enum || !(said.is_empty() || said == letters(name))
+        let comment = letters(&self.comment);
+        self.zero_of_enum || !(comment.is_empty() || comment == letters(name))
     }
 }
 
-/// The fields of a file. Panics at a line that it does not understand, so that none is passed over.
+/// Returns the fields of a file. Panics at a line that it cannot parse, so that no field is skipped.
 fn fields(file: &str, text: &str) -> Vec<Field> {
     let mut found = Vec::new();
     let mut blocks: Vec<(&str, &str)> = Vec::new();
     let mut above = "";
     for (number, line) in (1..).zip(text.lines()) {
-        let (code, behind) = line.split_once("//").unwrap_or((line, ""));
+        let (code, trailing) = line.split_once("//").unwrap_or((line, ""));
         let code = code.trim();
-        let comment = if behind.is_empty() { above } else { behind };
-        above = if code.is_empty() { behind } else { "" };
+        let comment = if trailing.is_empty() { above } else { trailing };
+        above = if code.is_empty() { trailing } else { "" };
         let inside = blocks.last().map(|(keyword, _)| *keyword);
         if code.is_empty() || code.ends_with("{}") {
             continue;
@@ -54,7 +54,7 @@ fn fields(file: &str, text: &str) -> Vec<Field> {
                 .strip_suffix(';')
                 .and_then(|code| code.split_once(" = "));
             let Some((declared, value)) = parts else {
-                panic!("{file}:{number}: '{code}' is no field on one line");
+                panic!("{file}:{number}: '{code}' is not a field on one line");
             };
             let name = declared.rsplit(' ').next().unwrap_or_default();
             let outer = blocks.iter().map(|(_, name)| *name).chain([name]);
@@ -80,8 +80,8 @@ fn undocumented(file: &str, text: &str) -> Vec<String> {
 #[test]
 fn every_field_has_a_comment() {
     let (mut count, mut missing) = (0, Vec::new());
-    for entry in fs::read_dir(Path::new(FOLDER)).expect("the folder of the .proto files") {
-        let path = entry.expect("an entry of the folder").path();
+    for entry in fs::read_dir(Path::new(DIR)).expect("the directory of the .proto files") {
+        let path = entry.expect("an entry of the directory").path();
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         let text = fs::read_to_string(&path).expect("a .proto file");
         count += fields(&file, &text).len();
@@ -91,13 +91,13 @@ fn every_field_has_a_comment() {
     assert!(count > 400, "only {count} fields were found");
     assert!(
         missing.is_empty(),
-        "no comment says unit and limit of\n{}",
+        "these fields need a comment with their unit and limit:\n{}",
         missing.join("\n")
     );
 }
 
 #[test]
-fn a_field_without_a_comment_is_named() {
+fn a_field_without_a_comment_is_reported() {
     let text = "
         // Of the message, not of its first field.
         message A {

@@ -1,11 +1,11 @@
-//! Every link between the README and the pages in docs/ leads to a file, and to a heading where it names one. The README lists all
-//! pages, and the source files that pages name exist.
+//! Checks the README and the pages in docs/: every link leads to an existing file and heading, the README lists all
+//! pages, and the source files that the pages mention exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// The names that pages give to their headings: small letters and digits, a hyphen for each space.
+/// Returns the anchors of a page's headings: lower-case letters and digits, with a hyphen for each space.
 fn headings(page: &str) -> BTreeSet<String> {
     let mut in_code = false;
     let mut found = BTreeSet::new();
@@ -26,35 +26,35 @@ fn headings(page: &str) -> BTreeSet<String> {
     found
 }
 
-/// The targets of `[text](target)`, but for those on the web.
+/// Returns the targets of `[text](target)`, except for web links.
 fn links(page: &str) -> Vec<&str> {
     let targets = page.split("](").skip(1);
     let targets = targets.filter_map(|rest| rest.split_once(')').map(|(target, _)| target));
     targets.filter(|target| !target.contains("://")).collect()
 }
 
-/// Without `.` and `..`.
-fn plain(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
+/// Resolves `.` and `..` in a path.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
     for part in path.components() {
         match part {
-            Component::ParentDir => drop(plain.pop()),
+            Component::ParentDir => drop(normalized.pop()),
             Component::CurDir => {}
-            part => plain.push(part),
+            part => normalized.push(part),
         }
     }
-    plain
+    normalized
 }
 
 fn root() -> PathBuf {
-    plain(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+    normalize(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
 }
 
 /// README.md and the pages in docs/, by their paths.
 fn pages() -> BTreeMap<PathBuf, String> {
     let root = root();
-    let folder = fs::read_dir(root.join("docs")).unwrap();
-    let files = folder.map(|entry| entry.unwrap().path());
+    let dir = fs::read_dir(root.join("docs")).unwrap();
+    let files = dir.map(|entry| entry.unwrap().path());
     let files = files.filter(|path| path.extension().is_some_and(|kind| kind == "md"));
     let files = files.chain([root.join("README.md")]);
     let pages = files.map(|path| (path.clone(), fs::read_to_string(path).unwrap()));
@@ -64,7 +64,7 @@ fn pages() -> BTreeMap<PathBuf, String> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let pages = pages();
     let mut broken = Vec::new();
     for (path, text) in &pages {
@@ -72,10 +72,11 @@ fn every_link_leads_somewhere() {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = match file {
                 "" => path.clone(),
-                file => plain(&path.parent().unwrap().join(file)),
+                file => normalize(&path.parent().unwrap().join(file)),
             };
-            let named = |page: &String| heading.is_empty() || headings(page).contains(heading);
-            if !target.exists() || !pages.get(&target).is_none_or(named) {
+            let has_heading =
+                |page: &String| heading.is_empty() || headings(page).contains(heading);
+            if !target.exists() || !pages.get(&target).is_none_or(has_heading) {
                 broken.push(format!("{}: {link}", path.display()));
             }
         }
@@ -88,15 +89,15 @@ fn the_readme_lists_all_pages() {
     let pages = pages();
     let readme = root().join("README.md");
     let listed = links(&pages[&readme]).into_iter();
-    let listed: BTreeSet<PathBuf> = listed.map(|link| plain(&root().join(link))).collect();
+    let listed: BTreeSet<PathBuf> = listed.map(|link| normalize(&root().join(link))).collect();
     let missing = pages.keys().filter(|page| **page != readme);
     let missing: Vec<_> = missing.filter(|page| !listed.contains(*page)).collect();
     assert!(missing.is_empty(), "README.md lacks {missing:?}");
 }
 
-/// The paths of all files below a folder, but for what is compiled.
-fn files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
+/// Collects the paths of all files below a directory, except for build output.
+fn files(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
             true if path.ends_with("target") => {}
@@ -109,8 +110,8 @@ fn files(folder: &Path, found: &mut Vec<PathBuf>) {
 #[test]
 fn source_files_that_the_pages_name_exist() {
     let mut sources = Vec::new();
-    for folder in ["client", "jepsen", "node", "proto"] {
-        files(&root().join(folder), &mut sources);
+    for dir in ["client", "jepsen", "node", "proto"] {
+        files(&root().join(dir), &mut sources);
     }
     let (mut found, mut missing) = (0, Vec::new());
     for (path, text) in pages() {

@@ -1,5 +1,5 @@
-//! What backups are made of, and how they are put into a cluster: shards, what failovers cut off, and the managers' tables, each in
-//! parts.
+//! The calls for backup and restore. They stream shards, orphans (writes that a failover cut off) and the managers'
+//! tables in parts.
 
 use crate::calls::cluster::Cluster;
 use crate::check;
@@ -19,27 +19,29 @@ use tonic::{Status, Streaming};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::{self, backup_client::BackupClient};
 
-/// Parts that follow each other. A stream that breaks is not gone on with: what comes next would be of another moment.
+/// A stream of consecutive parts. A broken stream is not resumed, because further parts would belong to another point
+/// in time.
 #[derive(Debug)]
 pub struct Parts<T>(Streaming<T>);
 
 impl<T> Parts<T> {
-    /// `None`: the server sent no more.
+    /// Returns the next part, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
         let next = self.0.message().await;
-        next.map_err(|status| only_attempt(STREAMING, &status))
+        next.map_err(|status| single_attempt_error(STREAMING, &status))
     }
 }
 
-fn only_attempt(address: &str, status: &Status) -> Error {
+fn single_attempt_error(address: &str, status: &Status) -> Error {
     let mut attempts = Attempts::new(None, false);
-    let certain = attempts.note(attempt_error(address, status));
-    certain.unwrap_or_else(|| attempts.give_up())
+    let final_error = attempts.note(attempt_error(address, status));
+    final_error.unwrap_or_else(|| attempts.give_up())
 }
 
 impl Namespace {
-    /// A shard (index inside the namespace) as its primary has it at one log position. `since`: the last record of an earlier answer
-    /// and the running checksum there. Only what came after it is sent, if the log still has it.
+    /// Reads a shard, given by its index in the namespace, as its primary has it at one log position. `since` is the
+    /// last record of an earlier read and the running checksum at that record. If the log still has the later records,
+    /// only those are sent.
     pub async fn read_shard(
         &self,
         shard: u32,
@@ -64,11 +66,11 @@ impl Namespace {
 }
 
 impl Cluster {
-    /// What failovers cut off and the node with that public address still holds.
+    /// Reads the orphans that the node at this public address still holds.
     pub async fn read_orphans(&self, address: &str) -> Result<Parts<v1::ShardPart>, Error> {
         let shared = self.shared();
         let servers = vec![address.to_string()];
-        let call = Call::new(servers, shared.deadline(None), Idempotent::Read).only_there();
+        let call = Call::new(servers, shared.deadline(None), Idempotent::Read).direct_only();
         let call = call.over(ConnectionUse::OneStream);
         let parts = any_server::call(shared, call, |channel| async move {
             stub(channel).read_orphans(v1::ReadOrphansRequest {}).await
@@ -76,7 +78,7 @@ impl Cluster {
         parts.await.map(Parts)
     }
 
-    /// What a backup with these namespaces (their ids) keeps of the tables.
+    /// Reads the parts of the tables that a backup of these namespaces, given by id, needs.
     pub async fn read_tables(&self, namespaces: Vec<u64>) -> Result<Parts<v1::TablesPart>, Error> {
         let request = v1::ReadTablesRequest { namespaces };
         let parts = self.call(Idempotent::Read, move |mut stub| {
@@ -86,9 +88,11 @@ impl Cluster {
         parts.await.map(Parts)
     }
 
-    /// Puts the tables of a backup into a cluster without namespaces, as [`Cluster::read_tables`] gave them. First without shards: the
-    /// answer names the restore. Then under that name with all shards, which from then on are there. `newest`: when `parts` are of an
-    /// earlier backup than the newest one, that one's. `with_grants`: take in the grants, too, which is for admins.
+    /// Restores the tables of a backup, as [`Cluster::read_tables`] returned them, into a cluster without namespaces.
+    ///
+    /// Call this first with `restore` 0 and no shards. The response contains the id of the restore. Then call it with
+    /// that id and all shards, which makes the shards available. If `parts` are not from the newest backup, `newest`
+    /// holds the newest backup's parts. `with_grants` also restores the grants, which requires admin rights.
     pub async fn restore_tables(
         &self,
         restore: u64,
@@ -102,7 +106,7 @@ impl Cluster {
             0 => Idempotent::Repeatable,
             _ => Idempotent::WithId(id),
         };
-        let deadline = self.shared().deadline(Some(TABLES_LIMIT));
+        let deadline = self.shared().deadline(Some(TABLES_TIMEOUT));
         let answer = self.call_until(deadline, true, kind, move |mut stub| {
             let first = v1::RestoreTablesRequest {
                 request_id: Some(wire_request_id(id)),
@@ -141,16 +145,16 @@ impl Cluster {
         answer
     }
 
-    /// The node with that public address forgets what an earlier restore left there, and takes parts of this one.
+    /// Makes the node at this public address discard the data of earlier restores, and accept the parts of this one.
     pub async fn prepare_restore(
         &self,
         address: &str,
         restore: u64,
     ) -> Result<v1::RestoreResponse, Error> {
         let shared = self.shared();
-        let deadline = shared.deadline(Some(TABLES_LIMIT));
+        let deadline = shared.deadline(Some(TABLES_TIMEOUT));
         let call = Call::new(vec![address.to_string()], deadline, Idempotent::Repeatable);
-        let call = call.only_there().patient();
+        let call = call.direct_only().long_running();
         let prepared = any_server::call(shared, call, |channel| async move {
             let request = v1::PrepareRestoreRequest { restore };
             stub(channel).prepare_restore(request).await
@@ -158,8 +162,8 @@ impl Cluster {
         prepared.await
     }
 
-    /// Puts the parts of one shard into the store of the node with that public address. It is tried once. `until_ms`: as in
-    /// [`v1::RestoreShardRequest`].
+    /// Writes the parts of one shard into the store of the node at this public address. The call is not retried. For
+    /// `until_ms`, see [`v1::RestoreShardRequest`].
     pub async fn restore_shard(
         &self,
         address: &str,
@@ -178,12 +182,12 @@ impl Cluster {
         let restored = stub(channel).restore_shard(requests).await;
         restored
             .map(tonic::Response::into_inner)
-            .map_err(|status| only_attempt(address, &status))
+            .map_err(|status| single_attempt_error(address, &status))
     }
 }
 
-/// For what goes over many rows.
-const TABLES_LIMIT: Duration = Duration::from_secs(120);
+/// The timeout for calls that process many rows of the tables.
+const TABLES_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn stub(channel: Channel) -> BackupClient<Channel> {
     BackupClient::new(channel)

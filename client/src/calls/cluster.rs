@@ -1,7 +1,8 @@
-//! Running the cluster: members, namespaces, sessions, managers, transfers.
+//! Cluster administration: members, namespaces, sessions, managers and transfers of primaries.
 //!
-//! Thin: the messages are those of `cluster.proto`. Commands that bear a request id are retried under it; a transfer,
-//! which bears none and would move the shard again, is told as *outcome unknown* when its answer is lost.
+//! The calls are thin wrappers around the messages of `cluster.proto`. A command with a request id is retried under
+//! that id. A transfer has no id, and a retry would move the shard again, so a lost response is reported as *outcome
+//! unknown*.
 
 use crate::check;
 use crate::error::Error;
@@ -22,15 +23,16 @@ use understudy_proto::{ClientId, RequestId, StoreId};
 
 type Stub = ClusterClient<Channel>;
 
-/// The cluster's management.
+/// A handle for cluster administration.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     session: Session,
+    /// Whether any manager may serve reads, instead of only the leader.
     stale: bool,
     retry_for: Option<Duration>,
 }
 
-macro_rules! ask {
+macro_rules! rpc {
     ($self:ident, $kind:expr, $method:ident, $request:expr) => {{
         let request = $request;
         $self.call($kind, move |mut stub: Stub| {
@@ -40,8 +42,9 @@ macro_rules! ask {
     }};
 }
 
-/// A call that the server waits over: it is told how long, and one attempt gets all the time.
-macro_rules! ask_patiently {
+/// Makes a call that the server may block on. The request carries the deadline, and one attempt may use all of the
+/// time.
+macro_rules! long_rpc {
     ($self:ident, $kind:expr, $method:ident, $request:expr) => {{
         let request = $request;
         let deadline = $self.session.shared().deadline(None);
@@ -66,7 +69,7 @@ impl Cluster {
         self.session.next_request_id()
     }
 
-    /// What was answered needs no memory of its id.
+    /// Releases the request id, unless the outcome is unknown.
     pub(super) fn settle<T>(&self, id: RequestId, answer: &Result<T, Error>) {
         self.session.settle(id, answer);
     }
@@ -79,13 +82,14 @@ impl Cluster {
         self.stale
     }
 
-    /// Calls give up after this time, unless a response is arriving then. The deadline still bounds the whole call.
+    /// Limits how long calls retry. A response that is arriving at that time is still awaited, up to the call's
+    /// deadline.
     pub fn retry_for(mut self, time: Duration) -> Cluster {
         self.retry_for = Some(time);
         self
     }
 
-    /// Reads answered from the asked manager's own copy, which may be old: also without a leader.
+    /// Lets any manager serve reads from its own copy of the tables. The result may be stale, but needs no leader.
     pub fn stale(mut self) -> Cluster {
         self.stale = true;
         self
@@ -93,25 +97,25 @@ impl Cluster {
 
     pub async fn status(&self) -> Result<v1::StatusResponse, Error> {
         let stale = self.stale;
-        ask!(self, Idempotent::Read, status, v1::StatusRequest { stale }).await
+        rpc!(self, Idempotent::Read, status, v1::StatusRequest { stale }).await
     }
 
     pub async fn nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         let stale = self.stale;
         let request = v1::ListNodesRequest { stale };
-        ask!(self, Idempotent::Read, list_nodes, request).await
+        rpc!(self, Idempotent::Read, list_nodes, request).await
     }
 
-    /// The shards of one namespace; `None`: of all.
+    /// Lists the shards of one namespace, or of all if `namespace` is `None`.
     pub async fn shards(&self, namespace: Option<&str>) -> Result<v1::ListShardsResponse, Error> {
         let request = v1::ListShardsRequest {
             namespace: namespace.unwrap_or_default().to_string(),
             stale: self.stale,
         };
-        ask!(self, Idempotent::Read, list_shards, request).await
+        rpc!(self, Idempotent::Read, list_shards, request).await
     }
 
-    /// The latest changes of primaries, at most so many (0: all that are kept), of one namespace or of all.
+    /// Lists the latest primary changes of one namespace, or of all. A `limit` of 0 returns all that are retained.
     pub async fn failovers(
         &self,
         namespace: Option<&str>,
@@ -122,16 +126,16 @@ impl Cluster {
             limit,
             stale: self.stale,
         };
-        ask!(self, Idempotent::Read, list_failovers, request).await
+        rpc!(self, Idempotent::Read, list_failovers, request).await
     }
 
     pub async fn namespaces(&self) -> Result<v1::ListNamespacesResponse, Error> {
         let stale = self.stale;
         let request = v1::ListNamespacesRequest { stale };
-        ask!(self, Idempotent::Read, list_namespaces, request).await
+        rpc!(self, Idempotent::Read, list_namespaces, request).await
     }
 
-    /// `if_not_exists`: one of the same name and policy is no error.
+    /// Creates a namespace. With `if_not_exists`, an existing namespace with the same name and policy is not an error.
     pub async fn create_namespace(
         &self,
         name: &str,
@@ -146,12 +150,12 @@ impl Cluster {
             policy: Some(policy),
             if_not_exists,
         };
-        let answer = ask!(self, Idempotent::WithId(id), create_namespace, request).await;
+        let answer = rpc!(self, Idempotent::WithId(id), create_namespace, request).await;
         self.session.settle(id, &answer);
         answer
     }
 
-    /// Fields that are 0 or empty stay as they are.
+    /// Changes a namespace's policy. Fields that are 0 or empty stay unchanged.
     pub async fn alter_namespace(
         &self,
         name: &str,
@@ -164,7 +168,7 @@ impl Cluster {
             name: name.to_string(),
             policy: Some(policy),
         };
-        let answer = ask!(self, Idempotent::WithId(id), alter_namespace, request).await;
+        let answer = rpc!(self, Idempotent::WithId(id), alter_namespace, request).await;
         self.session.settle(id, &answer);
         answer
     }
@@ -176,31 +180,31 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             name: name.to_string(),
         };
-        let answer = ask!(self, Idempotent::WithId(id), delete_namespace, request).await;
+        let answer = rpc!(self, Idempotent::WithId(id), delete_namespace, request).await;
         self.session.settle(id, &answer);
         answer
     }
 
-    /// At most 10,000; 0: 1,000.
+    /// Lists client sessions. `limit` is at most 10,000, and 0 means 1,000.
     pub async fn sessions(&self, limit: u32) -> Result<v1::ListSessionsResponse, Error> {
         let stale = self.stale;
         let request = v1::ListSessionsRequest { limit, stale };
-        ask!(self, Idempotent::Read, list_sessions, request).await
+        rpc!(self, Idempotent::Read, list_sessions, request).await
     }
 
-    /// Ends a client id for ever.
+    /// Closes a client's session. Its client id can never be used again.
     pub async fn close_session(&self, client: ClientId) -> Result<v1::CloseSessionResponse, Error> {
         let client_id = Bytes::copy_from_slice(&client.to_bytes());
         let request = v1::CloseSessionRequest { client_id };
-        ask!(self, Idempotent::Repeatable, close_session, request).await
+        rpc!(self, Idempotent::Repeatable, close_session, request).await
     }
 
     pub async fn managers(&self) -> Result<v1::ManagersResponse, Error> {
         let request = v1::ListManagersRequest {};
-        ask!(self, Idempotent::Read, list_managers, request).await
+        rpc!(self, Idempotent::Read, list_managers, request).await
     }
 
-    /// Makes a further manager join, as a learner first. Addresses are host:port.
+    /// Adds a manager, which joins as a Raft learner first. Addresses are host:port.
     pub async fn add_manager(
         &self,
         id: u64,
@@ -212,22 +216,22 @@ impl Cluster {
             internal_address: internal_address.to_string(),
             public_address: public_address.to_string(),
         };
-        ask_patiently!(self, Idempotent::Repeatable, add_manager, request).await
+        long_rpc!(self, Idempotent::Repeatable, add_manager, request).await
     }
 
     pub async fn remove_manager(&self, id: u64) -> Result<v1::ManagersResponse, Error> {
         let request = v1::RemoveManagerRequest { id };
-        ask_patiently!(self, Idempotent::Repeatable, remove_manager, request).await
+        long_rpc!(self, Idempotent::Repeatable, remove_manager, request).await
     }
 
-    /// The lengths of time that the cluster goes by.
+    /// Returns the cluster's timing settings.
     pub async fn settings(&self) -> Result<v1::SettingsResponse, Error> {
         let stale = self.stale;
         let request = v1::GetSettingsRequest { stale };
-        ask!(self, Idempotent::Read, get_settings, request).await
+        rpc!(self, Idempotent::Read, get_settings, request).await
     }
 
-    /// Changes some of them while the cluster runs; what is unset stays as it is.
+    /// Changes timing settings while the cluster runs. Unset fields stay unchanged.
     pub async fn change_settings(
         &self,
         change: v1::SettingsChange,
@@ -237,12 +241,12 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             change: Some(change),
         };
-        let answer = ask!(self, Idempotent::WithId(id), change_settings, request).await;
+        let answer = rpc!(self, Idempotent::WithId(id), change_settings, request).await;
         self.session.settle(id, &answer);
         answer
     }
 
-    /// Moves the primary of a shard; without a target the tables choose.
+    /// Moves the primary of a shard to the node `target`. With `None`, the managers choose the node.
     pub async fn transfer(
         &self,
         namespace: &str,
@@ -255,10 +259,10 @@ impl Cluster {
             shard,
             target_node: target.unwrap_or(0),
         };
-        ask_patiently!(self, Idempotent::Once, transfer_shard, request).await
+        long_rpc!(self, Idempotent::Once, transfer_shard, request).await
     }
 
-    /// A person declares that a store will never come back; what it alone held is lost.
+    /// Declares that a store (a node's data directory) will never return. Data that only this store had is lost.
     pub async fn declare_store_lost(
         &self,
         node: u64,
@@ -266,10 +270,10 @@ impl Cluster {
     ) -> Result<v1::DeclareStoreLostResponse, Error> {
         let store_id = Bytes::copy_from_slice(&store.to_bytes());
         let request = v1::DeclareStoreLostRequest { node, store_id };
-        ask!(self, Idempotent::Repeatable, declare_store_lost, request).await
+        rpc!(self, Idempotent::Repeatable, declare_store_lost, request).await
     }
 
-    /// A store that was declared lost is there all the same: its node may use it again.
+    /// Reverts [`Cluster::declare_store_lost`], so that the node may use the store again.
     pub async fn take_store_back(
         &self,
         node: u64,
@@ -277,23 +281,24 @@ impl Cluster {
     ) -> Result<v1::TakeStoreBackResponse, Error> {
         let store_id = Bytes::copy_from_slice(&store.to_bytes());
         let request = v1::TakeStoreBackRequest { node, store_id };
-        ask!(self, Idempotent::Repeatable, take_store_back, request).await
+        rpc!(self, Idempotent::Repeatable, take_store_back, request).await
     }
 
-    /// A person wants a node empty: its primaries move away, and where other nodes may take them its copies. `undo`: it is to
-    /// be used again. What is left shows in [`Cluster::nodes`].
+    /// Drains a node: its primaries move away, and so do its copies if other nodes can take them. `undo` puts the node
+    /// back into use. [`Cluster::nodes`] shows what remains on it.
     pub async fn drain_node(&self, node: u64, undo: bool) -> Result<v1::DrainNodeResponse, Error> {
         let request = v1::DrainNodeRequest { node, undo };
-        ask!(self, Idempotent::Repeatable, drain_node, request).await
+        rpc!(self, Idempotent::Repeatable, drain_node, request).await
     }
 
-    /// A node that holds nothing any more leaves the cluster for good.
+    /// Permanently removes a node that has no copies left.
     pub async fn remove_node(&self, node: u64) -> Result<v1::RemoveNodeResponse, Error> {
         let request = v1::RemoveNodeRequest { node };
-        ask!(self, Idempotent::Repeatable, remove_node, request).await
+        rpc!(self, Idempotent::Repeatable, remove_node, request).await
     }
 
-    /// What a forced promotion would lose, as far as it can be known; requests after a log position, at most so many (0: 100).
+    /// Shows which requests a forced promotion would lose, as far as that is known. Lists up to `limit` requests (0
+    /// means 100) that follow the log position `after`.
     pub async fn show_promotion(
         &self,
         namespace: &str,
@@ -310,11 +315,12 @@ impl Cluster {
             after,
             limit,
         };
-        ask!(self, Idempotent::Read, show_promotion, request).await
+        rpc!(self, Idempotent::Read, show_promotion, request).await
     }
 
-    /// Makes a copy primary though others may have more. `state`: of what was shown. `stopped`: node and incarnation of the old
-    /// primary's process, of which the caller says that it has stopped.
+    /// Makes a copy primary even if other copies have more records. `state` comes from [`Cluster::show_promotion`].
+    /// `stopped` is the node and incarnation of the old primary's process, if the caller guarantees that this process
+    /// has stopped.
     pub async fn force_promotion(
         &self,
         namespace: &str,
@@ -335,56 +341,56 @@ impl Cluster {
             stopped_node,
             stopped_incarnation,
         };
-        let answer = ask_patiently!(self, Idempotent::WithId(id), force_promotion, request).await;
+        let answer = long_rpc!(self, Idempotent::WithId(id), force_promotion, request).await;
         self.session.settle(id, &answer);
         answer
     }
 
-    pub(super) async fn call<T, F, R>(&self, kind: Idempotent, ask: F) -> Result<T, Error>
+    pub(super) async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>
     where
         F: Fn(Stub) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = self.session.shared().deadline(None);
-        self.call_until(deadline, false, kind, ask).await
+        self.call_until(deadline, false, kind, send).await
     }
 
     pub(super) async fn call_until<T, F, R>(
         &self,
         deadline: Instant,
-        patient: bool,
+        is_long: bool,
         kind: Idempotent,
-        ask: F,
+        send: F,
     ) -> Result<T, Error>
     where
         F: Fn(Stub) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let shared = self.session.shared();
-        let ask = |channel| ask(stub(channel));
-        // Most managers may be gone, and a machine that is gone does not say so.
-        let anyone_will_do = self.stale && matches!(kind, Idempotent::Read);
-        // Before the managers are looked for: one that is asked for them waits for its leader.
-        if anyone_will_do && shared.managers().is_empty() {
+        let send = |channel| send(stub(channel));
+        // A stale read goes to several managers at once, because most may be down and a dead machine sends no error.
+        let any_manager = self.stale && matches!(kind, Idempotent::Read);
+        // Try the configured endpoints before discovering the managers: a manager holds a discovery request until it
+        // has a leader.
+        if any_manager && shared.managers().is_empty() {
             let call = Call::new(shared.seeds(), deadline, kind);
-            if let Some(answer) = any_server::first_answer(shared, &call, &ask).await {
+            if let Some(answer) = any_server::first_answer(shared, &call, &send).await {
                 return Ok(answer);
             }
         }
         let retry_until = self.retry_for.map(|time| shared.deadline(Some(time)));
         let retry_until = retry_until.map_or(deadline, |until| until.min(deadline));
         let servers = managers::find(shared, retry_until).await;
-        let call = Call::new(servers, deadline, kind).of_managers();
+        let call = Call::new(servers, deadline, kind).for_managers();
         let call = call.retry_until(retry_until);
-        let call = match patient {
-            true => call.patient(),
+        let call = match is_long {
+            true => call.long_running(),
             false => call,
         };
-        if anyone_will_do && let Some(answer) = any_server::first_answer(shared, &call, &ask).await
-        {
+        if any_manager && let Some(answer) = any_server::first_answer(shared, &call, &send).await {
             return Ok(answer);
         }
-        any_server::call(shared, call, ask).await
+        any_server::call(shared, call, send).await
     }
 }
 

@@ -1,6 +1,6 @@
-//! What failovers cut off and a person has to decide: listed page by page, and shown with both sides.
+//! Lists and reads conflicts: writes that a failover cut off, and that the operator has to decide on.
 //!
-//! A conflict is decided by a [`crate::Decision`], or by [`crate::Write::resolve`], a write like any other.
+//! A conflict is resolved by a [`crate::Decision`], or by an ordinary write with [`crate::Write::resolve`].
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -16,19 +16,20 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::op::Kind;
 use understudy_proto::{LogPosition, RequestId, v1};
 
-/// The state of a conflict with more objects is a digest, so that it fits into a command's argument and a browser's form.
+/// Above this number of objects, a conflict's state is a digest, so that it fits into a command-line argument or an
+/// HTML form.
 const STATE_OBJECTS_MAX: usize = 2_000;
-/// The least time for one attempt. The primary reads all objects of a conflict before it responds.
+/// The minimum timeout of an attempt. The primary reads all objects of a conflict before it responds.
 const ATTEMPT_MIN: Duration = Duration::from_secs(5);
 
-/// A conflict of a namespace. As text `SHARD/CLIENT:SEQ@EPOCH.VERSION`.
+/// Identifies a conflict within a namespace. The text form is `SHARD/CLIENT:SEQ@EPOCH.VERSION`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConflictId {
     /// The shard's index inside the namespace.
     pub shard: u32,
     /// The request that was cut off.
     pub request_id: RequestId,
-    /// Its record, on the branch that was cut off.
+    /// The log position that the request's record had on the old primary, before the failover cut it off.
     pub cut_off: LogPosition,
 }
 
@@ -40,7 +41,7 @@ impl ConflictId {
         }
     }
 
-    /// As an answer names it; `None`: that is no conflict's name.
+    /// Converts the id from a response. Returns `None` if it is malformed.
     pub fn from_wire(shard: u32, wire: &v1::ConflictId) -> Option<ConflictId> {
         Some(ConflictId {
             shard,
@@ -60,13 +61,14 @@ impl FromStr for ConflictId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ConflictId, String> {
-        let wrong = || format!("'{text}' is no conflict: SHARD/CLIENT:SEQ@EPOCH.VERSION");
-        let (shard, rest) = text.split_once('/').ok_or_else(wrong)?;
-        let (id, cut_off) = rest.split_once('@').ok_or_else(wrong)?;
+        let invalid =
+            || format!("'{text}' is not a conflict id; expected SHARD/CLIENT:SEQ@EPOCH.VERSION");
+        let (shard, rest) = text.split_once('/').ok_or_else(invalid)?;
+        let (id, cut_off) = rest.split_once('@').ok_or_else(invalid)?;
         Ok(ConflictId {
-            shard: shard.parse().map_err(|_| wrong())?,
-            request_id: id.parse().map_err(|_| wrong())?,
-            cut_off: cut_off.parse().map_err(|_| wrong())?,
+            shard: shard.parse().map_err(|_| invalid())?,
+            request_id: id.parse().map_err(|_| invalid())?,
+            cut_off: cut_off.parse().map_err(|_| invalid())?,
         })
     }
 }
@@ -75,15 +77,15 @@ impl FromStr for ConflictId {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConflictSummary {
     pub id: ConflictId,
-    /// The record that put it: what [`crate::Write::resolve`] is given.
+    /// The log position of the record that created the conflict. Pass it to [`crate::Write::resolve`].
     pub pair: LogPosition,
-    /// `object-changed`, `outcome-conflict`, `may-have-run`, `cannot-be-told` or `by-policy`.
+    /// One of `object-changed`, `outcome-conflict`, `may-have-run`, `cannot-be-told` and `by-policy`.
     pub reason: String,
-    /// The first of the objects that the request read, tested or wrote.
+    /// The first few keys that the request read, tested or wrote.
     pub keys: Vec<Bytes>,
-    /// How many they are.
+    /// The total number of these keys.
     pub key_count: u32,
-    /// When the request ran, on the clock of its primary, in milliseconds since 1970; for people.
+    /// The time at which the request ran, in Unix milliseconds on its primary's clock. For display only.
     pub primary_time_ms: u64,
 }
 
@@ -91,15 +93,15 @@ pub struct ConflictSummary {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConflictsPage {
     pub conflicts: Vec<ConflictSummary>,
-    /// Where the next page begins; empty: this was the last one.
+    /// The token of the next page. Empty on the last page.
     pub token: Bytes,
-    /// Shards that nobody served; what they have is unknown.
+    /// Shards that no primary served. Their conflicts are missing from the list.
     pub unserved_shards: Vec<u32>,
 }
 
-/// A list of conflicts that is being put together.
+/// A builder that lists conflicts page by page.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is asked until a page is asked for"]
+#[must_use = "nothing is read until a page is requested"]
 pub struct Conflicts {
     namespace: Namespace,
     request: v1::ListConflictsRequest,
@@ -107,12 +109,12 @@ pub struct Conflicts {
 }
 
 impl Namespace {
-    /// What failovers cut off in this namespace and a person has to decide.
+    /// Lists the conflicts of this namespace: writes that a failover cut off, and that the operator has to decide on.
     pub fn conflicts(&self) -> Conflicts {
         Conflicts::new(self.clone())
     }
 
-    /// Both sides of a conflict. [`crate::Write::resolve`] decides it.
+    /// Reads both sides of a conflict. [`crate::Write::resolve`] resolves it.
     pub async fn conflict(&self, id: ConflictId) -> Result<Conflict, Error> {
         Conflict::get(self, id).await
     }
@@ -131,31 +133,31 @@ impl Conflicts {
         }
     }
 
-    /// Conflicts of one page: at most 1,000; 0: 100.
+    /// Sets the number of conflicts per page: at most 1,000, and 0 means 100.
     pub fn page_size(mut self, conflicts: u32) -> Conflicts {
         self.request.limit = conflicts;
         self
     }
 
-    /// Go on after an earlier page.
+    /// Continues after the page that returned this token.
     pub fn page_token(mut self, token: impl Into<Bytes>) -> Conflicts {
         self.request.page_token = token.into();
         self
     }
 
-    /// Only this shard of the namespace (index).
+    /// Lists only the shard with this index.
     pub fn shard(mut self, index: u32) -> Conflicts {
         self.request.shard = Some(index);
         self
     }
 
-    /// The next page; `None` after the last one. After an error the same page is asked for again.
+    /// Returns the next page, or `None` after the last one. After an error, the next call retries the same page.
     pub async fn next_page(&mut self) -> Result<Option<ConflictsPage>, Error> {
         if self.done {
             return Ok(None);
         }
         let request = self.request.clone();
-        let answer = ask(&self.namespace, move |channel| {
+        let answer = call_any_server(&self.namespace, move |channel| {
             let request = request.clone();
             async move { request_log(channel).list_conflicts(request).await }
         })
@@ -175,7 +177,7 @@ fn summary(wire: v1::list_conflicts_response::Conflict) -> Result<ConflictSummar
     let id = wire.id.as_ref();
     let id = id.and_then(|id| ConflictId::from_wire(wire.shard, id));
     Ok(ConflictSummary {
-        id: id.ok_or_else(|| unreadable("a conflict has no id"))?,
+        id: id.ok_or_else(|| malformed("a conflict has no id"))?,
         pair: pair(wire.pair),
         reason: wire.reason,
         keys: wire.keys,
@@ -184,67 +186,71 @@ fn summary(wire: v1::list_conflicts_response::Conflict) -> Result<ConflictSummar
     })
 }
 
-/// Both sides of a conflict.
+/// Both sides of a conflict: the request that was cut off, and the current state of its objects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Conflict {
     pub id: ConflictId,
-    /// The record that put it: what [`crate::Write::resolve`] is given.
+    /// The log position of the record that created the conflict. Pass it to [`crate::Write::resolve`].
     pub pair: LogPosition,
     pub reason: String,
-    /// The request as it was recorded first: operations, outcome, old and new values.
+    /// The request's original record, with its operations, outcome, and old and new values.
     pub cut_off: Box<v1::LogRecord>,
-    /// The objects that it read, tested or wrote, in the order of its changes.
-    pub here: Vec<Standing>,
+    /// The current state of the objects that the request read, tested or wrote, in the order of its changes.
+    pub here: Vec<CurrentObject>,
 }
 
-/// An object of a conflict as it is here.
+/// The current state of one object of a conflict.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Standing {
+pub struct CurrentObject {
     pub key: Bytes,
-    /// Its last writer when it became a conflict; `None`: it was absent.
+    /// The log position of the object's last write when the conflict arose. `None` if the object was absent then.
     pub stood: Option<LogPosition>,
-    /// `None`: it is absent now.
+    /// The current object, or `None` if it is absent.
     pub object: Option<Object>,
-    /// Its components were left out, for all objects together are too large.
+    /// Whether the components were omitted because the conflict's objects are too large in total.
     pub left_out: bool,
 }
 
 impl Conflict {
-    /// Stands for the conflict and its objects as they are now: when it is another one, something changed since.
+    /// Returns a fingerprint of the conflict and its objects. The fingerprint changes whenever one of them changes.
     pub fn state(&self) -> String {
         let here = self.here.iter().map(|here| match &here.object {
             Some(object) => object.pair.to_string(),
             None => "-".to_string(),
         });
-        let all: Vec<String> = std::iter::once(self.pair.to_string()).chain(here).collect();
-        let all = all.join(",");
+        let text: Vec<String> = std::iter::once(self.pair.to_string()).chain(here).collect();
+        let text = text.join(",");
         if self.here.len() <= STATE_OBJECTS_MAX {
-            return all;
+            return text;
         }
-        let digest = ring::digest::digest(&ring::digest::SHA256, all.as_bytes());
+        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
         let (first, _) = digest
             .as_ref()
             .split_first_chunk()
-            .expect("it has 32 bytes");
+            .expect("a SHA-256 digest has 32 bytes");
         format!("{},{:032x}", self.pair, u128::from_be_bytes(*first))
     }
 
-    /// What the request came to where it ran.
+    /// Returns the outcome that the request had on the old primary.
     pub fn outcome(&self) -> Option<Outcome> {
         self.cut_off.outcome.clone()?.try_into().ok()
     }
 
-    /// The conflict that the request decided, if what was cut off is itself a decision.
+    /// Returns the conflict that the cut-off request resolved, if that request was itself a decision.
     pub fn decided(&self) -> Option<ConflictId> {
         ConflictId::from_wire(self.id.shard, self.cut_off.resolves.as_ref()?)
     }
 
-    /// What was cut off, to be done again on the objects as they are. `None`: it changed nothing, or it is a decision. The conflict that
-    /// it [decided](Conflict::decided) is open again then, or was settled otherwise, and whoever took both would apply one write twice.
+    /// Returns the cut-off operations, to be applied again to the current objects.
+    ///
+    /// Returns `None` if the request changed nothing or was a decision. In the latter case the conflict that it
+    /// [decided](Conflict::decided) is open again or was resolved differently, and taking both would apply one write
+    /// twice.
     pub fn cut_off_ops(&self) -> Option<Vec<v1::Op>> {
-        let ran = matches!(self.outcome(), Some(Outcome::Applied(_))) && self.decided().is_none();
-        let writes = |op: &&v1::Op| !matches!(op.kind, Some(Kind::Get(_)));
-        ran.then(|| self.cut_off.ops.iter().filter(writes).cloned().collect())
+        let was_applied =
+            matches!(self.outcome(), Some(Outcome::Applied(_))) && self.decided().is_none();
+        let is_write = |op: &&v1::Op| !matches!(op.kind, Some(Kind::Get(_)));
+        was_applied.then(|| self.cut_off.ops.iter().filter(is_write).cloned().collect())
     }
 
     async fn get(namespace: &Namespace, id: ConflictId) -> Result<Conflict, Error> {
@@ -254,12 +260,12 @@ impl Conflict {
             id: Some(id.wire()),
             refuse_forwarding: false,
         };
-        let answer = ask(namespace, move |channel| {
+        let answer = call_any_server(namespace, move |channel| {
             let request = request.clone();
             async move { request_log(channel).get_conflict(request).await }
         })
         .await?;
-        let here = answer.here.into_iter().map(|here| Standing {
+        let here = answer.here.into_iter().map(|here| CurrentObject {
             key: here.key,
             stood: here.stood.map(|stood| pair(Some(stood))),
             object: here.object.map(Object::from),
@@ -270,25 +276,25 @@ impl Conflict {
             id,
             pair: pair(answer.pair),
             reason: answer.reason,
-            cut_off: Box::new(cut_off.ok_or_else(|| unreadable("a conflict has no record"))?),
+            cut_off: Box::new(cut_off.ok_or_else(|| malformed("a conflict has no record"))?),
             here: here.collect(),
         })
     }
 }
 
-async fn ask<T, F, R>(namespace: &Namespace, ask: F) -> Result<T, Error>
+async fn call_any_server<T, F, R>(namespace: &Namespace, send: F) -> Result<T, Error>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     let shared = namespace.shared();
     let (call, _) = namespace.call(shared.deadline(None)).await?;
-    any_server::call(shared, call.attempt(ATTEMPT_MIN), ask).await
+    any_server::call(shared, call.min_timeout(ATTEMPT_MIN), send).await
 }
 
-fn unreadable(what: &str) -> Error {
-    let what = format!("an answer cannot be read: {what}");
-    Error::Refused(Failure::no(Reason::Internal, what))
+fn malformed(message: &str) -> Error {
+    let message = format!("malformed response: {message}");
+    Error::Refused(Failure::no(Reason::Internal, message))
 }
 
 #[cfg(test)]
@@ -297,7 +303,7 @@ mod tests {
     use understudy_proto::{ClientId, Sequence};
 
     #[test]
-    fn a_conflict_has_a_name() {
+    fn a_conflict_id_round_trips_through_text_and_wire() {
         let id = ConflictId {
             shard: 3,
             request_id: RequestId {

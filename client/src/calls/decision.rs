@@ -1,10 +1,13 @@
-//! Decides a conflict of any size.
+//! Resolves a conflict of any size, by a *decision*: keep the current objects, take the cut-off operations, or run
+//! others.
 //!
-//! The operations of a decision and the removal of the conflict are always one record. Otherwise a failover could keep one part and cut
-//! off the other, and a part that is applied again later could overwrite the result of another decision.
+//! The operations of a decision and the removal of the conflict are always one record. Otherwise a failover could keep
+//! one part and cut off the other, and a part that is applied again later could overwrite the result of another
+//! decision.
 //!
-//! The record also holds a condition for each object of the conflict. If these do not fit, a second request tests only the objects that
-//! it writes. A decision that writes nothing then always fits, so every conflict can be removed.
+//! The record also holds one condition for each object of the conflict, which tests that the object is unchanged. If
+//! these conditions make the record too large, a second request is sent that tests only the objects that it writes. A
+//! decision that writes nothing then always fits, so every conflict can be removed.
 
 use super::conflicts::Conflict;
 use super::write::Write;
@@ -37,7 +40,8 @@ impl Namespace {
         self.overrule(conflict, Vec::new(), Vec::new())
     }
 
-    /// Runs the operations that were cut off, and removes the conflict. `None`: there is [nothing to take](Conflict::cut_off_ops).
+    /// Runs the operations that were cut off, and removes the conflict. Returns `None` if there is [nothing to
+    /// take](Conflict::cut_off_ops).
     pub fn take<'a>(&self, conflict: &'a Conflict) -> Option<Decision<'a>> {
         Some(self.overrule(conflict, conflict.cut_off_ops()?, Vec::new()))
     }
@@ -87,30 +91,30 @@ impl Decision<'_> {
 
     /// Returns the result of the last request. Either all operations have run and the conflict is removed, or nothing has changed.
     pub async fn send(&mut self) -> Result<Written, Error> {
-        let whole = self.namespace.decide(self.conflict);
-        let whole = whole.wire(self.ops.clone(), self.conditions.clone());
-        let result = self.prepare(whole, self.request_id).await;
-        // The removal of the conflict follows the caller's operations, and is the one that is blamed for the size of the record.
+        let write = self.namespace.decide(self.conflict);
+        let write = write.wire(self.ops.clone(), self.conditions.clone());
+        let result = self.prepare(write, self.request_id).await;
+        // The conflict's removal follows the caller's operations, so an oversized record fails at the removal's index.
         if !is_too_large(&result, self.ops.len()) {
             return result;
         }
         self.used_second_request = true;
         // A request that was refused has not used its id.
         let unused_id = self.request_id.filter(|_| result.is_err());
-        self.prepare(self.testing_only_written_objects(), unused_id)
-            .await
+        self.prepare(self.reduced_write(), unused_id).await
     }
 
-    fn testing_only_written_objects(&self) -> Write {
+    /// Builds the second request, which has conditions only for the objects that the decision writes.
+    fn reduced_write(&self) -> Write {
         let write = self.namespace.transaction();
         let write = write.wire(self.ops.clone(), self.conditions.clone());
         let write = write.resolve(self.conflict.id, self.conflict.pair);
         let keys: BTreeSet<&Bytes> = self.ops.iter().filter_map(op_key).collect();
         let written = self.conflict.here.iter();
-        let written = written.filter(|here| keys.contains(&here.key));
-        written.fold(write, |write, here| match &here.object {
-            Some(object) => write.if_pair(here.key.clone(), object.pair),
-            None => write.if_absent(here.key.clone()),
+        let written = written.filter(|current| keys.contains(&current.key));
+        written.fold(write, |write, current| match &current.object {
+            Some(object) => write.if_pair(current.key.clone(), object.pair),
+            None => write.if_absent(current.key.clone()),
         })
     }
 

@@ -18,10 +18,10 @@ pub struct DeleteBatches {
     namespace: Namespace,
     prefix: Bytes,
     copies: u32,
-    /// The shards that are not scanned yet, the next one last. `None`: they are not known yet.
+    /// The shards that remain to be scanned, in reverse order. `None` until the route is loaded.
     shards: Option<Vec<u32>>,
     scan: Option<Scan>,
-    /// Keys that were scanned and not deleted yet, the next batch last.
+    /// Keys that were scanned but not yet deleted. The last batch is deleted next.
     batches: Vec<Vec<Bytes>>,
 }
 
@@ -74,7 +74,8 @@ impl DeleteBatches {
                 let existed = results.iter().filter(|it| **it == OpResult::Existed(true));
                 return Ok(Some(existed.count() as u64));
             }
-            // A page has at most 1 MiB with its values, so the objects have grown since the scan.
+            // The batch was too large for one record, so it is split. The objects must have grown since the scan,
+            // because a page has at most 1 MiB including its values.
             if keys.len() == 1 {
                 let why = format!(
                     "the object '{}' is too large to delete",
@@ -87,7 +88,7 @@ impl DeleteBatches {
         }
     }
 
-    /// Reads the next page of keys. False: all shards are scanned.
+    /// Reads the next page of keys. Returns false when all shards are scanned.
     async fn scan_page(&mut self) -> Result<bool, Error> {
         if self.shards.is_none() {
             let mut shards = self.namespace.shards_of_prefix(&self.prefix).await?;

@@ -1,6 +1,7 @@
-//! Who may do what: grants, access tokens, and the switch. For admins.
+//! Access control for admins: grants, access tokens, and the switch that enforces grants.
 //!
-//! A change is answered when every member has it, and after a second with those that do not. A repeated one changes nothing twice.
+//! A change returns when every member has applied it, or after one second with a list of the members that have not.
+//! Changes are idempotent.
 
 use super::cluster::Cluster;
 use crate::access_token::AccessToken;
@@ -25,19 +26,19 @@ impl Cluster {
         self.change_grants(Change::Grant(grant)).await
     }
 
-    /// Exactly what was granted in these words.
+    /// Revokes a grant. `grant` must match the original grant exactly.
     pub async fn revoke(&self, grant: v1::Grant) -> Result<Changed, Error> {
         self.change_grants(Change::Revoke(grant)).await
     }
 
-    /// All grants and tokens of a name.
+    /// Revokes all grants and tokens of a name.
     pub async fn revoke_all(&self, name: &str) -> Result<Changed, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         self.change_grants(Change::RevokeAll(name.to_string()))
             .await
     }
 
-    /// Whether everybody needs grants from now on.
+    /// Turns the enforcement of grants on or off for all callers.
     pub async fn switch_grants(&self, on: bool) -> Result<Changed, Error> {
         self.change_grants(Change::SwitchOn(on)).await
     }
@@ -48,26 +49,27 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             change: Some(change),
         };
-        let ask = |mut stub: ClusterClient<Channel>, request| async move {
+        let send = |mut stub: ClusterClient<Channel>, request| async move {
             stub.change_grants(request).await
         };
-        self.change_access(id, request, ask).await
+        self.change_access(id, request, send).await
     }
 
-    /// Those of one name; `None`: all.
+    /// Lists the grants of one name, or all grants if `name` is `None`.
     pub async fn grants(&self, name: Option<&str>) -> Result<v1::ListGrantsResponse, Error> {
         let request = v1::ListGrantsRequest {
             name: name.unwrap_or_default().to_string(),
             stale: self.is_stale(),
         };
-        let asked = self.call(Idempotent::Read, move |mut stub| {
+        let response = self.call(Idempotent::Read, move |mut stub| {
             let request = request.clone();
             async move { stub.list_grants(request).await }
         });
-        asked.await
+        response.await
     }
 
-    /// A token for whoever is to have the grants of that name. Its text is in no other place.
+    /// Creates an access token whose bearer has the grants of `name`. The returned token is the only copy of the
+    /// secret.
     pub async fn create_token(
         &self,
         name: &str,
@@ -82,40 +84,40 @@ impl Cluster {
             sha256: Bytes::copy_from_slice(&token.sha256()),
             until_ms: u64::try_from(until.as_millis()).unwrap_or(u64::MAX),
         };
-        let ask = |mut stub: ClusterClient<Channel>, request| async move {
+        let send = |mut stub: ClusterClient<Channel>, request| async move {
             stub.create_token(request).await
         };
-        let created = self.change_access(id, request, ask).await?;
+        let created = self.change_access(id, request, send).await?;
         Ok((token, created))
     }
 
-    /// `token`: its id, as [`Cluster::tokens`] has it.
+    /// Revokes a token. `token` is its id, as [`Cluster::tokens`] lists it.
     pub async fn revoke_token(&self, token: &str) -> Result<Changed, Error> {
         let id = self.next_request_id();
         let request = v1::RevokeTokenRequest {
             request_id: Some(wire_request_id(id)),
             id: token.to_string(),
         };
-        let ask = |mut stub: ClusterClient<Channel>, request| async move {
+        let send = |mut stub: ClusterClient<Channel>, request| async move {
             stub.revoke_token(request).await
         };
-        self.change_access(id, request, ask).await
+        self.change_access(id, request, send).await
     }
 
     pub async fn tokens(&self) -> Result<v1::ListTokensResponse, Error> {
         let stale = self.is_stale();
-        let asked = self.call(Idempotent::Read, move |mut stub| async move {
+        let response = self.call(Idempotent::Read, move |mut stub| async move {
             stub.list_tokens(v1::ListTokensRequest { stale }).await
         });
-        asked.await
+        response.await
     }
 
-    /// The manager waits for the members, so one attempt may take all the time.
+    /// Sends a change. The manager waits for the members to apply it, so one attempt may use all of the time.
     async fn change_access<T, F, R>(
         &self,
         id: RequestId,
         request: T,
-        ask: F,
+        send: F,
     ) -> Result<Changed, Error>
     where
         T: Clone,
@@ -123,12 +125,12 @@ impl Cluster {
         R: Future<Output = Result<Response<Changed>, Status>>,
     {
         let deadline = self.shared().deadline(None);
-        let asked = self.call_until(deadline, true, Idempotent::WithId(id), |stub| {
+        let response = self.call_until(deadline, true, Idempotent::WithId(id), |stub| {
             let mut request = Request::new(request.clone());
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-            ask(stub, request)
+            send(stub, request)
         });
-        let answer = asked.await;
+        let answer = response.await;
         self.settle(id, &answer);
         answer
     }

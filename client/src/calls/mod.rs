@@ -1,4 +1,4 @@
-//! The calls, one file each: what is asked, and what its answer says. Those on objects begin at a
+//! The API calls, one file each, with their request and result types. Calls on objects start from a
 //! [`Namespace`](crate::namespace::Namespace).
 
 pub(crate) mod backup;

@@ -1,7 +1,7 @@
-//! The naming table: routes, and the bindings of applications that look services up.
+//! The naming table: shard routes, and the bindings that applications use for service discovery.
 //!
-//! Any manager answers; where only nodes were named, the first call asks them where the managers are. Changes bear a
-//! request id and are retried under it.
+//! Any manager can serve these calls. If the client was given only nodes, the first call gets the managers' addresses
+//! from them. Changes carry a request id and are retried under it.
 
 use crate::check;
 use crate::error::Error;
@@ -20,10 +20,10 @@ use understudy_proto::RequestId;
 use understudy_proto::limits::LIST_BYTES_MAX;
 use understudy_proto::v1::{self, naming_client::NamingClient};
 
-/// When a binding may be made.
+/// The precondition of [`Naming::bind`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BindWhen {
-    /// In any case.
+    /// No precondition.
     Always,
     /// Only if nothing is bound to that name.
     Absent,
@@ -42,7 +42,7 @@ impl Naming {
         Naming { session }
     }
 
-    /// Where a namespace's shards are, as the managers know it now.
+    /// Returns the current location of a namespace's shards, as the managers know it.
     pub async fn route(&self, namespace: &str) -> Result<v1::RouteResponse, Error> {
         check::name("namespace", namespace).map_err(Error::Invalid)?;
         let request = v1::RouteRequest {
@@ -57,7 +57,7 @@ impl Naming {
         .await
     }
 
-    /// The binding of a name.
+    /// Returns the binding of a name.
     pub async fn lookup(&self, name: &str) -> Result<v1::LookupResponse, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let request = v1::LookupRequest {
@@ -71,8 +71,8 @@ impl Naming {
         .await
     }
 
-    /// Binds a name to endpoints, or renews the binding. `lease`: how long it lasts after the last renewal; `None`: it
-    /// does not end by itself. Gives the binding's revision.
+    /// Binds a name to endpoints, or renews the binding, and returns its revision. The binding expires `lease` after
+    /// its last renewal, or never if `lease` is `None`.
     pub async fn bind<E: Into<String>>(
         &self,
         name: &str,
@@ -106,7 +106,7 @@ impl Naming {
         Ok(answer.await?.revision)
     }
 
-    /// Removes a binding. Gives the table's revision.
+    /// Removes a binding, and returns the table's revision.
     pub async fn unbind(&self, name: &str) -> Result<u64, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let name = name.to_string();
@@ -123,20 +123,20 @@ impl Naming {
         Ok(answer.await?.revision)
     }
 
-    /// All bindings whose names start so, however many. Those that change meanwhile are told as they were or as they are; a
-    /// watch after the answer's revision tells each such change.
+    /// Lists all bindings whose names have this prefix. A binding that changes during the call appears in its old or
+    /// its new state. A watch that starts after the response's revision reports every such change.
     pub async fn list(&self, prefix: &str) -> Result<v1::ListBindingsResponse, Error> {
-        let mut whole = self.page(prefix, String::new()).await?;
-        while std::mem::take(&mut whole.more) {
-            let last = whole.bindings.last().map(|binding| binding.name.clone());
+        let mut all = self.page(prefix, String::new()).await?;
+        while std::mem::take(&mut all.more) {
+            let last = all.bindings.last().map(|binding| binding.name.clone());
             let page = self.page(prefix, last.unwrap_or_default()).await?;
-            whole.bindings.extend(page.bindings);
-            whole.more = page.more;
+            all.bindings.extend(page.bindings);
+            all.more = page.more;
         }
-        Ok(whole)
+        Ok(all)
     }
 
-    /// One page of [`Naming::list`]: the bindings after the name `after`, which is empty for the first page.
+    /// Returns one page of [`Naming::list`]: the bindings after the name `after`, which is empty for the first page.
     pub async fn page(
         &self,
         prefix: &str,
@@ -155,7 +155,7 @@ impl Naming {
         .await
     }
 
-    /// The changes of the tables.
+    /// Watches the changes of the managers' tables.
     pub fn watch(&self) -> NamingWatch {
         NamingWatch {
             naming: self.clone(),
@@ -166,18 +166,18 @@ impl Naming {
         }
     }
 
-    async fn command<T, F, R>(&self, ask: impl FnOnce(RequestId) -> F) -> Result<T, Error>
+    async fn command<T, F, R>(&self, send: impl FnOnce(RequestId) -> F) -> Result<T, Error>
     where
         F: Fn(NamingClient<Channel>) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let id = self.session.next_request_id();
-        let answer = self.call(Idempotent::WithId(id), ask(id)).await;
+        let answer = self.call(Idempotent::WithId(id), send(id)).await;
         self.session.settle(id, &answer);
         answer
     }
 
-    async fn call<T, F, R>(&self, kind: Idempotent, ask: F) -> Result<T, Error>
+    async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>
     where
         F: Fn(NamingClient<Channel>) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
@@ -185,62 +185,63 @@ impl Naming {
         let shared = self.session.shared();
         let deadline = shared.deadline(None);
         let servers = managers::find(shared, deadline).await;
-        let call = Call::new(servers, deadline, kind).of_managers();
+        let call = Call::new(servers, deadline, kind).for_managers();
         any_server::call(shared, call, |channel| {
-            // A manager of an earlier version gives all bindings at once.
-            ask(NamingClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
+            // A manager of an earlier version returns all bindings in one response.
+            send(NamingClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
         })
         .await
     }
 }
 
-/// One thing that the tables' watch tells.
+/// An event of a [`NamingWatch`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum NamingEvent {
     Change {
         revision: u64,
         event: v1::naming_event::Kind,
     },
-    /// Changes may be missing here: list again. What comes next is at or after `first`.
+    /// Changes may have been missed: list the bindings again. The following events are at or after revision `first`.
     Gap { first: Option<u64> },
 }
 
 /// A watch of the tables; see [`NamingWatch::next`].
 #[derive(Debug)]
-#[must_use = "a watch does nothing until its next event is asked for"]
+#[must_use = "a watch does nothing until its next event is requested"]
 pub struct NamingWatch {
     naming: Naming,
     request: v1::NamingWatchRequest,
     stream: LongStream<v1::NamingWatchResponse>,
+    /// Whether a stream was open before, so that changes may have been missed in between.
     resuming: bool,
     ready: VecDeque<NamingEvent>,
 }
 
 impl NamingWatch {
-    /// Changes after this revision; by default only what comes.
+    /// Starts after this revision. By default, the watch reports only future changes.
     pub fn after(mut self, revision: u64) -> NamingWatch {
         self.request.after_revision = Some(revision);
         self
     }
 
-    /// Only bindings with this prefix.
+    /// Watches only bindings with this prefix.
     pub fn prefix(mut self, prefix: &str) -> NamingWatch {
         self.request.prefix = prefix.to_string();
         self
     }
 
-    /// Also changes of shard entries, members and namespaces.
+    /// Also watches shard assignments, members and namespaces.
     pub fn all_tables(mut self) -> NamingWatch {
         self.request.all_tables = true;
         self
     }
 
-    /// The last revision that was heard: what to give to [`NamingWatch::after`] to go on later.
+    /// Returns the last revision received. Pass it to [`NamingWatch::after`] to resume later.
     pub fn revision(&self) -> Option<u64> {
         self.request.after_revision
     }
 
-    /// The next event; goes on by itself after a break.
+    /// Returns the next event. Reconnects automatically if the stream breaks.
     pub async fn next(&mut self) -> Result<NamingEvent, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -251,14 +252,14 @@ impl NamingWatch {
                 continue;
             }
             match self.stream.next().await {
-                Ok(Next::Message(message)) => self.hear(message),
+                Ok(Next::Message(message)) => self.on_message(message),
                 Ok(Next::End | Next::Break) => {}
-                Err(error) => self.compacted(error)?,
+                Err(error) => self.skip_compacted(error)?,
             }
         }
     }
 
-    /// The same as a stream, which ends at the first error.
+    /// Converts the watch into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<NamingEvent, Error>> + Send {
         stream::unfold(Some(self), |watch| async move {
             let mut watch = watch?;
@@ -271,17 +272,17 @@ impl NamingWatch {
 
     async fn open(&mut self) -> Result<(), Error> {
         let shared = self.naming.session.shared().clone();
-        self.stream.pause(&shared).await;
+        self.stream.back_off(&shared).await;
         let request = self.request.clone();
         let deadline = shared.deadline(None);
         let servers = managers::find(&shared, deadline).await;
         let call = Call::new(servers, deadline, Idempotent::Read);
-        let ask = move |channel| {
+        let send = move |channel| {
             let request = request.clone();
             async move { NamingClient::new(channel).watch(request).await }
         };
-        if let Err(error) = self.stream.open(&shared, call, ask).await {
-            return self.compacted(error);
+        if let Err(error) = self.stream.open(&shared, call, send).await {
+            return self.skip_compacted(error);
         }
         if self.resuming && self.request.after_revision.is_none() {
             self.ready.push_back(NamingEvent::Gap { first: None });
@@ -290,7 +291,7 @@ impl NamingWatch {
         Ok(())
     }
 
-    fn hear(&mut self, message: v1::NamingWatchResponse) {
+    fn on_message(&mut self, message: v1::NamingWatchResponse) {
         let revision = message.revision;
         if self
             .request
@@ -305,8 +306,8 @@ impl NamingWatch {
             .extend(events.map(|event| NamingEvent::Change { revision, event }));
     }
 
-    /// A revision that is no longer kept becomes a gap; what is still kept follows it.
-    fn compacted(&mut self, error: Error) -> Result<(), Error> {
+    /// Turns a compaction error into a gap, and resumes at the first retained revision. Returns any other error.
+    fn skip_compacted(&mut self, error: Error) -> Result<(), Error> {
         let Error::Compacted(failure) = &error else {
             return Err(error);
         };

@@ -1,4 +1,4 @@
-//! What failovers cut off, on whichever stores it lies.
+//! Lists orphans, the records that a failover cut off from the log, from all stores that have them.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -11,16 +11,16 @@ use std::pin::Pin;
 use understudy_proto::v1::list_orphans_request::Position;
 use understudy_proto::{LogPosition, v1};
 
-/// A question for what failovers cut off.
+/// A request to list orphans: records that a failover cut off from the log.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is asked until it is awaited"]
+#[must_use = "nothing is sent until it is awaited"]
 pub struct Orphans {
     namespace: Namespace,
     limit: u32,
 }
 
 impl Namespace {
-    /// What failovers cut off in this namespace.
+    /// Lists the records that failovers cut off in this namespace.
     pub fn orphans(&self) -> Orphans {
         Orphans::new(self.clone())
     }
@@ -34,18 +34,18 @@ impl Orphans {
         }
     }
 
-    /// At most 10,000; 0: 1,000.
+    /// Sets the maximum number of orphans per response: at most 10,000, and 0 means 1,000.
     pub fn limit(mut self, limit: u32) -> Orphans {
         self.limit = limit;
         self
     }
 
-    /// One response, which ends at the limit or after 16 MiB.
+    /// Returns one response, which ends at the limit or after 16 MiB.
     pub async fn send(self) -> Result<v1::ListOrphansResponse, Error> {
         self.list(false, Vec::new()).await
     }
 
-    /// All orphans, in pages of at most the limit and about 1 MiB.
+    /// Lists all orphans, in pages of at most the limit and about 1 MiB.
     pub fn pages(self) -> OrphanPages {
         OrphanPages {
             orphans: self,
@@ -87,8 +87,8 @@ pub struct OrphanPages {
 }
 
 impl OrphanPages {
-    /// The next page; `None` after the last one. If the last page has `more`, a node of an earlier version has orphans that it
-    /// cannot list in pages.
+    /// Returns the next page, or `None` after the last one. If the last page has `more` set, a node of an earlier
+    /// version has orphans that it cannot list in pages.
     pub async fn next_page(&mut self) -> Result<Option<v1::ListOrphansResponse>, Error> {
         if self.done {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! What became of one request.
+//! Looks up the outcome of a request by its id. A *trace* here is a record of the request that the lookup found. It has
+//! nothing to do with distributed tracing.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -11,64 +12,67 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_proto::{LogPosition, RequestId, v1};
 
-/// The server that is asked waits up to 2 s for a node that is frozen, and then has the primaries and their copies answer. That takes
-/// longer with thousands of shards.
-const OUTCOME_ATTEMPT: Duration = Duration::from_secs(5);
-const OUTCOME_ATTEMPT_SHARD: Duration = Duration::from_millis(5);
+/// The base timeout of an attempt. The server waits up to 2 s for an unresponsive node, and then queries the primaries
+/// and their copies. That takes longer with thousands of shards, so each shard adds to the timeout.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT_PER_SHARD: Duration = Duration::from_millis(5);
 
-/// What became of one request.
+/// The result of an outcome lookup: the records that were found, and the places that could not be searched.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Traces {
-    /// Everywhere it was found.
+    /// Every record of the request that was found.
     pub found: Vec<Trace>,
-    /// Nodes that could not be asked; what they hold is unknown.
+    /// Nodes that could not be reached. They may have records of the request.
     pub unreachable_nodes: Vec<u64>,
-    /// Shards whose log nobody could look at as primary; what it holds is unknown.
+    /// Shards that no primary served. Their logs may have records of the request.
     pub unserved_shards: Vec<u32>,
 }
 
 impl Traces {
-    /// Whether everybody was asked who may have it: then what was not found is nowhere, and never runs (after
-    /// [`LookUp::look_only`] it may).
+    /// Whether every server that might have the request was searched. If so, a request that was not found has not run
+    /// and never will. After [`LookUp::look_only`] it may still run.
     pub fn is_complete(&self) -> bool {
         self.unreachable_nodes.is_empty() && self.unserved_shards.is_empty()
     }
 }
 
-/// What became of one request, and what is still open.
+/// An outcome lookup's `Traces`, extended by the reasons why the outcome is still undecided.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Explained {
     pub traces: Traces,
-    /// For people: why it cannot be said yet, and what to wait for.
+    /// Human-readable reasons why the outcome is not known yet, and what to wait for.
     pub reasons: Vec<String>,
-    /// It waits for the consent of subscribers.
+    /// The pending update, if the request is waiting for the consent of subscribers.
     pub open: Option<v1::OpenUpdate>,
 }
 
+/// One record of a request that an outcome lookup found.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Trace {
     pub shard: u32,
+    /// The record's log position.
     pub pair: LogPosition,
     /// `None` when the request expired.
     pub outcome: Option<Outcome>,
+    /// Whether the request is in the log, is an orphan, or has expired.
     pub place: v1::get_outcome_response::found::Where,
     pub node: u64,
-    /// As in [`Written`](crate::Written).
+    /// Set if the subscribers declined the update, in which case nothing ran.
     pub declined: Option<Declined>,
 }
 
-/// A question for the outcome of one request. When nobody has it, the servers record that it never runs: what was not found may
-/// be sent again under another id.
+/// A lookup of one request's outcome. If no server has the request, the servers fence its id so that it never runs. The
+/// request can then be sent again under a new id.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is asked until it is awaited"]
+#[must_use = "nothing is sent until it is awaited"]
 pub struct LookUp {
     namespace: Namespace,
     request: v1::GetOutcomeRequest,
 }
 
 impl Namespace {
-    /// What became of a request.
+    /// Looks up the outcome of a request.
     pub fn outcome(&self, request_id: RequestId) -> LookUp {
         LookUp::new(self.clone(), request_id)
     }
@@ -84,13 +88,13 @@ impl LookUp {
         LookUp { namespace, request }
     }
 
-    /// Only this shard, instead of every one of the namespace.
+    /// Searches only this shard, instead of all shards of the namespace.
     pub fn shard(mut self, index: u32) -> LookUp {
         self.request.shard = Some(index);
         self
     }
 
-    /// Leave a request that nobody has as it is: it may still run.
+    /// Does not fence the request id. A request that is not found may then still run.
     pub fn look_only(mut self) -> LookUp {
         self.request.look_only = true;
         self
@@ -100,19 +104,19 @@ impl LookUp {
         Ok(self.explain().await?.traces)
     }
 
-    /// The same, with the reasons where it cannot be said.
+    /// Like [`LookUp::send`], but also returns the reasons why an outcome is not known yet.
     pub async fn explain(self) -> Result<Explained, Error> {
         let LookUp { namespace, request } = self;
         let shared = namespace.shared();
         let deadline = shared.deadline(None);
         let (call, route) = namespace.call(deadline).await?;
         let shards = request.shard.map_or(route.shards.len(), |_| 1);
-        let attempt = OUTCOME_ATTEMPT + OUTCOME_ATTEMPT_SHARD * shards as u32;
-        let attempt = attempt.max(shared.settings.attempt_timeout);
-        let answer = any_server::call(shared, call.attempt(attempt), move |channel| {
+        let timeout = ATTEMPT_TIMEOUT + TIMEOUT_PER_SHARD * shards as u32;
+        let timeout = timeout.max(shared.settings.attempt_timeout);
+        let answer = any_server::call(shared, call.min_timeout(timeout), move |channel| {
             let mut request = tonic::Request::new(request.clone());
-            // The server asks others no longer than this.
-            request.set_timeout(attempt.min(deadline.saturating_duration_since(Instant::now())));
+            // The timeout also bounds the server's requests to other nodes.
+            request.set_timeout(timeout.min(deadline.saturating_duration_since(Instant::now())));
             async move { request_log(channel).get_outcome(request).await }
         })
         .await?;

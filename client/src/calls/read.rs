@@ -1,8 +1,8 @@
-//! One read: objects of one shard at one level.
+//! Reads objects of one shard at a chosen read level.
 //!
-//! A read changes nothing, so it never ends as *outcome unknown*: it is answered, or unavailable.
+//! A read changes nothing, so it never fails with *outcome unknown*. Without a response, it fails as unavailable.
 //!
-//! A copy that is behind may wait for a quarter of `attempt_timeout`. Then the client asks the next copy.
+//! A lagging copy may wait for a quarter of `attempt_timeout` to catch up. Then the client tries the next copy.
 
 use crate::check;
 use crate::error::{AttemptError, Error};
@@ -18,19 +18,21 @@ use std::time::Duration;
 use understudy_proto::LogPosition;
 use understudy_proto::v1::{self, stream_answer, stream_item};
 
-/// How fresh a read is.
+/// The freshness that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ReadLevel {
-    /// Linearizable, at the primary under its lease. The default.
+    /// Linearizable: the primary serves the read under its lease. The default.
     #[default]
     Primary,
-    /// Any copy as it is, near ones first.
+    /// Any copy serves its current state, which may be stale. Near copies are preferred.
     Any,
-    /// Any copy that has reached what this session saw: it reads its own writes and never goes back, or says
-    /// [`Error::Forked`] when a failover cut some of it off. A copy that is behind waits a little, then another is asked.
+    /// Read-your-writes and monotonic reads: any copy that has caught up with what this session has seen. Fails with
+    /// [`Error::Forked`] if a failover cut off some of that. A lagging copy waits briefly, and then another copy is
+    /// tried.
     Session,
-    /// Any copy that is at most so old, in whole milliseconds and at least one: what was acknowledged so long before the
-    /// read is in the answer. Secondaries are one to two heartbeat intervals (100 ms) old.
+    /// Bounded staleness: the response includes every write that was acknowledged at least this long before the read.
+    /// The bound counts in whole milliseconds and is at least 1 ms. Secondaries are one to two heartbeat intervals (100
+    /// ms) stale.
     Bounded(Duration),
 }
 
@@ -44,7 +46,7 @@ impl ReadLevel {
         }
     }
 
-    /// Of level `Bounded`, else 0.
+    /// Returns the bound of level `Bounded`, and 0 for other levels.
     pub(crate) fn staleness_ms(self) -> u32 {
         match self {
             ReadLevel::Bounded(age) => u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
@@ -53,7 +55,7 @@ impl ReadLevel {
     }
 }
 
-/// A read that is being put together. All its keys are in one shard.
+/// A builder for a read. All its keys must be in one shard.
 #[derive(Clone, Debug)]
 #[must_use = "a read does nothing until it is awaited"]
 pub struct Read {
@@ -92,14 +94,14 @@ impl Read {
         self
     }
 
-    /// Level `Session`, with this token instead of the session's own.
+    /// Reads at level `Session`, with this token instead of the session's own.
     pub fn token(mut self, token: LogPosition) -> Read {
         self.level = ReadLevel::Session;
         self.token = Some(token);
         self
     }
 
-    /// How long all attempts together may take; by default the setting.
+    /// Sets the time limit for all attempts together. The default is the client's `deadline` setting.
     pub fn deadline(mut self, deadline: Duration) -> Read {
         self.deadline = Some(deadline);
         self
@@ -127,22 +129,22 @@ impl Read {
             index,
             deadline,
         };
-        let asked = match (self.level, self.token) {
+        let required = match (self.level, self.token) {
             (ReadLevel::Session, Some(token)) => vec![token],
-            (ReadLevel::Session, None) => namespace.tokens().pairs(index),
+            (ReadLevel::Session, None) => namespace.tokens().positions(index),
             _ => Vec::new(),
         };
-        let own = self.level == ReadLevel::Session && self.token.is_none();
+        let uses_own_tokens = self.level == ReadLevel::Session && self.token.is_none();
         let mut request = ReadRequest {
             read: self,
             bytes,
-            asked,
+            required,
         };
         let found = destination.send(&mut request, policy).await?;
-        if own {
+        if uses_own_tokens {
             namespace
                 .tokens()
-                .settle(index, &request.asked, found.token);
+                .settle(index, &request.required, found.token);
         } else {
             namespace.tokens().raise(index, found.token);
         }
@@ -169,7 +171,7 @@ impl Get {
         Get(self.0.level(level))
     }
 
-    /// Level `Session`, with this token instead of the session's own.
+    /// Reads at level `Session`, with this token instead of the session's own.
     pub fn token(self, token: LogPosition) -> Get {
         Get(self.0.token(token))
     }
@@ -178,7 +180,7 @@ impl Get {
         Get(self.0.deadline(deadline))
     }
 
-    /// `None`: the object is absent.
+    /// Returns the object, or `None` if it is absent.
     pub async fn send(self) -> Result<Option<Object>, Error> {
         let found = self.0.send().await?;
         Ok(found.objects.into_iter().next().flatten())
@@ -197,25 +199,25 @@ impl IntoFuture for Get {
 struct ReadRequest {
     read: Read,
     bytes: usize,
-    /// At level `Session`: what the answer must have reached, oldest first.
-    asked: Vec<LogPosition>,
+    /// At level `Session`, the log positions that the copy must have reached, oldest first.
+    required: Vec<LogPosition>,
 }
 
-/// So much of an attempt's time a copy may wait until it is fresh enough, before another is asked.
-const WAIT_PART: u32 = 4;
+/// A copy may wait for the attempt timeout divided by this number to catch up. Then another copy is tried.
+const WAIT_DIVISOR: u32 = 4;
 
 impl ShardRequest for ReadRequest {
     type Answer = Found;
 
     fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
         let read = &self.read;
-        let (token, earlier) = match self.asked.split_last() {
+        let (token, earlier) = match self.required.split_last() {
             Some((newest, earlier)) => (Some(wire_pair(*newest)), earlier),
             None => (None, [].as_slice()),
         };
         let left = match read.level {
             ReadLevel::Session | ReadLevel::Bounded(_) => {
-                left.min(self.attempt_timeout() / WAIT_PART)
+                left.min(self.attempt_timeout() / WAIT_DIVISOR)
             }
             _ => left,
         };
@@ -241,13 +243,13 @@ impl ShardRequest for ReadRequest {
         self.read.namespace.shared().settings.attempt_timeout
     }
 
-    fn read(&self, answer: stream_answer::Kind) -> Result<Found, AttemptError> {
+    fn parse(&self, answer: stream_answer::Kind) -> Result<Found, AttemptError> {
         match answer {
             stream_answer::Kind::Read(wire) if wire.objects.len() == self.read.keys.len() => {
                 Ok(Found::from_wire(wire))
             }
             _ => Err(AttemptError::Lost(
-                "the answer does not fit the question".to_string(),
+                "the response does not match the request".to_string(),
             )),
         }
     }

@@ -1,8 +1,8 @@
-//! A shard's deduplicated request log.
+//! Reads a shard's deduplicated request log.
 //!
-//! `Follow` gives each record once and goes on after a break at its cursor. A start that is no longer kept is told as a
-//! `Gap`, a cursor on a branch that was cut off as `Error::Forked` ([`Follow::cut_of`] says where to go on); neither is
-//! skipped in silence. A filter leaves records out at the server; `Progress` then says how far it looked.
+//! `Follow` returns each record once, and resumes at its cursor if the stream breaks. No record is skipped silently: a
+//! start that was compacted is reported as a `Gap`, and a cursor on a branch that a failover cut off as `Error::Forked`
+//! ([`Follow::cut_of`] says where to resume). Filters run on the server, and `Progress` reports how far it has scanned.
 
 use crate::check;
 use crate::error::Error;
@@ -18,15 +18,16 @@ use std::collections::VecDeque;
 use understudy_proto::failure::Failure;
 use understudy_proto::{ClientId, LogPosition, v1};
 
-/// One thing that the log tells.
+/// An event of a [`Follow`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEvent {
     Record(Box<v1::LogRecord>),
-    /// Records before this version are no longer kept; the next record is the first that is.
+    /// Records before this version were compacted. The next record is the first that is retained.
     Gap {
         first_version: u64,
     },
-    /// The log was looked through up to here, and what was not asked for was left out: a position to go on after.
+    /// The server has scanned the log up to this position and skipped the records that do not match. A reader can
+    /// resume after it.
     Progress {
         through: LogPosition,
     },
@@ -34,12 +35,12 @@ pub enum LogEvent {
 
 /// A reader of one shard's log; see [`Follow::next`].
 #[derive(Debug)]
-#[must_use = "nothing is read until the next record is asked for"]
+#[must_use = "nothing is read until the next record is requested"]
 pub struct Follow {
     namespace: Namespace,
     request: v1::FollowRequest,
     cursor: Option<LogPosition>,
-    /// How many records are still wanted; `None`: no bound.
+    /// The number of records still to return. `None` means unlimited.
     remaining: Option<u64>,
     end: LogPosition,
     first_version: u64,
@@ -49,7 +50,7 @@ pub struct Follow {
 }
 
 impl Namespace {
-    /// The deduplicated request log of one shard (index inside the namespace).
+    /// Reads the deduplicated request log of the shard with this index.
     pub fn request_log(&self, shard: u32) -> Follow {
         Follow::new(self.clone(), shard)
     }
@@ -75,70 +76,70 @@ impl Follow {
         }
     }
 
-    /// Begin with this version; by default with the first that is kept.
+    /// Starts at this version. The default is the first retained version.
     pub fn from_version(mut self, version: u64) -> Follow {
         self.request.from_version = version;
         self
     }
 
-    /// Begin after this record.
+    /// Starts after this record.
     pub fn after(mut self, cursor: LogPosition) -> Follow {
         self.cursor = Some(cursor);
         self
     }
 
-    /// Go on as records come, instead of ending at the end of the log.
+    /// Waits for new records instead of stopping at the end of the log.
     pub fn follow(mut self) -> Follow {
         self.request.follow = true;
         self
     }
 
-    /// End after so many records.
+    /// Stops after this number of records.
     pub fn limit(mut self, records: u64) -> Follow {
         self.remaining = Some(records);
         self
     }
 
-    /// Only records whose request named, tested or changed an object with such a key.
+    /// Returns only records whose request named, tested or changed a key with this prefix.
     pub fn key_prefix(mut self, prefix: impl Into<Bytes>) -> Follow {
         self.request.key_prefix = prefix.into();
         self
     }
 
-    /// Only this client's requests, and what is forgotten of them.
+    /// Returns only this client's requests, and the records that expire their dedup entries.
     pub fn client(mut self, client: ClientId) -> Follow {
         self.request.client_id = client.to_bytes().to_vec().into();
         self
     }
 
-    /// One side of the records: what was asked for, or what was done.
+    /// Selects one side of each record: the request, or the changes that it made.
     pub fn view(mut self, view: v1::follow_request::View) -> Follow {
         self.request.view = view.into();
         self
     }
 
-    /// The last record that was given out, or how far the log was looked through after it: what to give to
-    /// [`Follow::after`] to go on later.
+    /// Returns the position of the last record or progress event that was returned. Pass it to [`Follow::after`] to
+    /// resume later.
     pub fn cursor(&self) -> Option<LogPosition> {
         self.cursor
     }
 
-    /// How far the primary's log reached when it was last heard.
+    /// Returns the end of the primary's log, as of the last message.
     pub fn end(&self) -> LogPosition {
         self.end
     }
 
-    /// The first version that is kept, as last heard.
+    /// Returns the first retained version, as of the last message.
     pub fn first_version(&self) -> u64 {
         self.first_version
     }
 
-    /// The next record, gap or progress; `None`: the log ended (or the limit was reached). An error is final for now; calling
-    /// again goes on at the cursor.
+    /// Returns the next event, or `None` at the end of the log or at the limit. After an error, the next call resumes
+    /// at the cursor.
     pub async fn next(&mut self) -> Result<Option<LogEvent>, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
-                return Ok(self.give_out(event));
+                return Ok(self.deliver(event));
             }
             if self.done || self.remaining == Some(0) {
                 return Ok(None);
@@ -148,15 +149,15 @@ impl Follow {
                 continue;
             }
             match self.stream.next().await {
-                Ok(Next::Message(message)) => self.hear(message),
+                Ok(Next::Message(message)) => self.on_message(message),
                 Ok(Next::End) => self.done = !self.request.follow,
                 Ok(Next::Break) => {}
-                Err(error) => self.compacted(error)?,
+                Err(error) => self.skip_compacted(error)?,
             }
         }
     }
 
-    /// The same as a stream, which ends at the first error.
+    /// Converts the reader into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<LogEvent, Error>> + Send {
         stream::unfold(Some(self), |follow| async move {
             let mut follow = follow?;
@@ -168,10 +169,12 @@ impl Follow {
         })
     }
 
-    /// The most that a forked cursor's branch and the log can share: what was given out after it is not in the log any more.
-    /// They may share less, for a position does not tell where its epoch began. So go on after the last record that you hold
-    /// and that is not after this one; if that is not in the log either, the next error names an earlier cut. What is recorded
-    /// again names in `earlier` where it stood.
+    /// For an `Error::Forked`, returns the last position that the cursor's branch can share with the log. Records that
+    /// were returned after this position are no longer in the log.
+    ///
+    /// The branches may have diverged earlier, because a position does not show where its epoch began. So resume after
+    /// the last record you have that is not after this position. If that record is not in the log either, the next
+    /// error names an earlier position. A request that is logged again has its former position in `earlier`.
     pub fn cut_of(error: &Error) -> Option<LogPosition> {
         match error {
             Error::Forked(failure) => failure.metadata.get("cut")?.parse().ok(),
@@ -182,7 +185,7 @@ impl Follow {
     async fn open(&mut self) -> Result<(), Error> {
         let shared = self.namespace.shared().clone();
         check::name("namespace", self.namespace.name()).map_err(Error::Invalid)?;
-        self.stream.pause(&shared).await;
+        self.stream.back_off(&shared).await;
         let deadline = shared.deadline(None);
         let index = self.request.shard as usize;
         let has_copies = |route: &Route| {
@@ -194,7 +197,7 @@ impl Follow {
                     .any(|node| route.address(*node).is_some())
             })
         };
-        let route = self.namespace.cache().get_once(deadline, has_copies);
+        let route = self.namespace.cache().get_when(deadline, has_copies);
         let route = route.await?;
         let Some(shard) = route.shards.get(index) else {
             let message = format!("the namespace has {} shards", route.shard_count());
@@ -210,27 +213,27 @@ impl Follow {
             limit: self.remaining.unwrap_or(0),
             ..self.request.clone()
         };
-        let call = Call::new(servers, deadline, Idempotent::Read).along(route.clone());
-        let ask = move |channel| {
+        let call = Call::new(servers, deadline, Idempotent::Read).with_route(route.clone());
+        let send = move |channel| {
             let request = request.clone();
             async move { request_log(channel).follow(request).await }
         };
-        match self.stream.open(&shared, call, ask).await {
+        match self.stream.open(&shared, call, send).await {
             Ok(()) => Ok(()),
-            Err(error) => self.compacted(error),
+            Err(error) => self.skip_compacted(error),
         }
     }
 
-    fn hear(&mut self, message: v1::FollowResponse) {
+    fn on_message(&mut self, message: v1::FollowResponse) {
         self.end = pair(message.end);
         self.first_version = message.first_version;
-        // After a resumption a server may repeat what was heard; nothing is given out twice.
-        let heard = self.ready.iter().rev().find_map(|event| match event {
+        // After a reconnect, a server may repeat records. Skip those that were already received.
+        let queued = self.ready.iter().rev().find_map(|event| match event {
             LogEvent::Record(record) => Some(pair(record.pair)),
             LogEvent::Progress { through } => Some(*through),
             LogEvent::Gap { .. } => None,
         });
-        let mut last = heard.or(self.cursor).unwrap_or(LogPosition::ZERO);
+        let mut last = queued.or(self.cursor).unwrap_or(LogPosition::ZERO);
         for record in message.records {
             let position = pair(record.pair);
             if position > last {
@@ -244,7 +247,7 @@ impl Follow {
         }
     }
 
-    fn give_out(&mut self, event: LogEvent) -> Option<LogEvent> {
+    fn deliver(&mut self, event: LogEvent) -> Option<LogEvent> {
         match &event {
             LogEvent::Record(record) => {
                 if let Some(remaining) = self.remaining.as_mut() {
@@ -258,12 +261,16 @@ impl Follow {
         Some(event)
     }
 
-    /// A start that is no longer kept becomes a gap, and reading goes on with the first record that is.
-    fn compacted(&mut self, error: Error) -> Result<(), Error> {
+    /// Turns a compaction error into a gap, and resumes at the first retained record. Returns any other error.
+    fn skip_compacted(&mut self, error: Error) -> Result<(), Error> {
         let Error::Compacted(failure) = &error else {
             return Err(error);
         };
-        let Some(first) = failure.metadata.get("first").and_then(|text| version(text)) else {
+        let Some(first) = failure
+            .metadata
+            .get("first")
+            .and_then(|text| parse_version(text))
+        else {
             return Err(error);
         };
         self.cursor = None;
@@ -275,8 +282,8 @@ impl Follow {
     }
 }
 
-/// A version, alone or as the second half of a log position.
-fn version(text: &str) -> Option<u64> {
+/// Parses a version, given alone or as the second half of a log position.
+fn parse_version(text: &str) -> Option<u64> {
     let version = text.rsplit_once('.').map_or(text, |(_, version)| version);
     version.parse().ok()
 }

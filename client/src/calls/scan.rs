@@ -1,6 +1,7 @@
-//! Objects of a range of keys, page by page or one by one, in key order over all shards.
+//! Scans a key range in key order across all shards, page by page or object by object.
 //!
-//! A page is consistent inside a shard only. The page token holds the position, so any server can give the next page.
+//! A page is consistent only within each shard. The page token holds the position, so any server can serve the next
+//! page.
 
 use super::read::ReadLevel;
 use crate::check;
@@ -19,13 +20,13 @@ use understudy_proto::{LogPosition, v1};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     pub objects: Vec<Object>,
-    /// Where the next page begins; empty: this was the last one.
+    /// The token of the next page. Empty on the last page.
     pub token: Bytes,
 }
 
-/// A scan that is being put together.
+/// A builder for a scan.
 #[derive(Clone, Debug)]
-#[must_use = "a scan does nothing until a page is asked for"]
+#[must_use = "a scan does nothing until a page is requested"]
 pub struct Scan {
     namespace: Namespace,
     request: v1::ScanRequest,
@@ -34,7 +35,7 @@ pub struct Scan {
 }
 
 impl Namespace {
-    /// Objects in key order.
+    /// Scans objects in key order.
     pub fn scan(&self) -> Scan {
         Scan::new(self.clone())
     }
@@ -55,63 +56,63 @@ impl Scan {
         }
     }
 
-    /// Only keys that start so.
+    /// Scans only keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Scan {
         self.request.prefix = prefix.into();
         self
     }
 
-    /// Only keys from this one on.
+    /// Starts at this key (inclusive).
     pub fn start(mut self, start: impl Into<Bytes>) -> Scan {
         self.request.start = start.into();
         self
     }
 
-    /// Only keys before this one.
+    /// Ends before this key (exclusive).
     pub fn end(mut self, end: impl Into<Bytes>) -> Scan {
         self.request.end = end.into();
         self
     }
 
-    /// Objects of one page: at most 10,000; 0: 1,000.
+    /// Sets the number of objects per page: at most 10,000, and 0 means 1,000.
     pub fn page_size(mut self, objects: u32) -> Scan {
         self.request.limit = objects;
         self
     }
 
-    /// Go on after an earlier page.
+    /// Continues after the page that returned this token.
     pub fn page_token(mut self, token: impl Into<Bytes>) -> Scan {
         self.request.page_token = token.into();
         self
     }
 
-    /// How fresh each shard's part of a page has to be, by itself. `Session`: what this session saw of the shard, and what the scan
-    /// itself saw in its earlier pages; or `Forked`.
+    /// Sets the read level, which applies to each shard separately. With `Session`, a page reflects what this session
+    /// and the scan's earlier pages have seen of the shard, or fails with `Forked`.
     pub fn level(mut self, level: ReadLevel) -> Scan {
         self.request.level = level.wire().into();
         self.request.staleness_ms = level.staleness_ms();
         self
     }
 
-    /// Only keys, no components.
+    /// Returns only keys, without components.
     pub fn keys_only(mut self) -> Scan {
         self.request.keys_only = true;
         self
     }
 
-    /// Only this shard of the namespace.
+    /// Scans only the shard with this index.
     pub fn shard(mut self, index: u32) -> Scan {
         self.request.shard = Some(index);
         self
     }
 
-    /// How long one page may take; by default the setting.
+    /// Sets the time limit for one page. The default is the client's `deadline` setting.
     pub fn deadline(mut self, deadline: Duration) -> Scan {
         self.deadline = Some(deadline);
         self
     }
 
-    /// The next page; `None` after the last one. After an error the same page is asked for again.
+    /// Returns the next page, or `None` after the last one. After an error, the next call retries the same page.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
         if self.done {
             return Ok(None);
@@ -121,30 +122,33 @@ impl Scan {
         check::name("namespace", self.namespace.name()).map_err(Error::Invalid)?;
         let (call, route) = self.namespace.call(deadline).await?;
         let mut request = self.request.clone();
-        let attempt = shared.settings.attempt_timeout;
-        let session = request.level() == v1::ReadLevel::Session;
+        let timeout = shared.settings.attempt_timeout;
+        let is_session = request.level() == v1::ReadLevel::Session;
         let tokens = self.namespace.tokens();
         let shards = match request.shard {
             Some(index) => index..index.saturating_add(1),
             None => 0..route.shard_count(),
         };
-        let saw = shards.map(|index| (index, tokens.pairs(index)));
-        let saw = saw.filter(|(_, pairs)| session && !pairs.is_empty());
-        let saw: BTreeMap<u32, Vec<LogPosition>> = saw.collect();
-        let wire = |pairs: &[LogPosition]| v1::SessionTokens {
-            pairs: pairs.iter().copied().map(wire_pair).collect(),
+        let seen = shards.map(|index| (index, tokens.positions(index)));
+        let seen = seen.filter(|(_, positions)| is_session && !positions.is_empty());
+        let seen: BTreeMap<u32, Vec<LogPosition>> = seen.collect();
+        let wire = |positions: &[LogPosition]| v1::SessionTokens {
+            pairs: positions.iter().copied().map(wire_pair).collect(),
         };
-        request.tokens = saw.iter().map(|(i, pairs)| (*i, wire(pairs))).collect();
+        request.tokens = seen
+            .iter()
+            .map(|(i, positions)| (*i, wire(positions)))
+            .collect();
         let answer = any_server::call(shared, call, move |channel| {
             let mut request = request.clone();
             let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-            request.deadline_ms = (left.min(attempt).as_millis() as u32).max(1);
+            request.deadline_ms = (left.min(timeout).as_millis() as u32).max(1);
             async move { large_objects(channel).scan(request).await }
         })
         .await?;
         for (index, reached) in &answer.tokens {
-            let asked = saw.get(index).map_or(&[][..], Vec::as_slice);
-            tokens.settle(*index, asked, pair(Some(*reached)));
+            let required = seen.get(index).map_or(&[][..], Vec::as_slice);
+            tokens.settle(*index, required, pair(Some(*reached)));
         }
         self.done = answer.page_token.is_empty();
         self.request.page_token = answer.page_token.clone();
@@ -154,7 +158,7 @@ impl Scan {
         }))
     }
 
-    /// All pages. Ends at the first error.
+    /// Returns a stream of all pages, which ends at the first error.
     pub fn pages(self) -> impl Stream<Item = Result<Page, Error>> + Send {
         stream::unfold(Some(self), |scan| async move {
             let mut scan = scan?;
@@ -166,7 +170,7 @@ impl Scan {
         })
     }
 
-    /// All objects. Ends at the first error.
+    /// Returns a stream of all objects, which ends at the first error.
     pub fn objects(self) -> impl Stream<Item = Result<Object, Error>> + Send {
         self.pages().flat_map(|page| match page {
             Ok(page) => stream::iter(page.objects.into_iter().map(Ok).collect::<Vec<_>>()),

@@ -1,4 +1,4 @@
-//! Who is subscribed to a distribution, where each stands, and what people tell its primary about consent.
+//! Lists the subscribers of a distribution, and sends the operator's consent commands (cancel, remove) to its primary.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -15,19 +15,19 @@ use tokio::time::{Instant, sleep};
 use understudy_proto::v1::tell_request::{Word, word};
 use understudy_proto::{RequestId, SubscriberId, v1};
 
-/// The answer waits until the log has what was told.
-const TELL_ATTEMPT: Duration = Duration::from_secs(5);
+/// The timeout of one `Tell` attempt. The primary responds only after it has logged the command.
+const TELL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A question for the subscribers of a namespace.
+/// A request to list the subscribers of a namespace.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is asked until it is awaited"]
+#[must_use = "nothing is sent until it is awaited"]
 pub struct Subscribers {
     namespace: Namespace,
     limit: u32,
 }
 
 impl Namespace {
-    /// Who is subscribed to this namespace at present.
+    /// Lists the current subscribers of this namespace.
     pub fn subscribers(&self) -> Subscribers {
         Subscribers {
             namespace: self.clone(),
@@ -35,47 +35,53 @@ impl Namespace {
         }
     }
 
-    /// Has a write that waits for the consent of subscribers not take effect: its outcome is then that it was declined. `NotFound`: it
-    /// does not wait, or not any more, and its outcome tells what became of it.
+    /// Cancels a write that is waiting for the consent of subscribers, so that its outcome is "declined". Fails with
+    /// `NotFound` if the write is not waiting; look up its outcome in that case.
     pub async fn cancel(&self, update: RequestId) -> Result<(), Error> {
         let cancel = word::Kind::Cancel(wire_request_id(update));
-        self.tell(Some(cancel), self.shared().deadline(None)).await
+        self.send_command(Some(cancel), self.shared().deadline(None))
+            .await
     }
 
-    /// No update waits for this subscriber's consent any more, unless it comes back. It is kept while an update waits for it, and this
-    /// waits as well.
+    /// Removes a subscriber, so that updates no longer wait for its consent unless it subscribes again. While an update
+    /// is waiting for the subscriber, the removal waits too.
     pub async fn remove_subscriber(&self, id: SubscriberId) -> Result<(), Error> {
         let leave = word::Kind::Leave(id.to_bytes().to_vec().into());
-        self.tell(Some(leave), self.shared().deadline(None)).await
+        self.send_command(Some(leave), self.shared().deadline(None))
+            .await
     }
 
-    /// Whether subscribers can be asked here. A server that does not know of consent would write without it.
+    /// Checks that the servers support consent. A server that does not would apply the write without consent.
     pub(crate) async fn check_consent(&self, deadline: Instant) -> Result<(), Error> {
-        self.tell(None, deadline).await
+        self.send_command(None, deadline).await
     }
 
-    async fn tell(&self, word: Option<word::Kind>, deadline: Instant) -> Result<(), Error> {
+    async fn send_command(
+        &self,
+        command: Option<word::Kind>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let shared = self.shared();
-        let names_nodes = |route: &Route| !route.nodes.is_empty();
-        let route = self.cache().get_once(deadline, names_nodes).await?;
+        let has_nodes = |route: &Route| !route.nodes.is_empty();
+        let route = self.cache().get_when(deadline, has_nodes).await?;
         let request = v1::TellRequest {
             namespace: self.name().to_string(),
-            words: word
+            words: command
                 .map(|kind| Word { kind: Some(kind) })
                 .into_iter()
                 .collect(),
             refuse_forwarding: false,
         };
-        let changes = !request.words.is_empty();
-        let kind = match changes {
+        let is_write = !request.words.is_empty();
+        let kind = match is_write {
             true => Idempotent::Repeatable,
             false => Idempotent::Read,
         };
-        let (mut attempts, mut rounds) = (Attempts::new(None, changes), 0);
+        let (mut attempts, mut rounds) = (Attempts::new(None, is_write), 0);
         loop {
             let servers = shared.any_server(Some(&route));
-            let call = Call::new(servers, deadline, kind).attempt(TELL_ATTEMPT);
-            let call = call.along(route.clone());
+            let call = Call::new(servers, deadline, kind).min_timeout(TELL_TIMEOUT);
+            let call = call.with_route(route.clone());
             let answer = any_server::call(shared, call, |channel| {
                 let request = request.clone();
                 async move { distribution(channel).tell(request).await }
@@ -98,7 +104,7 @@ impl Namespace {
 }
 
 impl Subscribers {
-    /// At most 20,000; 0: 1,000.
+    /// Sets the maximum number of subscribers: at most 20,000, and 0 means 1,000.
     pub fn limit(mut self, limit: u32) -> Subscribers {
         self.limit = limit;
         self

@@ -1,4 +1,4 @@
-//! Writes that depend on what an object was: compare-and-set, and a loop of read, compute and write around it.
+//! Conditional writes: compare-and-set, and a read-modify-write loop on top of it.
 
 use super::write::Write;
 use crate::error::{AttemptError, Error};
@@ -8,19 +8,19 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use understudy_proto::LogPosition;
 
-/// What a compare-and-set expects of an object.
+/// The state that a compare-and-set expects an object to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// It is absent.
+    /// The object is absent.
     Absent,
-    /// Its plain value is this.
+    /// The object has this plain value.
     Value(Bytes),
-    /// Its last writer is this record: also a change there and back is noticed.
+    /// The object was last written at this log position. This also detects a value that was changed and changed back.
     Pair(LogPosition),
 }
 
 impl Namespace {
-    /// Replaces an object when it is as expected. `Written::applied` tells whether it was.
+    /// Replaces an object if it is in the expected state. `Written::applied` reports whether it was.
     pub fn compare_and_set(
         &self,
         key: impl Into<Bytes>,
@@ -36,8 +36,9 @@ impl Namespace {
         }
     }
 
-    /// Reads an object, computes its next plain value (`None`: nothing to do) and writes it when nobody else did
-    /// meanwhile, else begins again, until the deadline of the settings. Ends with the write that was applied, or `None`.
+    /// Reads an object, computes its new plain value with `next`, and writes the value unless the object has changed
+    /// meanwhile. Retries until the client's `deadline` setting. Returns the applied write, or `None` if `next`
+    /// returned `None`.
     pub async fn update(
         &self,
         key: impl Into<Bytes>,
@@ -46,11 +47,11 @@ impl Namespace {
         let key = key.into();
         let deadline = self.shared().deadline(None);
         for round in 0.. {
-            let found = self.get(key.clone()).send().await?;
-            let Some(value) = next(found.as_ref().and_then(|object| object.value())) else {
+            let current = self.get(key.clone()).send().await?;
+            let Some(value) = next(current.as_ref().and_then(|object| object.value())) else {
                 return Ok(None);
             };
-            let expected = found.map_or(Expected::Absent, |object| Expected::Pair(object.pair));
+            let expected = current.map_or(Expected::Absent, |object| Expected::Pair(object.pair));
             let write = self.compare_and_set(key.clone(), expected, value);
             let written = write.send().await?;
             if written.applied() {
@@ -62,7 +63,7 @@ impl Namespace {
             }
             sleep(pause).await;
         }
-        let why = "others kept changing the object".to_string();
+        let why = "other clients kept changing the object".to_string();
         Err(Error::Unavailable(AttemptError::NotSent(why)))
     }
 }

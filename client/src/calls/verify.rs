@@ -1,4 +1,4 @@
-//! Comparing the objects of all copies of a shard with its primary's, while writes go on.
+//! Compares all copies of a shard with its primary, without blocking writes.
 
 use crate::check;
 use crate::error::Error;
@@ -10,37 +10,38 @@ use std::collections::BTreeMap;
 use understudy_proto::limits::SCRUB_KEYS_TOLD_MAX;
 use understudy_proto::{NodeId, StoreId, v1};
 
-/// What comparing a shard came to.
+/// The result of comparing the copies of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// The primary's objects, and their bytes.
+    /// The number of objects on the primary. `bytes` is their size.
     pub objects: u64,
     pub bytes: u64,
-    /// Pages in which they were compared.
+    /// The number of pages that were compared.
     pub pages: u64,
-    /// The node that compared last.
+    /// The node that was primary for the last page.
     pub primary: NodeId,
     /// The other copies.
     pub copies: Vec<VerifiedCopy>,
-    /// Keys of which more copies have the same than have what the primary has, it included; the first of them. It hands over.
+    /// The first keys on which the other copies outvote the primary. If there are any, the primary hands over its role.
     pub primary_differs: Vec<Bytes>,
 }
 
-/// A copy beside the primary's.
+/// The result of comparing one copy with the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedCopy {
     pub node: NodeId,
     pub store: StoreId,
-    /// In the others it was not complete, or did not answer in time.
+    /// The number of pages compared. For the other pages, the copy was incomplete or did not respond in time.
     pub pages_compared: u64,
-    /// Objects that it has otherwise than the primary. It is rebuilt, unless a copy that was not heard could make it right.
+    /// The number of objects that differ from the primary's. The copy is then rebuilt, unless a copy that did not
+    /// respond could still change the vote.
     pub differing: u64,
-    /// The first of their keys.
+    /// The first keys that differ.
     pub keys: Vec<Bytes>,
 }
 
 impl Verified {
-    /// Whether all copies are the same, and all of them were compared from the first key to the last.
+    /// Whether all copies were compared in full and are identical.
     pub fn is_whole(&self) -> bool {
         self.copies
             .iter()
@@ -60,34 +61,34 @@ impl Verified {
         self.primary = NodeId(part.primary);
         self.primary_differs.extend(part.primary_differs);
         self.primary_differs.truncate(SCRUB_KEYS_TOLD_MAX);
-        for told in part.copies {
-            let store = StoreId::from_slice(&told.store_id).unwrap_or(StoreId(0));
+        for reported in part.copies {
+            let store = StoreId::from_slice(&reported.store_id).unwrap_or(StoreId(0));
             let copy = copies
-                .entry((told.node, told.store_id))
+                .entry((reported.node, reported.store_id))
                 .or_insert(VerifiedCopy {
-                    node: NodeId(told.node),
+                    node: NodeId(reported.node),
                     store,
                     pages_compared: 0,
                     differing: 0,
                     keys: Vec::new(),
                 });
-            copy.pages_compared += u64::from(told.pages_compared);
-            copy.differing += told.differing;
-            copy.keys.extend(told.keys);
+            copy.pages_compared += u64::from(reported.pages_compared);
+            copy.differing += reported.differing;
+            copy.keys.extend(reported.keys);
             copy.keys.truncate(SCRUB_KEYS_TOLD_MAX);
         }
     }
 }
 
 impl Namespace {
-    /// Compares the objects of all copies of a shard (index inside the namespace) with its primary's, while writes go on. Copies
-    /// that differ are rebuilt.
+    /// Compares all copies of the shard with this index against its primary, without blocking writes. Copies that
+    /// differ are rebuilt.
     pub async fn verify(&self, shard: u32) -> Result<Verified, Error> {
         verify(self, shard).await
     }
 }
 
-/// All pages of a shard. Each call has the whole deadline of the setting.
+/// Verifies all pages of a shard. Each request gets the full `deadline` setting.
 async fn verify(namespace: &Namespace, shard: u32) -> Result<Verified, Error> {
     check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
     let shared = namespace.shared();
@@ -104,7 +105,7 @@ async fn verify(namespace: &Namespace, shard: u32) -> Result<Verified, Error> {
             deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
             refuse_forwarding: false,
         };
-        let part = any_server::call(shared, call.patient(), move |channel| {
+        let part = any_server::call(shared, call.long_running(), move |channel| {
             let request = request.clone();
             async move { objects(channel).verify(request).await }
         });

@@ -1,8 +1,8 @@
-//! The changes of keys with a prefix, over all shards of a namespace, also across breaks and failovers.
+//! Watches the keys with a prefix across all shards of a namespace, through reconnects and failovers.
 //!
-//! The watch remembers how far each shard was looked through. After a break it goes on from there at another server;
-//! where it does not know (nothing was heard of a shard yet) or the log no longer reaches back, it says `Gap`. There is
-//! no silent hole.
+//! The watch remembers its log position in each shard. If the stream breaks, the watch resumes from these positions at
+//! another server. It reports a `Gap` for a shard whose position is not known yet or was compacted. No change is
+//! skipped silently.
 
 use crate::check;
 use crate::error::Error;
@@ -15,17 +15,17 @@ use futures::{Stream, stream};
 use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::{LogPosition, RequestId, v1};
 
-/// One thing that a watch tells.
+/// An event of a [`Watch`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// One record's changes to keys that match.
     Change(Change),
-    /// Changes of this shard may be missing here: read its keys again. What comes next is after `first`.
+    /// Changes of this shard may have been missed: read its keys again. The following events are after `first`.
     Gap {
         shard: u32,
         first: Option<LogPosition>,
     },
-    /// How far each shard was looked through, while nothing changes.
+    /// The log position that the watch has reached in each shard. Sent while no matching key changes.
     Progress(BTreeMap<u32, LogPosition>),
 }
 
@@ -36,12 +36,12 @@ pub struct Change {
     pub pair: LogPosition,
     pub request_id: Option<RequestId>,
     pub changes: Vec<v1::ObjectChange>,
-    /// On the primary's clock; for people only.
+    /// The time of the change, in Unix milliseconds on the primary's clock. For display only.
     pub primary_time_ms: u64,
 }
 
 impl Event {
-    /// What one server tells. `None`: nothing that this build knows.
+    /// Converts a server's message. Returns `None` for a kind of message that this build does not know.
     pub fn from_wire(message: v1::WatchResponse) -> Option<Event> {
         use v1::watch_response::Kind;
         Some(match message.kind? {
@@ -70,20 +70,20 @@ impl Event {
 
 /// A watch; see [`Watch::next`].
 #[derive(Debug)]
-#[must_use = "a watch does nothing until its next event is asked for"]
+#[must_use = "a watch does nothing until its next event is requested"]
 pub struct Watch {
     namespace: Namespace,
     prefix: Bytes,
-    /// How far each shard was looked through.
+    /// The log position reached in each shard.
     positions: BTreeMap<u32, LogPosition>,
     stream: LongStream<v1::WatchResponse>,
-    /// Whether a stream was open before: what comes next is a resumption.
+    /// Whether a stream was open before, so that the next one resumes it.
     resuming: bool,
     ready: VecDeque<Event>,
 }
 
 impl Namespace {
-    /// The changes of keys with a prefix.
+    /// Watches the keys with this prefix.
     pub fn watch(&self, prefix: impl Into<Bytes>) -> Watch {
         Watch::new(self.clone(), prefix.into())
     }
@@ -101,19 +101,19 @@ impl Watch {
         }
     }
 
-    /// Begin after this record of a shard; a shard that is not named begins with what comes next.
+    /// Starts after this record of a shard. Shards without a position report only future changes.
     pub fn after(mut self, shard: u32, position: LogPosition) -> Watch {
         self.positions.insert(shard, position);
         self
     }
 
-    /// How far each shard was looked through: what to give to [`Watch::after`] to go on later.
+    /// Returns the log position reached in each shard. Pass these to [`Watch::after`] to resume later.
     pub fn positions(&self) -> &BTreeMap<u32, LogPosition> {
         &self.positions
     }
 
-    /// The next event. Waits as long as nothing happens; goes on by itself after a break. An error is final for now
-    /// (forked, no such namespace, nobody there for a whole deadline); calling again tries again.
+    /// Waits for the next event, and reconnects automatically if the stream breaks. Fails if the log has forked, the
+    /// namespace does not exist, or no server responds within the deadline. The next call then retries.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -122,12 +122,12 @@ impl Watch {
             if !self.stream.is_open() {
                 self.open().await?;
             } else if let Next::Message(message) = self.stream.next().await? {
-                self.hear(message);
+                self.on_message(message);
             }
         }
     }
 
-    /// The same as a stream, which ends at the first error.
+    /// Converts the watch into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<Event, Error>> + Send {
         stream::unfold(Some(self), |watch| async move {
             let mut watch = watch?;
@@ -141,49 +141,49 @@ impl Watch {
     async fn open(&mut self) -> Result<(), Error> {
         let shared = self.namespace.shared().clone();
         check::name("namespace", self.namespace.name()).map_err(Error::Invalid)?;
-        self.stream.pause(&shared).await;
+        self.stream.back_off(&shared).await;
         let (call, route) = self.namespace.call(shared.deadline(None)).await?;
         let after = self.positions.iter();
         let request = v1::WatchRequest {
             namespace: self.namespace.name().to_string(),
             prefix: self.prefix.clone(),
             after: after
-                .map(|(shard, pair)| (*shard, wire_pair(*pair)))
+                .map(|(shard, position)| (*shard, wire_pair(*position)))
                 .collect(),
         };
-        let ask = move |channel| {
+        let send = move |channel| {
             let request = request.clone();
             async move { large_objects(channel).watch(request).await }
         };
-        self.stream.open(&shared, call, ask).await?;
+        self.stream.open(&shared, call, send).await?;
         if self.resuming {
-            self.tell_unknown_shards(route.shard_count());
+            self.push_gaps(route.shard_count());
         }
         self.resuming = true;
         Ok(())
     }
 
-    /// After a break, what happened meanwhile in a shard of which nothing was heard is not known.
-    fn tell_unknown_shards(&mut self, shards: u32) {
+    /// Reports a gap for each shard without a known position, because its changes during the disconnect were missed.
+    fn push_gaps(&mut self, shards: u32) {
         let unknown = (0..shards).filter(|shard| !self.positions.contains_key(shard));
         let gaps = unknown.map(|shard| Event::Gap { shard, first: None });
         self.ready.extend(gaps);
     }
 
-    fn hear(&mut self, message: v1::WatchResponse) {
+    fn on_message(&mut self, message: v1::WatchResponse) {
         let Some(event) = Event::from_wire(message) else {
             return;
         };
         let event = match event {
             Event::Change(change) => {
-                // A server that repeats itself after a resumption is not repeated.
+                // Skip changes that a server repeats after a reconnect.
                 if !self.advance(change.shard, change.pair) {
                     return;
                 }
                 Event::Change(change)
             }
             Event::Gap { shard, first } => {
-                // Until something is heard of it again the shard has no position to resume at.
+                // The shard has no position to resume from until its next message.
                 self.positions.remove(&shard);
                 Event::Gap { shard, first }
             }
@@ -197,13 +197,13 @@ impl Watch {
         self.ready.push_back(event);
     }
 
-    /// True when the position is beyond what was looked through.
+    /// Advances the shard's position. Returns false if `to` was already reached.
     fn advance(&mut self, shard: u32, to: LogPosition) -> bool {
         let known = self.positions.get(&shard).copied();
-        let beyond = known.is_none_or(|known| to > known);
-        if beyond {
+        let is_newer = known.is_none_or(|known| to > known);
+        if is_newer {
             self.positions.insert(shard, to);
         }
-        beyond
+        is_newer
     }
 }

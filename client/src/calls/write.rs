@@ -1,7 +1,7 @@
-//! One write: operations and preconditions on objects of one shard, gathered by a builder and sent under one id.
+//! Builds and sends a write: operations and preconditions on objects of one shard, under one request id.
 //!
-//! Await it, or call `send`. It retries safely until its deadline; what comes back is an outcome, an error that certainly
-//! changed nothing, or *outcome unknown* with the id to ask again under.
+//! Await the builder, or call `send`. The write is retried safely until its deadline. The result is an outcome, an
+//! error that guarantees that nothing changed, or *outcome unknown* with the request id to retry under.
 
 use super::conflicts::{Conflict, ConflictId};
 use crate::check;
@@ -22,7 +22,7 @@ use understudy_proto::shard_of_key::shard_of_prefix;
 use understudy_proto::v1::{self, op, precondition, stream_answer, stream_item};
 use understudy_proto::{LogPosition, RequestId, limits};
 
-/// A write that is being put together. All its keys are in one shard.
+/// A builder for a write. All its keys must be in one shard.
 #[derive(Clone, Debug)]
 #[must_use = "a write does nothing until it is awaited"]
 pub struct Write {
@@ -32,14 +32,15 @@ pub struct Write {
     copies: u32,
     deadline: Option<Duration>,
     request_id: Option<RequestId>,
+    /// The conflict that the write resolves, and the log position at which the caller saw it.
     resolves: Option<(ConflictId, LogPosition)>,
-    /// What the primary of that shard works out, in place of operations.
+    /// A shard, and the built-in function that its primary runs instead of `ops`.
     call: Option<(u32, Box<v1::Call>)>,
     consent: Consent,
     trace: Option<Box<str>>,
 }
 
-/// Whether subscribers have to accept it first.
+/// The consent of subscribers that a write requires. With `willing`, one acceptance is enough.
 #[derive(Clone, Copy, Debug, Default)]
 struct Consent {
     time: Option<Duration>,
@@ -87,14 +88,16 @@ impl Namespace {
         self.transaction().append(key, name, data)
     }
 
-    /// Several operations and preconditions in one shard: all or nothing.
+    /// Starts an atomic write of several operations and preconditions in one shard.
     pub fn transaction(&self) -> Write {
         Write::new(self.clone())
     }
 
-    /// Removes every object whose key begins so, and gives their number. In each shard that happens at one moment; one shard comes
-    /// after the other, but for a prefix with a whole tag, as `user{7}`, which has one. After an error some are done; run it again.
-    /// More than 10,000 objects or 8 MiB in one shard need [`Namespace::delete_prefix_in_batches`].
+    /// Removes every object whose key has this prefix, and returns their number.
+    ///
+    /// The deletion is atomic within each shard, and handles one shard after another. A prefix with a complete hash
+    /// tag, such as `user{7}`, has only one shard. After an error some shards may be done: call it again. For more than
+    /// 10,000 objects or 8 MiB in one shard, use [`Namespace::delete_prefix_in_batches`].
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
         let prefix = prefix.into();
         let mut deleted = 0;
@@ -111,18 +114,18 @@ impl Namespace {
         Ok(deleted)
     }
 
-    /// The shards that may have keys that begin so.
+    /// Returns the shards that may have keys with this prefix.
     pub async fn shards_of_prefix(&self, prefix: &[u8]) -> Result<Vec<u32>, Error> {
-        let begins_by = self.shared().deadline(None);
-        let shards = self.cache().get(begins_by).await?.shard_count();
+        let start_deadline = self.shared().deadline(None);
+        let shards = self.cache().get(start_deadline).await?.shard_count();
         Ok(match shard_of_prefix(prefix, shards) {
             Some(one) => vec![one],
             None => (0..shards).collect(),
         })
     }
 
-    /// Removes those objects of one shard whose keys begin so, at one moment. [`Written::deleted`] tells how many there were. At most
-    /// 10,000, or 8 MiB.
+    /// Atomically removes the objects of one shard whose keys have this prefix, up to 10,000 objects or 8 MiB.
+    /// [`Written::deleted`] returns their number.
     pub fn delete_prefix_in(&self, shard: u32, prefix: impl Into<Bytes>) -> Write {
         let call = v1::Call {
             function: "delete-prefix".to_string(),
@@ -135,15 +138,15 @@ impl Namespace {
         }
     }
 
-    /// A write that takes the conflict away, with whatever else is put into it. It runs only while the conflict and its objects are
-    /// as they are shown there. A large conflict does not fit into one write: [`Namespace::keep`] and [`Namespace::take`] handle
-    /// every size.
+    /// Starts a write that removes the conflict, together with any operations added to it. The write runs only if the
+    /// conflict and its objects have not changed since `conflict` was read. A large conflict does not fit into one
+    /// write: [`Namespace::keep`] and [`Namespace::take`] handle every size.
     pub fn decide(&self, conflict: &Conflict) -> Write {
         let write = self.transaction().resolve(conflict.id, conflict.pair);
         let here = conflict.here.iter();
-        here.fold(write, |write, here| match &here.object {
-            Some(object) => write.if_pair(here.key.clone(), object.pair),
-            None => write.if_absent(here.key.clone()),
+        here.fold(write, |write, current| match &current.object {
+            Some(object) => write.if_pair(current.key.clone(), object.pair),
+            None => write.if_absent(current.key.clone()),
         })
     }
 }
@@ -170,7 +173,7 @@ impl Write {
         self.op(op::Kind::Put(op::Put { key, value }))
     }
 
-    /// Removes the object; removing what is absent is no error.
+    /// Removes the object. Removing an absent object is not an error.
     pub fn delete(self, key: impl Into<Bytes>) -> Write {
         self.op(op::Kind::Delete(op::Delete { key: key.into() }))
     }
@@ -218,27 +221,27 @@ impl Write {
         self.op(op::Kind::Get(op::Get { key: key.into() }))
     }
 
-    /// Only when the object's last writer is this record.
-    pub fn if_pair(self, key: impl Into<Bytes>, pair: LogPosition) -> Write {
-        self.condition(key, precondition::Kind::Pair(wire_pair(pair)))
+    /// Requires that the object was last written at this log position.
+    pub fn if_pair(self, key: impl Into<Bytes>, position: LogPosition) -> Write {
+        self.condition(key, precondition::Kind::Pair(wire_pair(position)))
     }
 
-    /// Only when the object is absent.
+    /// Requires that the object is absent.
     pub fn if_absent(self, key: impl Into<Bytes>) -> Write {
         self.condition(key, precondition::Kind::Absent(true))
     }
 
-    /// Only if the object exists.
+    /// Requires that the object exists.
     pub fn if_present(self, key: impl Into<Bytes>) -> Write {
         self.condition(key, precondition::Kind::Absent(false))
     }
 
-    /// Only if this is the object's plain value.
+    /// Requires that the object has this plain value.
     pub fn if_value(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Write {
         self.if_component(key, Bytes::new(), Value::Data(value.into()))
     }
 
-    /// Only when the component has this value.
+    /// Requires that the component has this value.
     pub fn if_component(
         self,
         key: impl Into<Bytes>,
@@ -252,7 +255,7 @@ impl Write {
         self.condition(key, precondition::Kind::Component(component))
     }
 
-    /// Operations and preconditions as the wire has them.
+    /// Adds operations and preconditions that are given as protobuf messages.
     pub fn wire(
         mut self,
         ops: impl IntoIterator<Item = v1::Op>,
@@ -263,56 +266,59 @@ impl Write {
         self
     }
 
-    /// Decides a conflict: what else the write does happens only while the conflict is as it was shown, at this log position, and
-    /// takes it away. With no operations everything stays as it is. All keys are in the conflict's shard.
-    pub fn resolve(mut self, conflict: ConflictId, shown: LogPosition) -> Write {
-        self.resolves = Some((conflict, shown));
+    /// Resolves a conflict. `position` is the conflict's log position when the caller read it. The write runs only if
+    /// the conflict is still at that position, and removes the conflict. Without operations, the objects stay
+    /// unchanged. All keys must be in the conflict's shard.
+    pub fn resolve(mut self, conflict: ConflictId, position: LogPosition) -> Write {
+        self.resolves = Some((conflict, position));
         self
     }
 
-    /// In a distribution: it takes effect only if every subscriber that it concerns accepts it within this time, at most an hour. Else
-    /// nothing runs, and [`Written::declined`] says why. The call takes so much longer than the setting, unless it has a deadline.
+    /// In a distribution, applies the write only if every affected subscriber accepts it within `time`, which is at
+    /// most an hour. Otherwise nothing runs, and [`Written::declined`] has the reason. Unless the write has its own
+    /// deadline, `time` extends the default one.
     pub fn consent(mut self, time: Duration) -> Write {
         self.consent.time = Some(time);
         self
     }
 
-    /// With [`Write::consent`]: it takes effect if anybody accepts it.
+    /// With [`Write::consent`], applies the write if at least one subscriber accepts it.
     pub fn consent_willing(mut self) -> Write {
         self.consent.willing = true;
         self
     }
 
-    /// Answer only when so many secondaries made it durable too, or when the deadline passed.
+    /// Delays the response until the write is also durable on this number of secondaries, or the deadline has passed.
     pub fn copies(mut self, copies: u32) -> Write {
         self.copies = copies;
         self
     }
 
-    /// How long all attempts together may take; by default the setting.
+    /// Sets the time limit for all attempts together. The default is the client's `deadline` setting.
     pub fn deadline(mut self, deadline: Duration) -> Write {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Send under this id: one of [`Session::next_request_id`], or that of a write whose outcome is unknown. The content
-    /// must be the same.
+    /// Sends the write under this id, which comes from [`Session::next_request_id`] or from a write whose outcome is
+    /// unknown. A retry must have the same content.
     ///
-    /// An earlier write under the id may have run, also in another process. So an error has the class `Unknown`, unless it holds for every
-    /// attempt, or this session made the id and knows that nothing ran under it.
+    /// An earlier write under the id may have run, also in another process. An error therefore normally has the class
+    /// `Unknown`. There are two exceptions: the error would apply to every attempt, or this session made the id and
+    /// knows that nothing ran under it.
     pub fn request_id(mut self, id: RequestId) -> Write {
         self.request_id = Some(id);
         self
     }
 
-    /// The trace in which it stands: the context of the caller's span, as W3C's `traceparent` has it. Nodes that make traces add
-    /// to it. The write then goes alone, and not with others in a stream.
+    /// Sets the context of the caller's span, in W3C `traceparent` format. Nodes that have tracing enabled add their
+    /// spans to the trace. A traced write is sent alone, not batched with others on a stream.
     pub fn traceparent(mut self, context: impl Into<String>) -> Write {
         self.trace = Some(context.into().into());
         self
     }
 
-    /// Sends it.
+    /// Sends the write.
     pub async fn send(self) -> Result<Written, Error> {
         let Some(id) = self.request_id else {
             return self.send_attempts().await;
@@ -329,7 +335,7 @@ impl Write {
         }
     }
 
-    /// An error describes only the attempts of this call.
+    /// Sends and retries the write. An error describes only the attempts of this call.
     async fn send_attempts(self) -> Result<Written, Error> {
         let Write {
             namespace,
@@ -343,13 +349,13 @@ impl Write {
             consent,
             trace,
         } = self;
-        let trace = trace.map(|trace| read_trace(&trace)).transpose()?;
+        let trace = trace.map(|trace| parse_traceparent(&trace)).transpose()?;
         let consent_ms = check::consent(consent.time, consent.willing).map_err(Error::Invalid)?;
         let shared = namespace.shared();
-        let begins_by = shared.deadline(deadline);
+        let start_deadline = shared.deadline(deadline);
         let deadline = match deadline {
-            None => begins_by + consent.time.unwrap_or_default(),
-            Some(_) => begins_by,
+            None => start_deadline + consent.time.unwrap_or_default(),
+            Some(_) => start_deadline,
         };
         check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
         let checked = match (&call, resolves) {
@@ -359,26 +365,28 @@ impl Write {
         };
         let bytes = checked.map_err(Error::Invalid)?;
         let index = {
-            let route = namespace.cache().get(begins_by).await?;
+            let route = namespace.cache().get(start_deadline).await?;
             let keys = ops.iter().filter_map(check::op_key);
             let mut keys = keys
                 .chain(preconditions.iter().map(|condition| &condition.key))
                 .peekable();
-            let of_conflict = resolves.map(|(conflict, _)| conflict.shard);
-            let named = call.as_ref().map_or(of_conflict, |(shard, _)| Some(*shard));
-            let computed = match (named, keys.peek()) {
+            let conflict_shard = resolves.map(|(conflict, _)| conflict.shard);
+            let explicit = call
+                .as_ref()
+                .map_or(conflict_shard, |(shard, _)| Some(*shard));
+            let computed = match (explicit, keys.peek()) {
                 (Some(index), None) => index,
                 _ => route.shard_of(keys).map_err(Error::Invalid)?.index,
             };
-            let index = named.unwrap_or(computed);
+            let index = explicit.unwrap_or(computed);
             if index != computed || index >= route.shard_count() {
-                let why = format!("the keys are not in the shard {index} that is named");
+                let why = format!("the keys are not in the specified shard {index}");
                 return Err(Error::Invalid(Failure::field("shard", why)));
             }
             index
         };
         if consent_ms > 0 {
-            Box::pin(namespace.check_consent(begins_by)).await?;
+            Box::pin(namespace.check_consent(start_deadline)).await?;
         }
         let mut request = WriteRequest {
             open: OpenRequest::new(namespace.session(), request_id),
@@ -432,41 +440,41 @@ impl IntoFuture for Write {
     }
 }
 
-fn read_trace(context: &str) -> Result<Box<TraceContext>, Error> {
-    let read: Result<TraceContext, _> = context.parse();
-    read.map(Box::new).map_err(|_| {
-        let why = "the context of a trace is like 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+fn parse_traceparent(context: &str) -> Result<Box<TraceContext>, Error> {
+    let parsed: Result<TraceContext, _> = context.parse();
+    parsed.map(Box::new).map_err(|_| {
+        let why = "invalid trace context; expected the form 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         Error::Invalid(Failure::field("traceparent", why))
     })
 }
 
-/// A request id in use. One that the session gave for this call alone, and whose call was dropped, needs no answer any
-/// more; one whose outcome is unknown stays open, for the caller to ask again.
+/// Guards a request id while its call runs. An id that was generated for this call is released when the call ends or is
+/// dropped. If the outcome is unknown, the id stays open so that the caller can retry under it.
 struct OpenRequest<'a> {
     session: &'a Session,
     id: RequestId,
-    /// Nobody but this call knows the id.
-    own: bool,
+    /// Whether only this call knows the id.
+    is_private: bool,
 }
 
 impl<'a> OpenRequest<'a> {
-    fn new(session: &'a Session, chosen: Option<RequestId>) -> OpenRequest<'a> {
-        if let Some(id) = chosen {
+    fn new(session: &'a Session, caller_id: Option<RequestId>) -> OpenRequest<'a> {
+        if let Some(id) = caller_id {
             session.note_used(id);
         }
         OpenRequest {
             session,
-            id: chosen.unwrap_or_else(|| session.take_request_id()),
-            own: chosen.is_none(),
+            id: caller_id.unwrap_or_else(|| session.take_request_id()),
+            is_private: caller_id.is_none(),
         }
     }
 
     fn close(&mut self, answer: &Result<Written, Error>) {
         match answer {
             Ok(_) => self.session.forget(self.id),
-            Err(Error::OutcomeUnknown { .. }) => self.own = false,
+            Err(Error::OutcomeUnknown { .. }) => self.is_private = false,
             Err(Error::Expired { .. }) => self.session.expire(self.id.client),
-            // It certainly did not run; an id that the caller chose may yet be sent again.
+            // The request did not run. The caller may still retry under an id that it chose.
             Err(_) => {}
         }
     }
@@ -474,7 +482,7 @@ impl<'a> OpenRequest<'a> {
 
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
-        if self.own {
+        if self.is_private {
             self.session.forget(self.id);
         }
     }
@@ -489,7 +497,7 @@ struct WriteRequest<'a> {
     bytes: usize,
     resolves: Option<(ConflictId, LogPosition)>,
     call: Option<Box<v1::Call>>,
-    /// In milliseconds, and whether one acceptance is enough.
+    /// The consent timeout in milliseconds, and whether one acceptance is enough.
     consent: (u32, bool),
     trace: Option<Box<TraceContext>>,
 }
@@ -508,9 +516,9 @@ impl ShardRequest for WriteRequest<'_> {
             deadline_ms: (left.as_millis() as u64).clamp(1, limits::DEADLINE_MS_MAX) as u32,
             answered_upto: self.open.session.answered_before(self.open.id),
             refuse_forwarding: !forward,
-            resolves: self.resolves.map(|(conflict, shown)| v1::Resolution {
+            resolves: self.resolves.map(|(conflict, position)| v1::Resolution {
                 conflict: Some(conflict.wire()),
-                shown: Some(wire_pair(shown)),
+                shown: Some(wire_pair(position)),
             }),
             site: self.namespace.shared().settings.site.clone(),
             consent_ms: self.consent.0,
@@ -534,14 +542,14 @@ impl ShardRequest for WriteRequest<'_> {
         self.namespace.shared().settings.attempt_timeout
     }
 
-    fn read(&self, answer: stream_answer::Kind) -> Result<Written, AttemptError> {
+    fn parse(&self, answer: stream_answer::Kind) -> Result<Written, AttemptError> {
         match answer {
             stream_answer::Kind::Executed(wire) => {
                 Written::from_wire(wire, self.open.id).map_err(AttemptError::Failure)
             }
             _ => Err(AttemptError::Failure(Failure::unknown(
                 Reason::Internal,
-                "the answer is to another kind of question",
+                "the response does not match the request",
             ))),
         }
     }

@@ -26,7 +26,7 @@ pub struct Channel {
 struct Connection {
     address: String,
     open: Box<dyn Fn() -> transport::Channel + Send + Sync>,
-    /// A replacement runs where the first connection ran.
+    /// The runtime of the first connection. Replacements run on it too.
     runtime: Handle,
     /// The generation rises with each replacement, so that many refused requests replace a connection only once.
     current: Mutex<(u64, transport::Channel)>,
@@ -50,7 +50,7 @@ impl Channel {
         }
     }
 
-    /// The same connection, for requests to that server.
+    /// Returns a channel on the same connection whose requests are for the server `expected`.
     pub fn expecting(&self, expected: ServerId) -> Channel {
         Channel {
             connection: self.connection.clone(),
@@ -58,7 +58,7 @@ impl Channel {
         }
     }
 
-    /// For a caller that has found out by other means that the connection leads to the wrong server.
+    /// Replaces the connection. Call this after detecting by other means that it leads to the wrong server.
     pub fn reconnect(&self) {
         let generation = self.connection.current().0;
         self.connection.replace(generation);

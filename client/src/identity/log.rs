@@ -1,4 +1,5 @@
-//! Logs a mismatch once, however many connections and retries of this process run into it.
+//! Logs a mismatch (a connection that reached another server than the expected one) once, however many connections and
+//! retries of this process run into it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -24,7 +25,7 @@ pub(super) fn log_once(address: &str, why: &str) {
     }
 }
 
-/// When each mismatch last occurred.
+/// The time at which each mismatch last occurred.
 struct Recent(BTreeMap<String, Instant>);
 
 impl Recent {

@@ -1,11 +1,11 @@
-//! How a server differs from the one that a request is for, and the error that reports it.
+//! Detects that a request reached the wrong server, and builds the error that reports it.
 
 use super::server_id::ServerId;
 use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 
-/// Marks a response as the refusal of the server at the other end of the connection. The failure alone does not show that, because a node
-/// that forwards a request returns the failures of other nodes.
+/// The header that marks a mismatch error as coming from the server at the other end of the connection. The error alone
+/// does not show that, because a node that forwards a request also returns the errors of other nodes.
 pub const MISMATCH_HEADER: &str = "understudy-mismatch";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Mismatch {
         (unknown && expected.cluster.is_some()).then_some(Mismatch::ClusterUnknown)
     }
 
-    /// The mismatch for which the server refused the request. The request has then not run.
+    /// Returns the mismatch for which the server refused the request. Such a request has not run.
     pub fn of(status: &Status) -> Option<Mismatch> {
         let value = status.metadata().get(MISMATCH_HEADER)?;
         let all = [Self::Cluster, Self::Member, Self::ClusterUnknown];
@@ -44,7 +44,8 @@ impl Mismatch {
         }
     }
 
-    /// Uses reasons that all released callers know, and after which they try another server.
+    /// Builds the error for this mismatch. Its reasons are ones that clients of all releases know, and after which they
+    /// try another server.
     pub fn failure(self, expected: ServerId, actual: ServerId) -> Failure {
         let (expected, actual) = (describe(expected), describe(actual));
         let (reason, problem) = match self {

@@ -1,6 +1,6 @@
 //! Verifies that a connection leads to the intended cluster and member. Clients and servers share this code.
 //!
-//! An address does not identify a process: IP addresses are reused, and DNS names follow late. So
+//! An address does not identify a process: IP addresses are reused, and DNS records lag. So
 //!
 //! 1. every request names the cluster and the member that it is for, as far as the caller knows them ([`ServerId`]);
 //! 2. the server refuses a request for another cluster or member before any service sees it ([`Mismatch`]);

@@ -9,8 +9,8 @@ use understudy_proto::{ClusterId, NodeId};
 pub const CLUSTER_HEADER: &str = "understudy-cluster-id";
 pub const MEMBER_HEADER: &str = "understudy-member-id";
 
-/// A process within its cluster. Relays and agents have no ids: all relays of a distribution serve the same data, and a request to an
-/// agent names a random launch id that no other agent has.
+/// Identifies a process within its cluster. Relays and agents have no numeric ids. All relays of a distribution serve
+/// the same data, and a request to an agent already names a random launch id that no other agent has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberId {
     Manager(u64),
@@ -71,7 +71,8 @@ impl ServerId {
         }
     }
 
-    /// A malformed id is an error: ignoring it would silently turn the check off.
+    /// Parses the ids from the headers. A malformed id is an error, because ignoring it would silently turn the check
+    /// off.
     pub fn read(headers: &HeaderMap) -> Result<ServerId, Failure> {
         let cluster = "a cluster id, as `understudy cluster status` shows it";
         Ok(ServerId {

@@ -1,7 +1,11 @@
-//! Calls that several servers can answer: each is asked in turn, until one does or the deadline passes.
+//! Sends a call that several servers can serve. Tries each in turn, until one responds or the deadline passes.
 //!
-//! For everything but the pipelined reads and writes: scans, watches, the request log, naming, the cluster. What came back is
-//! judged as for those, by [`Attempts`], so the classes of errors are the same everywhere.
+//! All calls except the pipelined reads and writes go through here: scans, watches, the request log, naming and cluster
+//! administration. [`Attempts`] classifies the errors here as it does for reads and writes, so the error classes are
+//! the same everywhere.
+//!
+//! A *tunnel* is an endpoint of the caller through which the client reaches the nodes if their advertised addresses are
+//! unreachable.
 
 use super::managers;
 use crate::error::{AttemptError, Error};
@@ -23,16 +27,16 @@ use tonic::{Response, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, RequestId};
 
-/// What a second attempt may do.
+/// Whether and why a call is safe to retry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Idempotent {
-    /// Nothing is changed.
+    /// The call changes nothing.
     Read,
-    /// The command bears this id and runs once.
+    /// The command carries this id, and runs only once.
     WithId(RequestId),
-    /// A second run leaves what the first one made.
+    /// A second run has no further effect.
     Repeatable,
-    /// A second run could do something else: an unknown outcome is told at once.
+    /// A second run could have another effect, so an unknown outcome is returned without a retry.
     Once,
 }
 
@@ -43,13 +47,15 @@ pub(crate) struct Call {
     /// No attempt begins after this time. It is never after the deadline.
     retry_until: Instant,
     kind: Idempotent,
-    patient: bool,
-    of_managers: bool,
+    /// Whether one attempt may use all of the time up to the deadline.
+    is_long: bool,
+    for_managers: bool,
+    /// The lower bound on the attempt timeout.
     attempt_min: Duration,
     connection: ConnectionUse,
-    /// Of these servers something is wanted that no other passes on.
-    only_there: bool,
-    /// Says which node is expected at an address.
+    /// Only these servers can serve the call, and no other server forwards it.
+    direct_only: bool,
+    /// The route that says which node to expect at each address.
     route: Option<Arc<Route>>,
 }
 
@@ -60,73 +66,74 @@ impl Call {
             deadline,
             retry_until: deadline,
             kind,
-            patient: false,
-            of_managers: false,
+            is_long: false,
+            for_managers: false,
             attempt_min: Duration::ZERO,
             connection: ConnectionUse::default(),
-            only_there: false,
+            direct_only: false,
             route: None,
         }
     }
 
-    /// The addresses of the nodes come from this route.
-    pub fn along(mut self, route: Arc<Route>) -> Call {
+    /// Sets the route that the node addresses came from.
+    pub fn with_route(mut self, route: Arc<Route>) -> Call {
         self.route = Some(route);
         self
     }
 
-    /// What is asked for is at these servers, and no other passes it on.
-    pub fn only_there(mut self) -> Call {
-        self.only_there = true;
+    /// Restricts the call to its own servers, because no other server forwards it.
+    pub fn direct_only(mut self) -> Call {
+        self.direct_only = true;
         self
     }
 
-    /// Only managers can answer: when none does, others are looked for.
-    pub fn of_managers(mut self) -> Call {
-        self.of_managers = true;
+    /// Marks the call as one for the managers. If none responds, the client discovers their addresses again.
+    pub fn for_managers(mut self) -> Call {
+        self.for_managers = true;
         self
     }
 
-    /// One attempt may take all the time.
-    pub fn patient(mut self) -> Call {
-        self.patient = true;
+    /// Lets one attempt use all of the time up to the deadline.
+    pub fn long_running(mut self) -> Call {
+        self.is_long = true;
         self
     }
 
-    /// The call ends at this time, unless an attempt is making progress then.
+    /// Ends the call at this time, unless an attempt is making progress then.
     pub fn retry_until(mut self, until: Instant) -> Call {
         self.retry_until = self.deadline.min(until);
         self
     }
 
-    /// One attempt may go without progress for this long, whatever the setting: the server itself has to ask others.
-    pub fn attempt(mut self, at_least: Duration) -> Call {
+    /// Sets a lower bound on the attempt timeout, for calls that make the server contact other servers.
+    pub fn min_timeout(mut self, at_least: Duration) -> Call {
         self.attempt_min = at_least;
         self
     }
 
-    /// Not over the connection that requests use.
+    /// Sends the call over another connection than the one for ordinary requests.
     pub fn over(mut self, connection: ConnectionUse) -> Call {
         self.connection = connection;
         self
     }
 
-    /// Who passes the call on where those that can answer are not reached from here.
-    fn way_round(&self, shared: &Shared) -> Option<String> {
-        let may_be = !self.only_there && !self.of_managers;
-        may_be.then(|| shared.tunnel.through(Instant::now()))?
+    /// Returns the tunnel endpoint that forwards this call, if the nodes are not directly reachable.
+    fn tunnel_endpoint(&self, shared: &Shared) -> Option<String> {
+        let may_forward = !self.direct_only && !self.for_managers;
+        may_forward.then(|| shared.tunnel.endpoint(Instant::now()))?
     }
 
-    /// Only the first round insists on a node. The route is not refreshed during a call and may be outdated, and any node of the cluster
-    /// can forward these calls.
+    /// Returns the node that must be at this address, so that any other server refuses the call. Only the first round
+    /// expects a particular node: the route is not refreshed during a call and may be outdated, and any node of the
+    /// cluster can forward these calls.
     fn expected_node(&self, address: &str, round: u32) -> Option<NodeId> {
         self.route.as_ref().filter(|_| round == 0)?.node_at(address)
     }
 
-    /// The limits of an attempt that begins now.
+    /// Returns the time limits of an attempt that starts now.
     fn attempt_limit(&self, shared: &Shared) -> AttemptLimit {
         let now = Instant::now();
-        let mut timeout = match self.patient {
+        let mut timeout = match self.is_long {
             true => Duration::MAX,
             false => shared.settings.attempt_timeout.max(self.attempt_min),
         };
@@ -145,17 +152,17 @@ impl Call {
     }
 }
 
-/// Asks server after server, round after round.
-pub(crate) async fn call<T, F, R>(shared: &Arc<Shared>, call: Call, ask: F) -> Result<T, Error>
+/// Tries all servers in rounds, until one responds or the time is up.
+pub(crate) async fn call<T, F, R>(shared: &Arc<Shared>, call: Call, send: F) -> Result<T, Error>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
 {
-    let result = all_rounds(shared, call, ask).await;
+    let result = all_rounds(shared, call, send).await;
     result.map_err(|error| shared.servers.cluster().explain(error))
 }
 
-async fn all_rounds<T, F, R>(shared: &Arc<Shared>, mut call: Call, ask: F) -> Result<T, Error>
+async fn all_rounds<T, F, R>(shared: &Arc<Shared>, mut call: Call, send: F) -> Result<T, Error>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
@@ -163,32 +170,34 @@ where
     let mut attempts = call.attempts();
     let mut rounds = 0;
     loop {
-        if let Some(answer) = one_round(shared, &call, rounds, &mut attempts, &ask).await? {
+        if let Some(answer) = one_round(shared, &call, rounds, &mut attempts, &send).await? {
             return Ok(answer);
         }
-        let pause = Instant::now() + shared.settings.backoff.after(rounds, rand::random());
+        let retry_at = Instant::now() + shared.settings.backoff.after(rounds, rand::random());
         rounds += 1;
-        sleep_until(pause.min(call.retry_until)).await;
+        sleep_until(retry_at.min(call.retry_until)).await;
         if Instant::now() >= call.retry_until {
             return Err(attempts.give_up());
         }
-        if call.of_managers && attempts.nobody_answered() {
-            managers::ask_everyone(shared, call.retry_until).await;
+        if call.for_managers && attempts.got_no_response() {
+            managers::rediscover(shared, call.retry_until).await;
             call.servers = shared.managers_then_seeds();
         }
     }
 }
 
-/// For what every server can answer by itself: all are asked at once, and the first answer counts. `None`: nobody gave one.
-pub(crate) async fn first_answer<T, F, R>(shared: &Arc<Shared>, call: &Call, ask: &F) -> Option<T>
+/// Sends the call to all servers at once, and returns the first successful response, if any. For calls that every
+/// server can serve locally.
+pub(crate) async fn first_answer<T, F, R>(shared: &Arc<Shared>, call: &Call, send: &F) -> Option<T>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
 {
     let limit = call.attempt_limit(shared);
-    let asking = call.servers.iter();
-    let asking = asking.map(|address| attempt(shared, address, None, call.connection, limit, ask));
-    let mut answers: FuturesUnordered<_> = asking.collect();
+    let requests = call.servers.iter();
+    let requests =
+        requests.map(|address| attempt(shared, address, None, call.connection, limit, send));
+    let mut answers: FuturesUnordered<_> = requests.collect();
     while let Some(answer) = answers.next().await {
         if let Ok(answer) = answer {
             return Some(answer);
@@ -197,54 +206,57 @@ where
     None
 }
 
-/// Asks each server once. `None`: nobody could answer, and a later round may do better.
+/// Tries each server once. Returns `None` if none could serve the call and a later round may succeed.
 async fn one_round<T, F, R>(
     shared: &Arc<Shared>,
     call: &Call,
     round: u32,
     attempts: &mut Attempts,
-    ask: &F,
+    send: &F,
 ) -> Result<Option<T>, Error>
 where
     F: Fn(Channel) -> R,
     R: Future<Output = Result<Response<T>, Status>>,
 {
-    let way_round = call.way_round(shared).into_iter();
-    let mut turn: VecDeque<String> = way_round.chain(call.servers.iter().cloned()).collect();
-    let mut asked: Vec<String> = Vec::new();
-    let mut not_here = NotHere::default();
-    while let Some(address) = turn.pop_front() {
+    let tunnel = call.tunnel_endpoint(shared).into_iter();
+    let mut queue: VecDeque<String> = tunnel.chain(call.servers.iter().cloned()).collect();
+    let mut tried: Vec<String> = Vec::new();
+    let mut deferred = DeferredRefusal::default();
+    while let Some(address) = queue.pop_front() {
         if Instant::now() >= call.retry_until {
             return Err(attempts.give_up());
         }
-        if asked.contains(&address) {
+        if tried.contains(&address) {
             continue;
         }
         let limit = call.attempt_limit(shared);
         let node = call.expected_node(&address, round);
-        let error = match attempt(shared, &address, node, call.connection, limit, ask).await {
+        let error = match attempt(shared, &address, node, call.connection, limit, send).await {
             Ok(answer) => return Ok(Some(answer)),
             Err(error) => error,
         };
         if call
-            .way_round(shared)
+            .tunnel_endpoint(shared)
             .is_some_and(|tunnel| tunnel == address)
         {
             shared.tunnel.on_error(&address, None, &error);
         }
         let is_cut_short = round > 0 && Instant::now() >= call.retry_until;
-        if is_cut_short && !attempts.learns_at_the_end(&error) {
+        if is_cut_short && !attempts.is_informative(&error) {
             return Err(attempts.give_up());
         }
-        asked.push(address);
-        if let Some(leader) = leader(&error) {
-            turn.push_front(leader);
+        tried.push(address);
+        if let Some(leader) = redirect_address(&error) {
+            queue.push_front(leader);
         }
-        // It may have come out just now that there is one.
-        if let Some(other) = call.way_round(shared).filter(|it| !asked.contains(it)) {
-            turn.push_front(other);
+        // This failure may have just activated a tunnel.
+        if let Some(endpoint) = call
+            .tunnel_endpoint(shared)
+            .filter(|it| !tried.contains(it))
+        {
+            queue.push_front(endpoint);
         }
-        if let Some(error) = not_here.set_aside(error)
+        if let Some(error) = deferred.defer(error)
             && let Some(error) = attempts.note(error)
         {
             return Err(error);
@@ -253,22 +265,23 @@ where
             return Err(attempts.give_up());
         }
     }
-    match not_here.last_word().and_then(|error| attempts.note(error)) {
+    match deferred.into_final().and_then(|error| attempts.note(error)) {
         Some(error) => Err(error),
         None => Ok(None),
     }
 }
 
-/// Refusals that another kind of server, or one that is less behind, may better.
+/// Holds back a refusal until the round ends, because a server with another role or newer tables may still serve the
+/// call.
 #[derive(Default)]
-struct NotHere {
+struct DeferredRefusal {
     refusal: Option<Failure>,
-    others: bool,
+    has_other_errors: bool,
 }
 
-impl NotHere {
-    /// Gives back what is no such refusal.
-    fn set_aside(&mut self, error: AttemptError) -> Option<AttemptError> {
+impl DeferredRefusal {
+    /// Stores the error if it is such a refusal, and otherwise returns it.
+    fn defer(&mut self, error: AttemptError) -> Option<AttemptError> {
         match error {
             AttemptError::Failure(failure)
                 if matches!(
@@ -276,25 +289,26 @@ impl NotHere {
                     Reason::Unimplemented | Reason::NamespaceUnknown
                 ) =>
             {
-                // That another kind of server has no such call says less.
-                let says_more = |known: &Failure| known.reason == Reason::NamespaceUnknown;
-                if !self.refusal.as_ref().is_some_and(says_more) {
+                // Prefer NAMESPACE_UNKNOWN, which is more informative than UNIMPLEMENTED from a server with another
+                // role.
+                let is_better = |known: &Failure| known.reason == Reason::NamespaceUnknown;
+                if !self.refusal.as_ref().is_some_and(is_better) {
                     self.refusal = Some(failure);
                 }
                 None
             }
             other => {
-                self.others = true;
+                self.has_other_errors = true;
                 Some(other)
             }
         }
     }
 
-    /// Nobody knew better. That a server has no such call says nothing about those that could not be asked.
-    fn last_word(self) -> Option<AttemptError> {
+    /// Returns the refusal if it is final. UNIMPLEMENTED is not final if other servers failed for other reasons.
+    fn into_final(self) -> Option<AttemptError> {
         let refusal = self.refusal?;
-        let is_last = !self.others || refusal.reason == Reason::NamespaceUnknown;
-        is_last.then_some(AttemptError::Failure(refusal))
+        let is_final = !self.has_other_errors || refusal.reason == Reason::NamespaceUnknown;
+        is_final.then_some(AttemptError::Failure(refusal))
     }
 }
 
@@ -304,7 +318,7 @@ async fn attempt<T, F, R>(
     node: Option<NodeId>,
     connection: ConnectionUse,
     limit: AttemptLimit,
-    ask: &F,
+    send: &F,
 ) -> Result<T, AttemptError>
 where
     F: Fn(Channel) -> R,
@@ -312,38 +326,42 @@ where
 {
     let server = shared.servers.at(address)?;
     let (channel, transfer) = server.channel_for(connection).expecting(node).tracked();
-    match transfer.run(limit, ask(channel)).await {
+    match transfer.run(limit, send(channel)).await {
         Some(Ok(response)) => {
-            shared.answered(address);
+            shared.on_response(address);
             Ok(response.into_inner())
         }
-        Some(Err(status)) => Err(noted(shared, address, attempt_error(address, &status))),
+        Some(Err(status)) => Err(record_failure(
+            shared,
+            address,
+            attempt_error(address, &status),
+        )),
         None => {
-            let error = AttemptError::Lost(transfer.why_timed_out(limit)).at(address);
-            Err(noted(shared, address, error))
+            let error = AttemptError::Lost(transfer.why_timed_out(limit)).with_address(address);
+            Err(record_failure(shared, address, error))
         }
     }
 }
 
-/// Where nobody answers at an address that the caller never named, it is said whose that is.
-fn noted(shared: &Shared, address: &str, error: AttemptError) -> AttemptError {
+/// Records whether the server responded. If it did not and the cluster advertised the address, adds that to the error.
+fn record_failure(shared: &Shared, address: &str, error: AttemptError) -> AttemptError {
     if error.failure().is_some() {
-        shared.answered(address);
+        shared.on_response(address);
         return error;
     }
-    match shared.was_silent(address) {
-        true => error.noting("an address that a server of the cluster tells"),
+    match shared.on_no_response(address) {
+        true => error.with_note("an address that the cluster advertises"),
         false => error,
     }
 }
 
-/// Who can answer, when a refusal says so.
-fn leader(error: &AttemptError) -> Option<String> {
+/// Returns the address of the leader or primary that a refusal redirects to.
+fn redirect_address(error: &AttemptError) -> Option<String> {
     let failure = error.failure()?;
-    let follows = matches!(
+    let is_redirect = matches!(
         failure.reason,
         Reason::NotLeader | Reason::NotPrimary | Reason::StaleEpoch
     );
     let address = failure.metadata.get("address")?;
-    (follows && !address.is_empty()).then(|| address.clone())
+    (is_redirect && !address.is_empty()).then(|| address.clone())
 }

@@ -1,8 +1,8 @@
-//! Streams that last, such as watches and followers: each has a connection of its own, which ends with it.
+//! Long-lived streams, such as watches and log followers. Each has its own connection, which closes with the stream.
 //!
-//! The streams of a connection share one window. Readers that stand still use it up together, and h2 ends a connection on
-//! which too many small frames wait. So a long stream never shares the connection of requests, and the window of its own is small
-//! enough for h2's patience.
+//! The streams of a connection share one HTTP/2 flow-control window. Stalled readers can exhaust it together, and h2
+//! closes a connection on which too many small frames are queued. So a long stream never shares the connection used for
+//! requests, and its own window is small enough to stay below h2's limit.
 
 use super::any_server::{self, Call};
 use crate::error::Error;
@@ -16,34 +16,34 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Response, Status, Streaming};
 
-/// A long stream of messages, which its reader opens again after a break.
+/// A long-lived stream of messages, which its reader reopens when it breaks.
 #[derive(Debug)]
 pub(crate) struct LongStream<T> {
-    open: Option<Open<T>>,
-    /// How often it was opened, or was to be, since the last message.
+    current: Option<OpenStream<T>>,
+    /// The number of attempts to open the stream since the last message.
     attempts: u32,
 }
 
 #[derive(Debug)]
-struct Open<T> {
+struct OpenStream<T> {
     messages: Streaming<T>,
-    /// Among the connections of a client's long streams.
-    _place: Option<OwnedSemaphorePermit>,
+    /// The permit for a dedicated connection. `None` if the client is at its limit and the stream shares a connection.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// What came next.
+/// The result of reading from a stream.
 pub(crate) enum Next<T> {
     Message(T),
     /// The server ended the stream.
     End,
-    /// It broke; another server may go on with it.
+    /// The stream broke. Another server may resume it.
     Break,
 }
 
 impl<T> Default for LongStream<T> {
     fn default() -> Self {
         LongStream {
-            open: None,
+            current: None,
             attempts: 0,
         }
     }
@@ -51,11 +51,11 @@ impl<T> Default for LongStream<T> {
 
 impl<T> LongStream<T> {
     pub fn is_open(&self) -> bool {
-        self.open.is_some()
+        self.current.is_some()
     }
 
-    /// Before each attempt to open it: the more of them came to nothing, the longer.
-    pub async fn pause(&mut self, shared: &Shared) {
+    /// Backs off before an attempt to open the stream. The delay grows with each attempt that delivered no message.
+    pub async fn back_off(&mut self, shared: &Shared) {
         if self.attempts > 0 {
             let backoff = shared.settings.backoff;
             tokio::time::sleep(backoff.after(self.attempts, rand::random())).await;
@@ -64,33 +64,33 @@ impl<T> LongStream<T> {
         self.attempts += 1;
     }
 
-    /// Opens it at whatever server gives it.
+    /// Opens the stream at the first server that accepts it.
     pub async fn open<F, R>(
         &mut self,
         shared: &Arc<Shared>,
         call: Call,
-        ask: F,
+        send: F,
     ) -> Result<(), Error>
     where
         F: Fn(Channel) -> R,
         R: Future<Output = Result<Response<Streaming<T>>, Status>>,
     {
-        let place = shared.long_streams.clone().try_acquire_owned().ok();
-        let connection = match place {
+        let permit = shared.long_streams.clone().try_acquire_owned().ok();
+        let connection = match permit {
             Some(_) => ConnectionUse::OneStream,
             None => ConnectionUse::Streams,
         };
-        let messages = any_server::call(shared, call.over(connection), ask).await?;
-        self.open = Some(Open {
+        let messages = any_server::call(shared, call.over(connection), send).await?;
+        self.current = Some(OpenStream {
             messages,
-            _place: place,
+            _permit: permit,
         });
         Ok(())
     }
 
-    /// An error: a refusal that no other server can better.
+    /// Reads the next message. Fails only on a refusal that a retry at another server cannot fix.
     pub async fn next(&mut self) -> Result<Next<T>, Error> {
-        let Some(open) = self.open.as_mut() else {
+        let Some(open) = self.current.as_mut() else {
             return Ok(Next::Break);
         };
         let status = match open.messages.message().await {
@@ -99,12 +99,12 @@ impl<T> LongStream<T> {
                 return Ok(Next::Message(message));
             }
             Ok(None) => {
-                self.open = None;
+                self.current = None;
                 return Ok(Next::End);
             }
             Err(status) => status,
         };
-        self.open = None;
+        self.current = None;
         match Attempts::new(None, false).note(attempt_error(STREAMING, &status)) {
             Some(error) => Err(error),
             None => Ok(Next::Break),

@@ -1,4 +1,4 @@
-//! Finds the managers: for a client that was given nodes only, and when those that it knows were replaced.
+//! Discovers the managers' addresses, for a client that was given only nodes or whose known managers were replaced.
 
 use crate::shared::Shared;
 use crate::transport::progress::AttemptLimit;
@@ -12,23 +12,24 @@ use tonic::{Response, Status};
 use understudy_proto::failure::Reason;
 use understudy_proto::v1::{self, naming_client::NamingClient};
 
-/// Between the first answer and the last that counts.
-const FURTHER_ANSWERS: Duration = Duration::from_millis(100);
+/// How long to wait for further responses after the first one.
+const RESPONSE_WINDOW: Duration = Duration::from_millis(100);
 
-/// Who answers for the tables. Where only nodes were named, they are asked for the managers first.
+/// Returns the addresses to try for a call to the managers. If none is known yet, queries the seeds (the caller's
+/// endpoints) first.
 pub(crate) async fn find(shared: &Arc<Shared>, deadline: Instant) -> Vec<String> {
     if shared.managers().is_empty() {
-        ask_seeds(shared, deadline).await;
+        query_seeds(shared, deadline).await;
     }
     shared.managers_then_seeds()
 }
 
-/// One after the other. Nobody who knows: nothing is learned.
-async fn ask_seeds(shared: &Arc<Shared>, deadline: Instant) {
+/// Queries the seeds one by one, until one returns the managers' addresses.
+async fn query_seeds(shared: &Arc<Shared>, deadline: Instant) {
     for address in shared.seeds() {
-        match ask_for_addresses(shared, &address, deadline).await {
+        match get_addresses(shared, &address, deadline).await {
             Some(Ok(answer)) => return shared.learn_addresses(answer.get_ref()),
-            // Of a manager of an earlier version: it is asked for the rest anyway.
+            // A manager of an earlier version responds this way. As a seed, it gets the call anyway.
             Some(Err(status))
                 if attempt_error(&address, &status).reason() == Some(Reason::NamespaceUnknown) =>
             {
@@ -39,23 +40,23 @@ async fn ask_seeds(shared: &Arc<Shared>, deadline: Instant) {
     }
 }
 
-/// When none of the known managers answers: everyone who was ever named is asked at once, and the newest answer holds.
-pub(super) async fn ask_everyone(shared: &Arc<Shared>, deadline: Instant) {
+/// Queries all known addresses at once, for use when no known manager responds. The newest revision wins.
+pub(super) async fn rediscover(shared: &Arc<Shared>, deadline: Instant) {
     let mut until = deadline;
-    let asking = shared.everyone().into_iter();
-    let asking =
-        asking.map(|address| async move { ask_for_addresses(shared, &address, deadline).await });
-    let mut answers: FuturesUnordered<_> = asking.collect();
+    let requests = shared.all_addresses().into_iter();
+    let requests =
+        requests.map(|address| async move { get_addresses(shared, &address, deadline).await });
+    let mut answers: FuturesUnordered<_> = requests.collect();
     while let Ok(Some(answer)) = timeout_at(until, answers.next()).await {
         if let Some(Ok(answer)) = answer {
             shared.learn_addresses(answer.get_ref());
-            until = until.min(Instant::now() + FURTHER_ANSWERS);
+            until = until.min(Instant::now() + RESPONSE_WINDOW);
         }
     }
 }
 
-/// One attempt. `None`: the server did not respond.
-async fn ask_for_addresses(
+/// Makes one attempt to get the addresses. Returns `None` if the server did not respond.
+async fn get_addresses(
     shared: &Shared,
     address: &str,
     deadline: Instant,

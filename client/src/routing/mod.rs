@@ -1,7 +1,7 @@
-//! Whom to ask, and what next: calls that go from server to server until one answers.
+//! Routes calls: tries one server after another until one responds.
 //!
-//! `shard_request` asks the copies of one shard, as [`crate::retry`] decides; `any_server` asks whoever can answer. Nothing here knows
-//! what a call is about.
+//! `shard_request` tries the copies of one shard, as [`crate::retry`] decides. `any_server` is for calls that several
+//! servers can serve. No code here depends on the content of a call.
 
 pub(crate) mod any_server;
 pub(crate) mod long_stream;

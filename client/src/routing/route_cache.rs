@@ -1,8 +1,8 @@
-//! The cached route of one namespace, and how it stays fresh.
+//! Caches the route of each namespace, and keeps it up to date.
 //!
-//! Loaded once, from any server that was given; from then on changed by redirects, by the watch of the naming table
-//! (one background task for each namespace in use), and by the managers when a request has exhausted the cached copies.
-//! Many requests that are exhausted at once ask the managers once.
+//! A route is loaded once, from any configured server. After that it is updated by redirects, by a watch of the naming
+//! table (one background task per namespace in use), and from the managers when a request has tried all cached copies.
+//! Concurrent refreshes share one call to the managers.
 
 use super::any_server::{self, Call, Idempotent};
 use crate::error::{AttemptError, Error};
@@ -20,11 +20,12 @@ use tonic::Status;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{self, naming_client::NamingClient};
 
-/// So many servers in a row have to say that there is no such namespace: one may be behind.
-const UNKNOWN_TO: u32 = 3;
-/// How often it is asked whether copies were placed.
-const PLACED_LOOK: Duration = Duration::from_millis(100);
-/// Beyond so many namespaces those that nobody uses are dropped, and their watches with them.
+/// The number of consecutive servers that must report a namespace as unknown before it counts as deleted. One server
+/// may lag.
+const UNKNOWN_REPORTS: u32 = 3;
+/// How often to poll for the placement of a new namespace's copies.
+const PLACEMENT_POLL: Duration = Duration::from_millis(100);
+/// Above this number of namespaces, the unused ones are evicted together with their watches.
 pub(crate) const UNUSED_MAX: usize = 256;
 
 /// The routes of a client's namespaces.
@@ -42,7 +43,7 @@ impl RouteCaches {
         }
     }
 
-    pub fn of(&self, namespace: &str) -> Arc<RouteCache> {
+    pub fn get_or_create(&self, namespace: &str) -> Arc<RouteCache> {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(cache) = caches.get(namespace) {
             return cache.clone();
@@ -56,10 +57,10 @@ impl RouteCaches {
     }
 
     /// Whether that namespace was used, and is known to be deleted.
-    pub fn knows_gone(&self, namespace: &str) -> bool {
+    pub fn is_deleted(&self, namespace: &str) -> bool {
         let caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         let cache = caches.get(namespace);
-        cache.is_some_and(|cache| cache.gone.load(SeqCst))
+        cache.is_some_and(|cache| cache.deleted.load(SeqCst))
     }
 }
 
@@ -68,15 +69,15 @@ pub(crate) struct RouteCache {
     name: String,
     shared: Arc<Shared>,
     route: watch::Sender<Option<Arc<Route>>>,
-    /// Held while the managers are asked; what the last question came to, with its number.
-    asking: tokio::sync::Mutex<(u64, Result<(), AttemptError>)>,
-    asked: std::sync::atomic::AtomicU64,
+    /// Held during a route lookup. Contains the sequence number and result of the last refresh.
+    lookup: tokio::sync::Mutex<(u64, Result<(), AttemptError>)>,
+    refresh_count: std::sync::atomic::AtomicU64,
     watcher: Mutex<Option<Watcher>>,
-    /// The namespace was deleted: nobody watches it, and the next use asks whether there is one again.
-    gone: AtomicBool,
+    /// Whether the namespace was deleted. The watch has then ended, and the next use checks whether it was recreated.
+    deleted: AtomicBool,
 }
 
-/// Ends the background task with the cache.
+/// Aborts the background task when the cache is dropped.
 #[derive(Debug)]
 struct Watcher(JoinHandle<()>);
 
@@ -92,10 +93,10 @@ impl RouteCache {
             name: name.to_string(),
             shared,
             route: watch::Sender::new(None),
-            asking: tokio::sync::Mutex::new((0, Ok(()))),
-            asked: 0.into(),
+            lookup: tokio::sync::Mutex::new((0, Ok(()))),
+            refresh_count: 0.into(),
             watcher: Mutex::default(),
-            gone: AtomicBool::new(false),
+            deleted: AtomicBool::new(false),
         }
     }
 
@@ -112,48 +113,48 @@ impl RouteCache {
     }
 
     fn usable(&self) -> Option<Arc<Route>> {
-        self.current().filter(|_| !self.gone.load(SeqCst))
+        self.current().filter(|_| !self.deleted.load(SeqCst))
     }
 
-    /// To wait for a change of the route.
+    /// Returns a receiver that is notified when the route changes.
     pub fn changes(&self) -> watch::Receiver<Option<Arc<Route>>> {
         self.route.subscribe()
     }
 
-    /// The cached route; loads it at the first use.
+    /// Returns the cached route, and loads it on first use.
     pub async fn get(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Route>, Error> {
         match self.usable() {
             Some(route) => Ok(route),
-            // Apart, so that the future of a request is small.
+            // Boxed to keep each request's future small.
             None => Box::pin(self.load(deadline)).await,
         }
     }
 
-    /// The cached route, once somebody is named who can answer. In the first second of a namespace its copies are only being placed;
-    /// when the time is over it is as it is.
-    pub async fn get_once(
+    /// Waits until the route satisfies `is_ready`, because a new namespace has no copies for about a second. At the
+    /// deadline, returns the route as it is.
+    pub async fn get_when(
         self: &Arc<Self>,
         deadline: Instant,
-        names_somebody: impl Fn(&Route) -> bool,
+        is_ready: impl Fn(&Route) -> bool,
     ) -> Result<Arc<Route>, Error> {
         let mut changes = self.changes();
         loop {
             changes.mark_unchanged();
             let route = self.get(deadline).await?;
-            if names_somebody(&route) || Instant::now() >= deadline {
+            if is_ready(&route) || Instant::now() >= deadline {
                 return Ok(route);
             }
-            let pause = deadline.min(Instant::now() + PLACED_LOOK);
+            let pause = deadline.min(Instant::now() + PLACEMENT_POLL);
             if timeout_at(pause, changes.changed()).await.is_err() {
-                // It may not be watched. Who is asked in vain is asked again.
+                // The route may not be watched, so poll. A failed refresh is retried in the next iteration.
                 let _ = self.refresh(deadline).await;
             }
         }
     }
 
     async fn load(self: &Arc<Self>, deadline: Instant) -> Result<Arc<Route>, Error> {
-        // The lock makes one of many first requests load it.
-        let _asking = timeout_at(deadline, self.asking.lock())
+        // The lock ensures that only one of the concurrent first requests loads the route.
+        let _guard = timeout_at(deadline, self.lookup.lock())
             .await
             .map_err(|_| {
                 let why = "the route could not be loaded in time".to_string();
@@ -163,47 +164,47 @@ impl RouteCache {
             return Ok(route);
         }
         let call = Call::new(self.shared.any_server(None), deadline, Idempotent::Read);
-        self.ask(call).await?;
+        self.fetch(call).await?;
         self.watch();
         self.current().ok_or_else(|| {
-            let why = "the answer held no route".to_string();
+            let why = "the response contained no route".to_string();
             Error::Unavailable(AttemptError::Lost(why))
         })
     }
 
-    /// Asks the managers for a fresh list; those who ask meanwhile share the answer.
+    /// Refreshes the route from the managers. Concurrent callers share the result.
     pub async fn refresh(self: &Arc<Self>, deadline: Instant) -> Result<(), AttemptError> {
-        let before = self.asked.load(SeqCst);
-        let Ok(mut asking) = timeout_at(deadline, self.asking.lock()).await else {
+        let seen_count = self.refresh_count.load(SeqCst);
+        let Ok(mut last_refresh) = timeout_at(deadline, self.lookup.lock()).await else {
             let why = "the managers did not answer in time".to_string();
             return Err(AttemptError::NotSent(why));
         };
-        if asking.0 > before {
-            return asking.1.clone();
+        if last_refresh.0 > seen_count {
+            return last_refresh.1.clone();
         }
         let retry_until = Instant::now() + self.shared.settings.attempt_timeout;
         let managers = self.shared.managers_then_seeds();
         let call = Call::new(managers, deadline, Idempotent::Read);
-        let answer = self.ask(call.retry_until(retry_until)).await;
+        let answer = self.fetch(call.retry_until(retry_until)).await;
         if answer.is_ok() {
             self.watch();
         }
-        asking.0 = self.asked.fetch_add(1, SeqCst) + 1;
-        asking.1 = answer.map_err(|error| match error {
+        last_refresh.0 = self.refresh_count.fetch_add(1, SeqCst) + 1;
+        last_refresh.1 = answer.map_err(|error| match error {
             Error::Unavailable(last) => last,
             other => match other.failure() {
                 Some(failure) => AttemptError::Failure(failure.clone()),
                 None => AttemptError::Lost(other.to_string()),
             },
         });
-        asking.1.clone()
+        last_refresh.1.clone()
     }
 
-    /// Follows a server's hint where the primary is.
+    /// Applies a server's redirect to the primary.
     pub fn redirect(&self, index: u32, redirect: &Redirect) -> bool {
-        // Many requests are redirected at once; only the first one's hint is worth a new copy of the route.
-        let news = |route: &Arc<Route>| route.is_news(index, redirect);
-        if !self.route.borrow().as_ref().is_some_and(news) {
+        // Many requests get the same redirect at once. Only the first one should clone the route.
+        let is_newer = |route: &Arc<Route>| route.is_news(index, redirect);
+        if !self.route.borrow().as_ref().is_some_and(is_newer) {
             return false;
         }
         self.route.send_if_modified(|slot| {
@@ -212,9 +213,9 @@ impl RouteCache {
         })
     }
 
-    /// Takes over an answer of the naming table. True when it changed something.
+    /// Merges a response from the naming table. Returns true if the route changed.
     pub fn apply(&self, wire: &v1::RouteResponse) -> Result<bool, Failure> {
-        let mut failed = None;
+        let mut error = None;
         let changed = self.route.send_if_modified(|slot| match slot.as_mut() {
             Some(route) => Arc::make_mut(route).apply(wire),
             None => match Route::from_wire(wire, &self.shared.settings.site) {
@@ -223,15 +224,15 @@ impl RouteCache {
                     true
                 }
                 Err(failure) => {
-                    failed = Some(failure);
+                    error = Some(failure);
                     false
                 }
             },
         });
-        failed.map_or(Ok(changed), Err)
+        error.map_or(Ok(changed), Err)
     }
 
-    async fn ask(&self, call: Call) -> Result<(), Error> {
+    async fn fetch(&self, call: Call) -> Result<(), Error> {
         let request = self.request(0);
         let wire = any_server::call(&self.shared, call, move |channel| {
             let request = request.clone();
@@ -251,35 +252,40 @@ impl RouteCache {
         }
     }
 
-    /// Begins to watch, unless that goes on already. It ends with the runtime in which it began.
+    /// Starts the watch task unless it is running. The task ends with the runtime that it was started in.
     fn watch(self: &Arc<Self>) {
-        let was_gone = self.gone.swap(false, SeqCst);
+        let was_deleted = self.deleted.swap(false, SeqCst);
         if !self.shared.settings.watch_routes {
             return;
         }
         let mut watcher = self.watcher.lock().unwrap_or_else(PoisonError::into_inner);
-        if was_gone || watcher.as_ref().is_none_or(|begun| begun.0.is_finished()) {
+        if was_deleted
+            || watcher
+                .as_ref()
+                .is_none_or(|running| running.0.is_finished())
+        {
             let task = tokio::spawn(follow(Arc::downgrade(self)));
             *watcher = Some(Watcher(task));
         }
     }
 }
 
-/// Follows the naming table until the cache or the namespace is gone; after a break at the next server, in turn.
+/// Watches the naming table until the cache is dropped or the namespace is deleted. Moves to the next server when the
+/// stream breaks.
 async fn follow(cache: Weak<RouteCache>) {
-    let mut turn = 0;
+    let mut server_index = 0;
     let mut failures = 0;
-    let mut unknown = 0;
+    let mut unknown_count = 0;
     loop {
-        let Some(end) = follow_once(&cache, turn, failures).await else {
+        let Some(end) = follow_once(&cache, server_index, failures).await else {
             return;
         };
-        turn += 1;
+        server_index += 1;
         failures = if end.pause.is_zero() { 0 } else { failures + 1 };
-        unknown = if end.unknown { unknown + 1 } else { 0 };
-        if unknown == UNKNOWN_TO {
+        unknown_count = if end.is_unknown { unknown_count + 1 } else { 0 };
+        if unknown_count == UNKNOWN_REPORTS {
             if let Some(cache) = cache.upgrade() {
-                cache.gone.store(true, SeqCst);
+                cache.deleted.store(true, SeqCst);
             }
             return;
         }
@@ -289,51 +295,55 @@ async fn follow(cache: Weak<RouteCache>) {
 
 /// How a stream ended.
 struct StreamEnd {
-    /// Before the next one.
+    /// The delay before the next stream.
     pause: Duration,
     /// The server knows no such namespace.
-    unknown: bool,
+    is_unknown: bool,
 }
 
-/// One stream at one server. `None`: nobody needs it any more.
-async fn follow_once(cache: &Weak<RouteCache>, turn: usize, failures: u32) -> Option<StreamEnd> {
+/// Watches at one server until the stream ends. Returns `None` if the watch is no longer needed.
+async fn follow_once(
+    cache: &Weak<RouteCache>,
+    server_index: usize,
+    failures: u32,
+) -> Option<StreamEnd> {
     let (mut stub, request, pause) = {
         let cache = cache.upgrade()?;
         let shared = cache.shared();
         let pause = shared.settings.backoff.after(failures + 2, rand::random());
         let route = cache.current();
         let servers = shared.any_server(route.as_deref());
-        let address = servers.get(turn % servers.len().max(1))?;
+        let address = servers.get(server_index % servers.len().max(1))?;
         let Ok(server) = shared.servers.at(address) else {
-            let unknown = false;
-            return Some(StreamEnd { pause, unknown });
+            let is_unknown = false;
+            return Some(StreamEnd { pause, is_unknown });
         };
         let request = cache.request(route.map_or(0, |route| route.revision.0));
         (NamingClient::new(server.channel()), request, pause)
     };
-    let failed = |status: &Status| StreamEnd {
+    let end_of = |status: &Status| StreamEnd {
         pause,
-        unknown: attempt_error(STREAMING, status).reason() == Some(Reason::NamespaceUnknown),
+        is_unknown: attempt_error(STREAMING, status).reason() == Some(Reason::NamespaceUnknown),
     };
     let mut stream = match stub.watch_routes(request).await {
         Ok(stream) => stream.into_inner(),
-        Err(status) => return Some(failed(&status)),
+        Err(status) => return Some(end_of(&status)),
     };
-    let mut heard = false;
+    let mut received = false;
     loop {
         let wire = match stream.message().await {
             Ok(Some(wire)) => wire,
-            Err(status) if failed(&status).unknown => return Some(failed(&status)),
+            Err(status) if end_of(&status).is_unknown => return Some(end_of(&status)),
             Ok(None) | Err(_) => break,
         };
-        heard = true;
+        received = true;
         let cache = cache.upgrade()?;
         cache.shared.learn_addresses(&wire);
-        // An answer that is no route changes nothing; the next one may.
+        // Ignore an incomplete route. The next response may be complete.
         let _ = cache.apply(&wire);
     }
     Some(StreamEnd {
-        pause: if heard { Duration::ZERO } else { pause },
-        unknown: false,
+        pause: if received { Duration::ZERO } else { pause },
+        is_unknown: false,
     })
 }

@@ -1,7 +1,10 @@
-//! Sends one request to the copies of its shard until one answers: does what [`RetryPolicy`] says, in real time.
+//! Sends one request to the copies of its shard until one responds.
 //!
-//! The policy decides, this waits and sends. A request keeps its id over all attempts, and no longer lives than its
-//! deadline.
+//! [`RetryPolicy`] makes the decisions, and this module does the sending and waiting. A request keeps its id across all
+//! attempts, and ends at its deadline.
+//!
+//! If the nodes' advertised addresses are unreachable, attempts go through a *tunnel*: one of the caller's endpoints,
+//! behind which a node may forward the request.
 
 use super::route_cache::RouteCache;
 use crate::error::{AttemptError, Error};
@@ -16,17 +19,18 @@ use understudy_proto::NodeId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{stream_answer, stream_item};
 
-/// What is to be asked, and how its answer is read.
+/// A read or write: builds its message and parses the response.
 pub(crate) trait ShardRequest {
     type Answer;
 
-    /// The message of one attempt. `left`: how long the server may take.
-    fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind;
+    /// Builds the message of one attempt. `forward` allows a secondary to forward it to the primary. `left` is the time
+    /// that the server may take.
+    fn message(&self, shard_index: u32, forward: bool, left: Duration) -> stream_item::Kind;
 
-    /// Of its keys and values.
+    /// Returns the size of the request's keys and values.
     fn bytes(&self) -> usize;
 
-    /// The trace in which it stands.
+    /// Returns the request's trace context, if it is traced.
     fn trace(&self) -> Option<&TraceContext> {
         None
     }
@@ -34,15 +38,17 @@ pub(crate) trait ShardRequest {
     /// How long one attempt may go without progress.
     fn attempt_timeout(&self) -> Duration;
 
-    fn read(&self, answer: stream_answer::Kind) -> Result<Self::Answer, AttemptError>;
+    fn parse(&self, answer: stream_answer::Kind) -> Result<Self::Answer, AttemptError>;
 
-    /// The client id was refused and the request ran nowhere.
+    /// Gives the request a new id. Called if its client id was refused and the request has not run. `table_time_ms` is
+    /// the cluster's time as the refusal reports it, and becomes the timestamp of the new client id.
     fn replace_id(&mut self, table_time_ms: Option<u64>, policy: &mut RetryPolicy);
 }
 
-/// Where a request goes, and until when.
+/// The shard that a request goes to, and its deadline.
 pub(crate) struct Destination<'a> {
     pub cache: &'a Arc<RouteCache>,
+    /// The shard's index within its namespace.
     pub index: u32,
     pub deadline: Instant,
 }
@@ -56,20 +62,20 @@ impl Destination<'_> {
         let mut step = self.start(&mut policy)?;
         loop {
             step = match step {
-                Step::Ask { node, forward } => match self.ask(request, node, forward).await {
+                Step::Ask { node, forward } => match self.attempt(request, node, forward).await {
                     Ok(answer) => return Ok(answer),
                     Err(error) => self.on_error(&mut policy, node, error)?,
                 },
                 Step::AskManagers => {
-                    // Apart, as the next: what is rarely needed is no part of each request's future.
+                    // Boxed, like the wait below, to keep rare paths out of each request's future.
                     let answer = Box::pin(self.cache.refresh(self.deadline)).await;
-                    let route = self.route().map_err(|error| policy.conclude(error))?;
-                    let shard = self.shard(&route).map_err(|error| policy.conclude(error))?;
-                    policy.on_managers(answer, shard, self.left(), rand::random())
+                    let route = self.route().map_err(|error| policy.finalize(error))?;
+                    let shard = self.shard(&route).map_err(|error| policy.finalize(error))?;
+                    policy.on_managers(answer, shard, self.time_left(), rand::random())
                 }
                 Step::Wait(pause) => {
                     Box::pin(self.wait(pause)).await;
-                    if self.left().is_zero() {
+                    if self.time_left().is_zero() {
                         return Err(policy.give_up());
                     }
                     self.start(&mut policy)?
@@ -84,12 +90,12 @@ impl Destination<'_> {
     }
 
     fn start(&self, policy: &mut RetryPolicy) -> Result<Step, Error> {
-        let route = self.route().map_err(|error| policy.conclude(error))?;
-        let shard = self.shard(&route).map_err(|error| policy.conclude(error))?;
+        let route = self.route().map_err(|error| policy.finalize(error))?;
+        let shard = self.shard(&route).map_err(|error| policy.finalize(error))?;
         Ok(policy.start(shard))
     }
 
-    async fn ask<R: ShardRequest>(
+    async fn attempt<R: ShardRequest>(
         &self,
         request: &R,
         node: NodeId,
@@ -101,32 +107,35 @@ impl Destination<'_> {
             return Err(AttemptError::NotSent(format!("node {node} has no address")));
         };
         let shared = self.cache.shared();
-        let through = shared.tunnel.choose_for(node, Instant::now());
-        let direct = route.as_deref().filter(|_| through.is_none());
-        let expected = direct.and_then(|route| route.node_at(address));
-        let (address, forward) = match &through {
+        let tunnel = shared.tunnel.choose_for(node, Instant::now());
+        let direct = route.as_deref().filter(|_| tunnel.is_none());
+        let expected_node = direct.and_then(|route| route.node_at(address));
+        let (address, forward) = match &tunnel {
             Some(other) => (other.as_str(), true),
             None => (address, forward),
         };
         let server = shared.servers.at(address)?;
-        // Waiting for room is no attempt yet: it is the caller that is slowed down, not the server that is slow.
-        let _room = server.enter(request.bytes(), self.deadline).await?;
+        // Waiting for a permit is backpressure on the caller, so it does not count towards the attempt timeout.
+        let _permit = server.acquire(request.bytes(), self.deadline).await?;
         let now = Instant::now();
         let limit = AttemptLimit::new(now, request.attempt_timeout(), self.deadline);
-        // The server gets a little less than is left, so that its own word arrives in time.
+        // The server gets slightly less than the remaining time, so that its own error arrives before the deadline.
         let left = self.deadline.saturating_duration_since(now);
         let margin = (left / 20).min(Duration::from_millis(100));
         let message = || request.message(self.index, forward, left - margin);
-        let answer = server.send(expected, message, request.trace(), limit).await;
-        if through.is_none() {
-            let answer = answer.map_err(|error| self.noted(node, error))?;
-            shared.tunnel.answered_directly();
-            return request.read(answer);
+        let answer = server
+            .send(expected_node, message, request.trace(), limit)
+            .await;
+        if tunnel.is_none() {
+            let answer = answer.map_err(|error| self.direct_failed(node, error))?;
+            shared.tunnel.on_direct_response();
+            return request.parse(answer);
         }
-        request.read(answer.map_err(|error| self.tunnel_failed(address, node, error))?)
+        request.parse(answer.map_err(|error| self.tunnel_failed(address, node, error))?)
     }
 
-    /// The endpoint may not be a tunnel at all, so its lack of the service must not end the request.
+    /// Records a failed attempt through a tunnel. The server behind the endpoint may not be a node at all, so
+    /// UNIMPLEMENTED from it counts as "not sent" and does not end the request.
     fn tunnel_failed(&self, endpoint: &str, node: NodeId, error: AttemptError) -> AttemptError {
         let tunnel = &self.cache.shared().tunnel;
         tunnel.on_error(endpoint, Some(node), &error);
@@ -136,19 +145,19 @@ impl Destination<'_> {
             }
             other => other,
         };
-        error.noting("tried because an address that the cluster advertises was unreachable")
+        error.with_note("tried because an address that the cluster advertises was unreachable")
     }
 
-    /// Of a node that was asked at its own address: where nobody answers, it is said whose that is.
-    fn noted(&self, node: NodeId, error: AttemptError) -> AttemptError {
+    /// Records whether a node responded at its advertised address. If it did not, adds the node's name to the error.
+    fn direct_failed(&self, node: NodeId, error: AttemptError) -> AttemptError {
         let shared = self.cache.shared();
         let Some(route) = self.cache.current().filter(|_| error.failure().is_none()) else {
-            shared.tunnel.answered_directly();
+            shared.tunnel.on_direct_response();
             return error;
         };
-        shared.node_was_silent(route.nodes.values().map(|node| node.address.clone()));
+        shared.on_node_unreachable(route.nodes.values().map(|node| node.address.clone()));
         let name = route.nodes.get(&node).map_or("", |node| node.name.as_str());
-        error.noting(&format!("the address that node '{name}' advertises"))
+        error.with_note(&format!("the address that node '{name}' advertises"))
     }
 
     fn on_error(
@@ -160,19 +169,19 @@ impl Destination<'_> {
         if let Some(redirect) = error.failure().and_then(Redirect::of) {
             self.cache.redirect(self.index, &redirect);
         }
-        let ended = |ended| policy.conclude_after(&error, ended);
-        let route = self.route().map_err(ended)?;
-        let shard = self.shard(&route).map_err(ended)?;
-        Ok(policy.on_error(from, error, shard, self.left(), rand::random()))
+        let finalize = |finalize| policy.finalize_after(&error, finalize);
+        let route = self.route().map_err(finalize)?;
+        let shard = self.shard(&route).map_err(finalize)?;
+        Ok(policy.on_error(from, error, shard, self.time_left(), rand::random()))
     }
 
-    /// So long, or until the route of this shard changes.
+    /// Waits for `pause`, or until the shard's epoch changes.
     async fn wait(&self, pause: Duration) {
         let mut changes = self.cache.changes();
-        let before = self.epoch(changes.borrow_and_update().as_deref());
+        let old_epoch = self.epoch(changes.borrow_and_update().as_deref());
         let changed = async {
             while changes.changed().await.is_ok() {
-                if self.epoch(changes.borrow_and_update().as_deref()) != before {
+                if self.epoch(changes.borrow_and_update().as_deref()) != old_epoch {
                     return;
                 }
             }
@@ -186,7 +195,7 @@ impl Destination<'_> {
         Some(shard.epoch.0)
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
@@ -197,10 +206,10 @@ impl Destination<'_> {
         })
     }
 
-    /// The shard by its index. It can only be missing when the namespace was made again with fewer shards meanwhile.
+    /// Returns the request's shard, which is missing only if the namespace was recreated with fewer shards.
     fn shard<'r>(&self, route: &'r Route) -> Result<&'r ShardRoute, Error> {
         route.shards.get(self.index as usize).ok_or_else(|| {
-            let message = "the namespace was made again with fewer shards; try again";
+            let message = "the namespace was recreated with fewer shards; try again";
             Error::Refused(Failure::no(Reason::NotAllowed, message))
         })
     }

@@ -18,78 +18,80 @@ use tokio::time::Instant;
 use understudy_proto::NodeId;
 use understudy_proto::failure::Reason;
 
-/// When the direct way is tried again.
-const TRY_DIRECTLY: Duration = Duration::from_secs(30);
+/// The time after which the client leaves a tunnel to try the direct route again.
+const DIRECT_RETRY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Tunnel {
-    /// A node has answered at its own address.
+    /// Whether a node has responded at its advertised address.
     direct: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The endpoint in use, and until when.
-    through: Option<(String, Instant)>,
+    /// The endpoint in use, and the time at which its use ends.
+    current: Option<(String, Instant)>,
     /// Counts the tunnels that have failed, and so selects the next endpoint.
     failures: usize,
-    /// Nodes whose next attempt is direct. Without this, a request could use up each round with a direct attempt at a dead node and a
-    /// tunnelled attempt at the live one.
+    /// Nodes whose next attempt is direct, because their last attempt through a tunnel failed. Without this set, a live
+    /// node might never be tried directly: in each round, the failed direct attempt at a dead node would activate a
+    /// tunnel, which the attempt at the live node would then use.
     direct_next: BTreeSet<NodeId>,
 }
 
 impl Tunnel {
-    pub fn is_needless(&self) -> bool {
+    pub fn is_direct(&self) -> bool {
         self.direct.load(Relaxed)
     }
 
-    /// The server that passes on what is meant for the others. `None`: they are reached directly.
-    pub fn through(&self, now: Instant) -> Option<String> {
-        if self.is_needless() {
+    /// Returns the endpoint that currently forwards requests, or `None` if the nodes are contacted directly.
+    pub fn endpoint(&self, now: Instant) -> Option<String> {
+        if self.is_direct() {
             return None;
         }
         let state = self.state();
-        let (server, until) = state.through.as_ref()?;
+        let (server, until) = state.current.as_ref()?;
         (now < *until).then(|| server.clone())
     }
 
     /// Chooses the route of one attempt at that node. `None` means direct.
     pub fn choose_for(&self, node: NodeId, now: Instant) -> Option<String> {
-        if self.is_needless() || self.state().direct_next.remove(&node) {
+        if self.is_direct() || self.state().direct_next.remove(&node) {
             return None;
         }
-        self.through(now)
+        self.endpoint(now)
     }
 
-    pub fn answered_directly(&self) {
-        // Almost always it is known.
-        if !self.is_needless() {
+    pub fn on_direct_response(&self) {
+        // The flag is almost always set already, so avoid the store.
+        if !self.is_direct() {
             self.direct.store(true, Relaxed);
         }
     }
 
-    /// One of the addresses that servers told was silent. `named`: those that the caller named, of which one told them.
-    pub fn was_silent(&self, named: &[String], told: &[String], now: Instant) {
-        if self.is_needless() {
+    /// Activates a tunnel after an advertised address did not respond. The candidates are the `seeds` (the caller's
+    /// endpoints) that are not `advertised`.
+    pub fn on_unreachable(&self, seeds: &[String], advertised: &[String], now: Instant) {
+        if self.is_direct() {
             return;
         }
-        let others = named.iter().filter(|address| !told.contains(address));
-        let others: Vec<&String> = others.collect();
+        let candidates = seeds.iter().filter(|address| !advertised.contains(address));
+        let candidates: Vec<&String> = candidates.collect();
         let mut state = self.state();
-        let other = others.get(state.failures % others.len().max(1));
-        state.through = other.map(|other| (other.to_string(), now + TRY_DIRECTLY));
+        let chosen = candidates.get(state.failures % candidates.len().max(1));
+        state.current = chosen.map(|other| (other.to_string(), now + DIRECT_RETRY));
     }
 
-    /// An attempt at `address` has failed. If that is the tunnel, and another route might have done better, leaves the tunnel. `node` is
-    /// the node that the attempt was for, if any.
+    /// Handles a failed attempt at `address`. If that address is the tunnel, and another route might have done better,
+    /// leaves the tunnel. `node` is the node that the attempt was for, if any.
     pub fn on_error(&self, address: &str, node: Option<NodeId>, error: &AttemptError) {
-        if self.is_needless() || !depends_on_route(error) {
+        if self.is_direct() || !depends_on_route(error) {
             return;
         }
         let mut state = self.state();
         state.direct_next.extend(node);
-        if state.through.take_if(|(used, _)| used == address).is_some() {
+        if state.current.take_if(|(used, _)| used == address).is_some() {
             state.failures += 1;
         }
     }
@@ -120,38 +122,38 @@ mod tests {
     use understudy_proto::failure::Failure;
 
     #[test]
-    fn a_port_that_nobody_tells_of_is_a_way_to_servers_that_never_answered() {
-        let told = ["10.0.0.1:7420", "10.0.0.1:7430"].map(str::to_string);
+    fn an_unadvertised_seed_becomes_the_tunnel_until_a_node_responds_directly() {
+        let advertised = ["10.0.0.1:7420", "10.0.0.1:7430"].map(str::to_string);
         let now = Instant::now();
-        let way = |named: &str| {
+        let endpoint = |seeds: &str| {
             let tunnel = Tunnel::default();
-            tunnel.was_silent(&[named.to_string()], &told, now);
-            tunnel.through(now)
+            tunnel.on_unreachable(&[seeds.to_string()], &advertised, now);
+            tunnel.endpoint(now)
         };
-        assert_eq!(way("10.0.0.1:7420"), None);
-        assert_eq!(way("10.0.0.1:7430"), None);
-        assert_eq!(way("localhost:9000").unwrap(), "localhost:9000");
+        assert_eq!(endpoint("10.0.0.1:7420"), None);
+        assert_eq!(endpoint("10.0.0.1:7430"), None);
+        assert_eq!(endpoint("localhost:9000").unwrap(), "localhost:9000");
 
         let tunnel = Tunnel::default();
-        let named = ["localhost:9000".to_string()];
-        tunnel.was_silent(&named, &told, now);
-        assert_eq!(tunnel.through(now + TRY_DIRECTLY), None);
-        tunnel.answered_directly();
-        tunnel.was_silent(&named, &told, now);
-        assert_eq!(tunnel.through(now), None);
+        let seeds = ["localhost:9000".to_string()];
+        tunnel.on_unreachable(&seeds, &advertised, now);
+        assert_eq!(tunnel.endpoint(now + DIRECT_RETRY), None);
+        tunnel.on_direct_response();
+        tunnel.on_unreachable(&seeds, &advertised, now);
+        assert_eq!(tunnel.endpoint(now), None);
     }
 
     #[test]
     fn after_a_tunnel_has_failed_the_node_is_tried_directly_and_then_through_the_next_endpoint() {
         let (tunnel, now, node) = (Tunnel::default(), Instant::now(), NodeId(2));
-        let named = ["a:1", "b:1"].map(str::to_string);
+        let seeds = ["a:1", "b:1"].map(str::to_string);
         let error = |reason| AttemptError::Failure(Failure::no(reason, ""));
-        tunnel.was_silent(&named, &[], now);
+        tunnel.on_unreachable(&seeds, &[], now);
         tunnel.on_error("a:1", Some(node), &error(Reason::Overloaded));
         assert_eq!(tunnel.choose_for(node, now).unwrap(), "a:1");
         tunnel.on_error("a:1", Some(node), &error(Reason::Unimplemented));
         // A direct attempt at another node fails in between.
-        tunnel.was_silent(&named, &[], now);
+        tunnel.on_unreachable(&seeds, &[], now);
         assert_eq!(tunnel.choose_for(node, now), None);
         assert_eq!(tunnel.choose_for(node, now).unwrap(), "b:1");
     }

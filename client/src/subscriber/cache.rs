@@ -1,13 +1,18 @@
-//! A subscriber's folder: who the subscriber is, and the objects that it has, so that it starts without the cluster.
+//! A subscriber's cache directory, which stores its id and objects so that it can start without the cluster.
 //!
 //! ```text
-//! <folder>/subscriber   its id; locked by the process that uses the folder
-//! <folder>/objects      entries as understudy/v1/distribution.proto has them, only ever added to
-//! <folder>/files/       large files, see `files`
+//! <dir>/subscriber   the id; locked by the process that uses the directory
+//! <dir>/objects      append-only entries, as defined in understudy/v1/distribution.proto
+//! <dir>/files/       large files, see `files`
 //! ```
 //!
-//! What was not marked whole is cut off at the next start. After damage before that the file begins anew: what can still be read may be
-//! older than what was shown. A file that has grown to more than twice of what it is needed for is written anew.
+//! The cache holds two states: the `newest` one received, and the `shown` one, which the application has accepted and
+//! uses. It also holds the *open updates* (offers) that the subscriber has accepted: writes that still wait for the
+//! consent of other subscribers.
+//!
+//! A *mark* is an entry that commits the objects before it. Entries after the last mark are truncated at the next
+//! start. Corruption before a mark resets the file, because the readable part may be older than a state that the
+//! application has already used. The file is rewritten when it has grown to more than twice its live data.
 
 mod replayed;
 
@@ -17,7 +22,7 @@ use super::identity;
 use super::kept::Kept;
 use super::machine::{self, Mark, Saved, State};
 use crate::object::{wire_pair, wire_request_id};
-use crate::whole_file::put_in_place;
+use crate::whole_file::replace_file;
 use bytes::Bytes;
 use replayed::Replayed;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -30,62 +35,61 @@ use understudy_proto::v1::cache_entry::{Fresh, Kind, Of, Offer, State as StateEn
 use understudy_proto::{LogPosition, RequestId, SubscriberId, v1};
 
 const FORMAT: u32 = 1;
-/// Below it a file is not written anew.
+/// A file smaller than this is never rewritten.
 const REWRITE_BYTES_MIN: u64 = 4 * 1024 * 1024;
 
-/// As the cache has it.
+/// An update that waits for consent, with its objects stored in the cache.
 pub type OpenUpdate = machine::Offer<Kept>;
 
-/// A subscriber's folder in use.
+/// An open cache directory.
 #[derive(Debug)]
 pub struct Cache {
-    folder: PathBuf,
+    dir: PathBuf,
     id: SubscriberId,
-    /// Held as long as the folder is used.
+    /// The lock, which is held while the directory is in use.
     _lock: File,
-    of: Option<Of>,
+    header: Option<Of>,
     file: Option<ObjectsFile>,
 }
 
 #[derive(Debug)]
 struct ObjectsFile {
     file: Arc<File>,
-    /// Where the last mark ends: what follows may be cut off.
-    marked: u64,
+    /// The end of the last mark. Later entries may be truncated.
+    committed_end: u64,
     end: u64,
-    /// Objects since then.
-    put: usize,
-    /// So far it is certainly on the disk.
+    /// The number of objects appended since the last mark.
+    uncommitted: usize,
+    /// The offset up to which the file is durable.
     synced: u64,
-    /// How long it is about when it is written anew.
-    needed: u64,
+    /// The approximate size that the file would have after a rewrite.
+    live_bytes: u64,
 }
 
-/// What a folder held.
+/// An opened cache with its recovered contents.
 #[derive(Debug)]
 pub struct Opened {
     pub cache: Cache,
     pub saved: Saved<Kept>,
     pub files: Files,
-    /// When that was the newest state, in milliseconds since 1970. 0: that is not known.
+    /// The time at which the saved state was last known to be current, in Unix milliseconds. 0 if unknown.
     pub fresh_ms: u64,
 }
 
 impl Cache {
-    /// Makes the folder when it is not there. An error is one line for people.
-    pub fn open(folder: &Path, namespace: &str) -> Result<Opened, String> {
-        let failed =
-            |what: &str, error: io::Error| format!("{}: {what}: {error}", folder.display());
-        // Certificates and passwords may be among what it holds.
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(|error| failed("the folder cannot be made", error))?;
-        let (lock, id) = identity::take(folder)?;
-        let (path, files) = (folder.join("objects"), Files::new(Some(folder)));
+    /// Opens the cache, and creates the directory if necessary. An error is a one-line message for the user.
+    pub fn open(dir: &Path, namespace: &str) -> Result<Opened, String> {
+        let describe = |what: &str, error: io::Error| format!("{}: {what}: {error}", dir.display());
+        // The cache may hold certificates and passwords.
+        let result = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        result.map_err(|error| describe("the directory cannot be created", error))?;
+        let (lock, id) = identity::lock_and_load(dir)?;
+        let (path, files) = (dir.join("objects"), Files::new(Some(dir)));
         let mut cache = Cache {
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             id,
             _lock: lock,
-            of: None,
+            header: None,
             file: None,
         };
         let file = match OpenOptions::new().read(true).write(true).open(&path) {
@@ -98,33 +102,34 @@ impl Cache {
                     fresh_ms: 0,
                 });
             }
-            Err(error) => return Err(failed("the cache cannot be opened", error)),
+            Err(error) => return Err(describe("the cache cannot be opened", error)),
         };
-        let replayed =
-            Replayed::of(&file, &files).map_err(|error| failed("it cannot be read", error))?;
-        if let Some(of) = &replayed.of {
-            if of.format != FORMAT {
-                let format = of.format;
+        let replayed = Replayed::read(&file, &files)
+            .map_err(|error| describe("the cache cannot be read", error))?;
+        if let Some(header) = &replayed.header {
+            if header.format != FORMAT {
+                let format = header.format;
                 return Err(format!(
-                    "{}: the cache has format {format}, which this version does not read; name another folder",
-                    folder.display()
+                    "{}: the cache has format {format}, which this version does not read; use another directory",
+                    dir.display()
                 ));
             }
-            if of.namespace != namespace {
-                let other = &of.namespace;
+            if header.namespace != namespace {
+                let other = &header.namespace;
                 return Err(format!(
-                    "{}: the cache is of the namespace '{other}', not of '{namespace}'; name another folder",
-                    folder.display()
+                    "{}: the cache belongs to the namespace '{other}', not to '{namespace}'; use another directory",
+                    dir.display()
                 ));
             }
         }
-        let cut = |length| {
-            let cut = file.set_len(length);
-            cut.map_err(|error| failed("it cannot be written", error))
+        let truncate = |length| {
+            let result = file.set_len(length);
+            result.map_err(|error| describe("the cache cannot be written", error))
         };
         if replayed.damaged {
-            // A newer state may have been shown than what can be read: neither this start nor the next one may go back to that.
-            cut(0)?;
+            // The application may have used a newer state than the readable one. Neither this start nor a later one may
+            // roll back.
+            truncate(0)?;
             return Ok(Opened {
                 cache,
                 saved: Saved::default(),
@@ -132,28 +137,28 @@ impl Cache {
                 fresh_ms: 0,
             });
         }
-        if replayed.of.is_some() {
-            cut(replayed.marked)?;
+        if replayed.header.is_some() {
+            truncate(replayed.committed_end)?;
             cache.file = Some(ObjectsFile {
-                marked: replayed.marked,
-                end: replayed.marked,
-                put: 0,
+                committed_end: replayed.committed_end,
+                end: replayed.committed_end,
+                uncommitted: 0,
                 synced: 0,
-                needed: needed_bytes(&replayed.saved),
+                live_bytes: live_bytes(&replayed.saved),
                 file,
             });
-            cache.of = replayed.of;
+            cache.header = replayed.header;
         }
         let mut saved = replayed.saved;
         let lacks_file =
-            |state: &State<Kept>| state.objects.iter().any(|(_, kept)| kept.lacks_file());
+            |state: &State<Kept>| state.objects.iter().any(|(_, cached)| cached.lacks_file());
         if saved.shown.as_ref().is_some_and(lacks_file) {
-            // Somebody removed it. The objects are there, and the file comes again.
+            // A large file was removed from the directory. The objects remain, and the file is downloaded again.
             saved.shown = None;
         }
         let states = saved.shown.iter().chain([&saved.newest]);
         let objects = states.flat_map(|state| state.objects.iter());
-        for file in objects.filter_map(|(_, kept)| kept.file()) {
+        for file in objects.filter_map(|(_, cached)| cached.file()) {
             file.mark_used();
         }
         Ok(Opened {
@@ -168,42 +173,42 @@ impl Cache {
         self.id
     }
 
-    /// The cluster and the namespace that it is of.
-    pub fn of(&self) -> Option<&Of> {
-        self.of.as_ref()
+    /// Returns the header, which identifies the cluster and the namespace.
+    pub fn header(&self) -> Option<&Of> {
+        self.header.as_ref()
     }
 
-    /// From now on it holds objects of this namespace. What it held of another one goes.
-    pub fn begin(&mut self, namespace: &str, cluster_id: &Bytes, id: u64) -> io::Result<()> {
-        let of = Of {
+    /// Binds the cache to this namespace. Discards the contents if they belong to another one.
+    pub fn bind(&mut self, namespace: &str, cluster_id: &Bytes, id: u64) -> io::Result<()> {
+        let header = Of {
             format: FORMAT,
             namespace: namespace.to_string(),
             cluster_id: cluster_id.clone(),
             namespace_id: id,
         };
-        if self.of.as_ref() != Some(&of) {
-            self.write_file(&of, |_| Ok(()))?;
-            self.of = Some(of);
+        if self.header.as_ref() != Some(&header) {
+            self.write_file(&header, |_| Ok(()))?;
+            self.header = Some(header);
         }
         Ok(())
     }
 
-    /// Adds an object, which counts from the next mark on.
+    /// Appends an object, which the next mark commits.
     pub fn put(&mut self, object: v1::Object) -> io::Result<Kept> {
         self.file()?.put(object)
     }
 
-    /// What was put since the last mark is worth nothing.
-    pub fn forget(&mut self) -> io::Result<()> {
+    /// Discards the objects appended since the last mark.
+    pub fn rollback(&mut self) -> io::Result<()> {
         match &mut self.file {
-            Some(file) => file.cut(),
+            Some(file) => file.truncate_to_mark(),
             None => Ok(()),
         }
     }
 
-    /// Makes durable what was put, and the mark.
-    pub fn mark(&mut self, mark: &Mark) -> io::Result<()> {
-        let (put, kind) = match mark {
+    /// Appends the mark, and makes it durable together with the objects before it.
+    pub fn commit(&mut self, commit: &Mark) -> io::Result<()> {
+        let (put_count, kind) = match commit {
             Mark::State {
                 at,
                 scope,
@@ -226,70 +231,70 @@ impl Cache {
             }
         };
         let file = self.file()?;
-        let marked = match file.put == put {
+        let result = match file.uncommitted == put_count {
             true => file.add_mark(kind).and_then(|()| file.sync()),
-            // After the next start it would be another state.
+            // Replaying the file would produce a different state.
             false => Err(io::Error::other(format!(
-                "{put} new objects belong there, and it has {}",
-                file.put
+                "the mark expects {put_count} new objects, but the cache has {}",
+                file.uncommitted
             ))),
         };
-        match marked {
+        match result {
             Ok(()) => {
-                (file.marked, file.put) = (file.end, 0);
+                (file.committed_end, file.uncommitted) = (file.end, 0);
                 Ok(())
             }
             Err(error) => {
-                // Whether or not that works, it is cut off when the file is opened again.
-                let _ = file.cut();
+                // If this fails, the next open truncates the entries.
+                let _ = file.truncate_to_mark();
                 Err(error)
             }
         }
     }
 
-    /// Notes that the newest state was that of the cluster then. It is only a note, which may be lost.
-    pub fn fresh(&mut self, unix_ms: u64, at: LogPosition) -> io::Result<()> {
+    /// Records the time at which the newest state was current. The entry is not synced, and may be lost.
+    pub fn record_fresh(&mut self, unix_ms: u64, at: LogPosition) -> io::Result<()> {
         let file = self.file()?;
-        if file.end > file.marked {
-            // A state that is on its way is not to be cut in two.
+        if file.end > file.committed_end {
+            // A mark here would split a partly received state.
             return Ok(());
         }
         file.add_mark(Kind::Fresh(Fresh {
             unix_ms,
             at: Some(wire_pair(at)),
         }))?;
-        file.marked = file.end;
+        file.committed_end = file.end;
         Ok(())
     }
 
-    /// Whether much of the file is of the past.
-    pub fn is_old(&self) -> bool {
-        let grown = |file: &ObjectsFile| file.end > REWRITE_BYTES_MIN + 2 * file.needed;
+    /// Whether most of the file is obsolete.
+    pub fn needs_rewrite(&self) -> bool {
+        let grown = |file: &ObjectsFile| file.end > REWRITE_BYTES_MIN + 2 * file.live_bytes;
         self.file.as_ref().is_some_and(grown)
     }
 
-    /// Writes the file anew, with the open updates that were accepted. The objects on disk are then elsewhere: what is given back takes
-    /// the place of what was saved.
+    /// Rewrites the file with only the live states and the accepted open updates. Objects on disk move, so the caller
+    /// must replace its states and updates with the returned ones.
     pub fn rewrite(
         &mut self,
         saved: &Saved<Kept>,
         accepted: &[OpenUpdate],
         fresh_ms: u64,
     ) -> io::Result<(Saved<Kept>, Vec<OpenUpdate>)> {
-        let (Some(of), Some(scope)) = (self.of.clone(), saved.scope.clone()) else {
+        let (Some(header), Some(scope)) = (self.header.clone(), saved.scope.clone()) else {
             return Ok((saved.clone(), accepted.to_vec()));
         };
-        let (mut moved, mut offers) = (saved.clone(), Vec::with_capacity(accepted.len()));
-        self.write_file(&of, |file| {
-            let mut there = State::default();
+        let (mut relocated, mut offers) = (saved.clone(), Vec::with_capacity(accepted.len()));
+        self.write_file(&header, |file| {
+            let mut written = State::default();
             if let Some(shown) = &saved.shown {
-                there = file.add_state(&there, shown, &scope, true)?;
-                moved.shown = Some(there.clone());
+                written = file.add_state(&written, shown, &scope, true)?;
+                relocated.shown = Some(written.clone());
             }
             if !saved.shows_newest() {
-                there = file.add_state(&there, &saved.newest, &scope, false)?;
+                written = file.add_state(&written, &saved.newest, &scope, false)?;
             }
-            moved.newest = there;
+            relocated.newest = written;
             for offer in accepted {
                 offers.push(file.add_offer(offer)?);
             }
@@ -299,39 +304,41 @@ impl Cache {
                 at,
             }))
         })?;
-        Ok((moved, offers))
+        Ok((relocated, offers))
     }
 
     fn file(&mut self) -> io::Result<&mut ObjectsFile> {
         let file = self.file.as_mut();
-        file.ok_or_else(|| io::Error::other("no server has said yet what it is of"))
+        file.ok_or_else(|| io::Error::other("the cache is not bound to a namespace yet"))
     }
 
-    /// Writes another file beside the one that is there, and puts it in its place. After an error either is in use, whole.
+    /// Writes a temporary file and renames it over the current one. After an error, the file in use is either one, and
+    /// is complete.
     fn write_file(
         &mut self,
-        of: &Of,
+        header: &Of,
         write: impl FnOnce(&mut ObjectsFile) -> io::Result<()>,
     ) -> io::Result<()> {
-        let beside = self.folder.join("objects.new");
+        let temp_path = self.dir.join("objects.new");
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(true);
         let mut written = ObjectsFile {
-            file: Arc::new(options.mode(0o600).open(&beside)?),
-            marked: 0,
+            file: Arc::new(options.mode(0o600).open(&temp_path)?),
+            committed_end: 0,
             end: 0,
-            put: 0,
+            uncommitted: 0,
             synced: 0,
-            needed: 0,
+            live_bytes: 0,
         };
-        written.add(Kind::Of(of.clone()))?;
+        written.add(Kind::Of(header.clone()))?;
         write(&mut written)?;
-        (written.marked, written.synced, written.needed) = (written.end, written.end, written.end);
-        written.put = 0;
-        let folder = put_in_place(&written.file, &beside, &self.folder.join("objects"))?;
-        // From here on the next start finds this one, whatever follows.
+        (written.committed_end, written.synced, written.live_bytes) =
+            (written.end, written.end, written.end);
+        written.uncommitted = 0;
+        let dir = replace_file(&written.file, &temp_path, &self.dir.join("objects"))?;
+        // After the rename the next start finds the new file, even if the sync below fails.
         self.file = Some(written);
-        folder.sync_all()
+        dir.sync_all()
     }
 }
 
@@ -346,7 +353,7 @@ impl ObjectsFile {
         Ok(())
     }
 
-    /// What is before it gets to the disk first: a mark behind something unreadable is taken for damage.
+    /// Syncs before it appends the mark, because a mark after an unreadable entry is treated as corruption.
     fn add_mark(&mut self, kind: Kind) -> io::Result<()> {
         self.sync()?;
         self.add(kind)
@@ -362,56 +369,56 @@ impl ObjectsFile {
 
     fn put(&mut self, object: v1::Object) -> io::Result<Kept> {
         let entry = entries::encode(Kind::Object(object.clone()));
-        let kept = Kept::new(object, &self.file, self.end, entry.len());
+        let cached = Kept::new(object, &self.file, self.end, entry.len());
         self.add_encoded(&entry)?;
-        self.put += 1;
-        Ok(kept)
+        self.uncommitted += 1;
+        Ok(cached)
     }
 
-    fn cut(&mut self) -> io::Result<()> {
-        if self.end > self.marked {
-            self.file.set_len(self.marked)?;
-            (self.end, self.put) = (self.marked, 0);
-            self.synced = self.synced.min(self.marked);
+    fn truncate_to_mark(&mut self) -> io::Result<()> {
+        if self.end > self.committed_end {
+            self.file.set_len(self.committed_end)?;
+            (self.end, self.uncommitted) = (self.committed_end, 0);
+            self.synced = self.synced.min(self.committed_end);
         }
         Ok(())
     }
 
-    /// Adds what makes a state of the one before it.
+    /// Appends the difference between `base` and `state`. Returns `state` with the new locations of its objects.
     fn add_state(
         &mut self,
-        before: &State<Kept>,
+        base: &State<Kept>,
         state: &State<Kept>,
         scope: &Scope,
         shown: bool,
     ) -> io::Result<State<Kept>> {
-        let mut there = before.clone();
-        for (key, kept) in state.objects.iter() {
-            let same = before
+        let mut written = base.clone();
+        for (key, cached) in state.objects.iter() {
+            let is_unchanged = base
                 .objects
                 .get(key)
-                .is_some_and(|known| known.same(kept));
-            if !same {
-                let moved = self.put(kept.wire()?)?.with_file_of(kept);
-                there.objects.insert(key.clone(), moved);
+                .is_some_and(|known| known.same(cached));
+            if !is_unchanged {
+                let moved = self.put(cached.wire()?)?.with_file_of(cached);
+                written.objects.insert(key.clone(), moved);
             }
         }
-        let gone = before.objects.iter();
-        let gone = gone.filter(|(key, _)| state.objects.get(key).is_none());
-        let gone: Vec<Bytes> = gone.map(|(key, _)| key.clone()).collect();
-        for key in &gone {
-            there.objects.remove(key);
+        let removed = base.objects.iter();
+        let removed = removed.filter(|(key, _)| state.objects.get(key).is_none());
+        let removed: Vec<Bytes> = removed.map(|(key, _)| key.clone()).collect();
+        for key in &removed {
+            written.objects.remove(key);
         }
-        there.at = state.at;
-        self.add(state_entry(state.at, scope, gone, shown))?;
-        Ok(there)
+        written.at = state.at;
+        self.add(state_entry(state.at, scope, removed, shown))?;
+        Ok(written)
     }
 
     fn add_offer(&mut self, offer: &OpenUpdate) -> io::Result<OpenUpdate> {
         let (mut changes, mut deleted) = (Vec::with_capacity(offer.changes.len()), Vec::new());
         for (key, value) in &offer.changes {
             let value = match value {
-                Some(kept) => Some(self.put(kept.wire()?)?.with_file_of(kept)),
+                Some(cached) => Some(self.put(cached.wire()?)?.with_file_of(cached)),
                 None => {
                     deleted.push(key.clone());
                     None
@@ -424,13 +431,15 @@ impl ObjectsFile {
     }
 }
 
-/// Of the objects that a file written anew would have.
-fn needed_bytes(saved: &Saved<Kept>) -> u64 {
+/// Returns the size of the objects that a rewritten file would contain.
+fn live_bytes(saved: &Saved<Kept>) -> u64 {
     let newest = &saved.newest.objects;
     let shown = saved.shown.iter().flat_map(|shown| shown.objects.iter());
-    let older = shown.filter(|(key, kept)| !newest.get(key).is_some_and(|other| other.same(kept)));
+    let older =
+        shown.filter(|(key, cached)| !newest.get(key).is_some_and(|other| other.same(cached)));
     let all = newest.iter().chain(older);
-    all.map(|(key, kept)| key.len() as u64 + kept.bytes()).sum()
+    all.map(|(key, cached)| key.len() as u64 + cached.bytes())
+        .sum()
 }
 
 fn state_entry(at: LogPosition, scope: &Scope, removed: Vec<Bytes>, shown: bool) -> Kind {

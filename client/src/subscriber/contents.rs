@@ -1,17 +1,17 @@
-//! A sorted map whose copies share what is equal in them: a subscriber has the state that is used and the newest one, and gives the
-//! application states that stand still, without a copy of each object.
+//! A copy-on-write sorted map, whose clones share unchanged leaves. A subscriber uses it to hold both the state in use
+//! and the newest state, and to give the application snapshots without copying each object.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// A leaf with more entries is split: what a change copies is a leaf and the list of all.
+/// A leaf with more entries is split. A change copies one leaf and the list of leaves.
 const LEAF_MAX: usize = 256;
 
-/// Sorted, never empty.
+/// Sorted by key, and never empty.
 type Leaf<V> = Vec<(Bytes, V)>;
 
-/// Values by their keys.
+/// A sorted map from keys to values that is cheap to clone.
 #[derive(Debug)]
 pub struct Contents<V> {
     leaves: Arc<Vec<Arc<Leaf<V>>>>,
@@ -51,18 +51,18 @@ impl<V> Contents<V> {
         self.length == 0
     }
 
-    /// One is a copy of the other, and neither was changed since. It does not look at what is in them.
+    /// Whether one map is a clone of the other and neither has changed since. The entries are not compared.
     pub fn is_copy_of(&self, other: &Contents<V>) -> bool {
         Arc::ptr_eq(&self.leaves, &other.leaves)
     }
 
-    /// In the order of their keys.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &V)> {
         let entries = self.leaves.iter().flat_map(|leaf| leaf.iter());
         entries.map(|(key, value)| (key, value))
     }
 
-    /// Those whose keys begin so, in the order of their keys.
+    /// Iterates over the entries with this key prefix, in key order.
     pub fn starting_with<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -82,7 +82,7 @@ impl<V> Contents<V> {
         Some(&leaf[at].1)
     }
 
-    /// In which leaf the key is, or would be.
+    /// Returns the index of the leaf that has the key, or would have it.
     fn leaf_of(&self, key: &[u8]) -> usize {
         let upto = self.leaves.partition_point(|leaf| leaf[0].0[..] <= *key);
         upto.saturating_sub(1)
@@ -101,8 +101,8 @@ impl<V: Clone> Contents<V> {
         let leaf = Arc::make_mut(leaf);
         match leaf.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(found) => leaf[found].1 = value,
-            Err(place) => {
-                leaf.insert(place, (key, value));
+            Err(index) => {
+                leaf.insert(index, (key, value));
                 self.length += 1;
             }
         }
@@ -112,7 +112,7 @@ impl<V: Clone> Contents<V> {
         }
     }
 
-    /// False: it was not there.
+    /// Removes a key. Returns false if it was absent.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         if self.get(key).is_none() {
             return false;
@@ -130,16 +130,16 @@ impl<V: Clone> Contents<V> {
 }
 
 impl<V: Clone> Contents<V> {
-    /// What makes these of others, in the order of their keys; `None`: it is gone. What both share is not looked at.
+    /// Returns the changes from `before` to this map in key order, with `None` for a removed key. Skips shared leaves.
     pub fn changes_from(
         &self,
         before: &Contents<V>,
         same: impl Fn(&V, &V) -> bool,
     ) -> Vec<(Bytes, Option<V>)> {
-        let (mut old, mut new) = (Place::first(before), Place::first(self));
+        let (mut old, mut new) = (Cursor::first(before), Cursor::first(self));
         let mut changes = Vec::new();
         loop {
-            if old.begins_like(&new) {
+            if old.at_shared_leaf(&new) {
                 old.leaf += 1;
                 new.leaf += 1;
                 continue;
@@ -166,16 +166,16 @@ impl<V: Clone> Contents<V> {
     }
 }
 
-/// Where somebody stands who reads all entries.
-struct Place<'a, V> {
+/// An iteration position in a map.
+struct Cursor<'a, V> {
     leaves: &'a [Arc<Leaf<V>>],
     leaf: usize,
     entry: usize,
 }
 
-impl<'a, V> Place<'a, V> {
-    fn first(contents: &'a Contents<V>) -> Place<'a, V> {
-        Place {
+impl<'a, V> Cursor<'a, V> {
+    fn first(contents: &'a Contents<V>) -> Cursor<'a, V> {
+        Cursor {
             leaves: &contents.leaves,
             leaf: 0,
             entry: 0,
@@ -193,8 +193,8 @@ impl<'a, V> Place<'a, V> {
         }
     }
 
-    /// Whether both stand before the same leaf.
-    fn begins_like(&self, other: &Place<'_, V>) -> bool {
+    /// Whether both cursors are at the start of the same shared leaf.
+    fn at_shared_leaf(&self, other: &Cursor<'_, V>) -> bool {
         let leaves = (self.leaves.get(self.leaf), other.leaves.get(other.leaf));
         let (Some(one), Some(another)) = leaves else {
             return false;
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// The same numbers each time.
+    /// Returns the next number of a deterministic pseudo-random sequence.
     fn next(state: &mut u64) -> u64 {
         *state = state
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_what_a_plain_map_holds_and_copies_stand_still() {
+    fn contents_match_a_btree_map_and_clones_are_snapshots() {
         let (mut contents, mut plain, mut state) = (Contents::default(), BTreeMap::new(), 7);
         let mut copies = Vec::new();
         for step in 0..20_000_u64 {
@@ -256,11 +256,11 @@ mod tests {
             assert_eq!(contents.len(), plain.len());
             assert!(contents.iter().eq(plain.iter()));
             for prefix in ["", "1", "17", "299", "9"] {
-                let wanted = plain
+                let expected = plain
                     .iter()
                     .filter(|(key, _)| key.starts_with(prefix.as_bytes()));
                 assert!(
-                    contents.starting_with(prefix.as_bytes()).eq(wanted),
+                    contents.starting_with(prefix.as_bytes()).eq(expected),
                     "{prefix}"
                 );
             }

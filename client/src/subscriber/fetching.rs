@@ -1,5 +1,6 @@
-//! The large files that a state or an open update names and that are not here: they are asked for one after the other, on the stream that is
-//! heard. Until they are here, the open updates that come wait in their order.
+//! Downloads the missing large files that a state or an open update refers to. An *open update*, or *offer*, is a write
+//! that waits for the subscribers' consent. Files are requested one at a time on the current stream. Meanwhile, new
+//! open updates queue in order.
 
 use super::files::{Content, PieceOutcome};
 use crate::object::request_id;
@@ -14,78 +15,82 @@ use understudy_proto::limits::OPEN_UPDATES_MAX;
 use understudy_proto::v1::subscribe_request::{Kind as Say, Want};
 use understudy_proto::v1::subscribe_response::{FilePart, Offer};
 
-/// After so long without a piece a file is asked for again: a server goes on with what it has begun.
-const AGAIN: Duration = Duration::from_secs(30);
-/// The same after a server said that it has no such part, or after all parts made another file than was named.
-const AGAIN_AFTER_TROUBLE: Duration = Duration::from_secs(60);
+/// After this time without a part, a file is requested again. A server continues a transfer that it has already
+/// started.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// The retry delay after a server reported a missing part, or after the download had the wrong hash.
+const RETRY_AFTER_ERROR: Duration = Duration::from_secs(60);
 
-/// Who got no new state for so long because of its files waits for those of the one at hand, whatever is published meanwhile.
-pub const PATIENCE: Duration = Duration::from_secs(600);
+/// If downloads have blocked new states for this long, the subscriber finishes the current state and skips newer ones
+/// until then.
+pub const OVERDUE_AFTER: Duration = Duration::from_secs(600);
 
-/// What is fetched at the moment.
+/// The current download, and the open updates that wait for it.
 #[derive(Default)]
 pub struct Fetching {
-    say: Option<mpsc::Sender<Say>>,
-    asked: Option<Download>,
-    /// Since when states wait for files, also on earlier streams.
-    pub waits_since: Option<Instant>,
-    /// Open updates whose turn has not come.
+    outbox: Option<mpsc::Sender<Say>>,
+    download: Option<Download>,
+    /// The time since which states have waited for files, including on earlier streams.
+    pub waiting_since: Option<Instant>,
+    /// Open updates that have not been processed yet.
     offers: VecDeque<Offer>,
-    /// The files of the first of them.
-    of_offer: Vec<Arc<Content>>,
+    /// The files of the first open update.
+    offer_files: Vec<Arc<Content>>,
 }
 
 struct Download {
     key: Bytes,
     content: Arc<Content>,
-    /// When it was asked for, or a part of it came.
-    at: Instant,
-    trouble: Option<String>,
+    /// The time of the request, or of the last part received.
+    last_progress: Instant,
+    error: Option<String>,
 }
 
 impl Fetching {
-    /// On another stream everything is asked for again.
-    pub fn begin(&mut self, say: mpsc::Sender<Say>) {
+    /// Starts over on a new stream, on which all files are requested again.
+    pub fn restart(&mut self, outbox: mpsc::Sender<Say>) {
         *self = Fetching {
-            say: Some(say),
-            waits_since: self.waits_since,
+            outbox: Some(outbox),
+            waiting_since: self.waiting_since,
             ..Fetching::default()
         };
     }
 
-    /// Asks for what a state waits for.
-    pub fn ask_for_state(&mut self, key: &Bytes, content: &Arc<Content>) {
-        self.waits_since.get_or_insert_with(Instant::now);
-        self.ask(key, content);
+    /// Requests a file that a state waits for.
+    pub fn request_for_state(&mut self, key: &Bytes, content: &Arc<Content>) {
+        self.waiting_since.get_or_insert_with(Instant::now);
+        self.request(key, content);
     }
 
-    /// States have waited for too long, and there is hope for the one at hand.
+    /// Whether states have waited for too long, and the current download is still making progress.
     pub fn is_overdue(&self) -> bool {
-        let waited = self.waits_since.map(|since| since.elapsed());
-        waited.is_some_and(|waited| waited >= PATIENCE) && !self.is_stuck()
+        let waited = self.waiting_since.map(|since| since.elapsed());
+        waited.is_some_and(|waited| waited >= OVERDUE_AFTER) && !self.is_stuck()
     }
 
-    /// Nothing comes of the file that is asked for.
+    /// Whether the current download has failed or stalled.
     pub fn is_stuck(&self) -> bool {
-        let asked = self.asked.as_ref();
-        asked.is_some_and(|asked| asked.trouble.is_some() || asked.at.elapsed() >= AGAIN)
+        let download = self.download.as_ref();
+        download.is_some_and(|download| {
+            download.error.is_some() || download.last_progress.elapsed() >= RETRY_AFTER
+        })
     }
 
-    pub fn is_asked(&self, content: &Content) -> bool {
-        let asked = self.asked.as_ref();
-        asked.is_some_and(|asked| asked.content.of == content.of)
+    pub fn is_downloading(&self, content: &Content) -> bool {
+        let download = self.download.as_ref();
+        download.is_some_and(|download| download.content.of == content.of)
     }
 
-    /// Asks for what is missing of a file, unless it comes already.
-    pub fn ask(&mut self, key: &Bytes, content: &Arc<Content>) {
-        let known = self.asked.as_ref().filter(|asked| {
-            let again = match asked.trouble {
-                Some(_) => AGAIN_AFTER_TROUBLE,
-                None => AGAIN,
+    /// Requests the missing part of a file, unless it is already being downloaded.
+    pub fn request(&mut self, key: &Bytes, content: &Arc<Content>) {
+        let in_progress = self.download.as_ref().filter(|download| {
+            let delay = match download.error {
+                Some(_) => RETRY_AFTER_ERROR,
+                None => RETRY_AFTER,
             };
-            asked.content.of == content.of && asked.at.elapsed() < again
+            download.content.of == content.of && download.last_progress.elapsed() < delay
         });
-        if known.is_some() {
+        if in_progress.is_some() {
             return;
         }
         let want = Want {
@@ -93,76 +98,76 @@ impl Fetching {
             sha256: content.of.hash.to_bytes(),
             from: content.here(),
         };
-        // With no room the server does not read: it is asked with the next report.
-        let say = self.say.as_ref();
-        let is_said = say.is_some_and(|say| say.try_send(Say::Want(want)).is_ok());
-        self.asked = is_said.then(|| Download {
+        // A full outbox means that the server is not reading. The request is retried with the next report.
+        let outbox = self.outbox.as_ref();
+        let is_sent = outbox.is_some_and(|outbox| outbox.try_send(Say::Want(want)).is_ok());
+        self.download = is_sent.then(|| Download {
             key: key.clone(),
             content: content.clone(),
-            at: Instant::now(),
-            trouble: None,
+            last_progress: Instant::now(),
+            error: None,
         });
     }
 
-    /// A piece came. True: its file is whole.
-    pub fn take(&mut self, part: &FilePart) -> io::Result<bool> {
-        // Of a file that is not wanted any more.
-        let Some(asked) = self
-            .asked
+    /// Stores a received part. Returns true if the file is now complete.
+    pub fn on_part(&mut self, part: &FilePart) -> io::Result<bool> {
+        // Ignore parts of a file that is no longer needed.
+        let Some(download) = self
+            .download
             .as_mut()
-            .filter(|asked| part.sha256[..] == asked.content.of.hash.0)
+            .filter(|download| part.sha256[..] == download.content.of.hash.0)
         else {
             return Ok(false);
         };
-        asked.at = Instant::now();
+        download.last_progress = Instant::now();
         if !part.missing.is_empty() {
-            asked.trouble = Some(part.missing.clone());
+            download.error = Some(part.missing.clone());
             return Ok(false);
         }
-        match asked.content.take(part.at, &part.data)? {
+        match download.content.take(part.at, &part.data)? {
             PieceOutcome::Coming => {}
             PieceOutcome::Wrong => {
-                asked.trouble = Some("its parts are not what its hash says".to_string());
+                download.error = Some("the content does not match its hash".to_string());
             }
             PieceOutcome::Whole => {
-                self.asked = None;
+                self.download = None;
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Something was published: what could not be had may be there.
-    pub fn try_again(&mut self) {
-        self.asked.take_if(|asked| asked.trouble.is_some());
+    /// Clears a failed download after a new publication, which may have made the file available.
+    pub fn clear_failure(&mut self) {
+        self.download.take_if(|download| download.error.is_some());
     }
 
-    /// Nothing is missing.
-    pub fn rest(&mut self) {
-        self.asked = None;
+    /// Clears the download when no file is missing.
+    pub fn clear_download(&mut self) {
+        self.download = None;
     }
 
-    /// Of the file that is asked for, for people: how far it is, and what is wrong with it.
-    pub fn state(&self) -> Option<(String, Option<String>)> {
-        let asked = self.asked.as_ref()?;
-        let key = String::from_utf8_lossy(&asked.key)
+    /// Returns human-readable texts for the current download: its progress, and its error if any.
+    pub fn describe(&self) -> Option<(String, Option<String>)> {
+        let download = self.download.as_ref()?;
+        let key = String::from_utf8_lossy(&download.key)
             .escape_debug()
             .to_string();
-        let (here, all) = (
-            asked.content.here() >> 20,
-            asked.content.of.bytes.div_ceil(1 << 20),
+        let (received, total) = (
+            download.content.here() >> 20,
+            download.content.of.bytes.div_ceil(1 << 20),
         );
-        let trouble = asked.trouble.as_ref();
-        let trouble = trouble.map(|why| format!("the file '{key}' cannot be had: {why}"));
+        let error = download.error.as_ref();
+        let error = error.map(|why| format!("the file '{key}' cannot be downloaded: {why}"));
         Some((
-            format!("the file '{key}' is on its way: {here} of {all} MiB are here"),
-            trouble,
+            format!("the file '{key}' is on its way: {received} of {total} MiB are here"),
+            error,
         ))
     }
 
     // ---- open updates
 
-    /// An error: there are too many of them.
+    /// Queues an open update. Fails if too many are queued.
     pub fn queue(&mut self, offer: Offer) -> Result<(), String> {
         if self.offers.len() >= OPEN_UPDATES_MAX {
             return Err(format!(
@@ -177,34 +182,38 @@ impl Fetching {
         self.offers.front()
     }
 
-    /// Keeps the files of the first one until it is taken.
+    /// Keeps a file of the first open update alive until that update is dequeued.
     pub fn hold(&mut self, content: &Arc<Content>) {
-        if !self.of_offer.iter().any(|held| Arc::ptr_eq(held, content)) {
-            self.of_offer.push(content.clone());
+        if !self
+            .offer_files
+            .iter()
+            .any(|held| Arc::ptr_eq(held, content))
+        {
+            self.offer_files.push(content.clone());
         }
     }
 
-    /// The first one, with its files.
+    /// Dequeues the first open update, with its files.
     pub fn take_offer(&mut self) -> Option<(Offer, Vec<Arc<Content>>)> {
         let offer = self.offers.pop_front()?;
-        Some((offer, std::mem::take(&mut self.of_offer)))
+        Some((offer, std::mem::take(&mut self.offer_files)))
     }
 
-    /// It waits no more. False: its turn had come before.
-    pub fn settle(&mut self, update: RequestId) -> bool {
-        let is_meant = |offer: &Offer| offer.update.as_ref().and_then(request_id) == Some(update);
-        let before = self.offers.len();
-        if self.offers.front().is_some_and(is_meant) {
-            self.of_offer.clear();
+    /// Removes an update that is no longer open. Returns false if it was not queued.
+    pub fn remove_offer(&mut self, update: RequestId) -> bool {
+        let is_match = |offer: &Offer| offer.update.as_ref().and_then(request_id) == Some(update);
+        let old_len = self.offers.len();
+        if self.offers.front().is_some_and(is_match) {
+            self.offer_files.clear();
         }
-        self.offers.retain(|offer| !is_meant(offer));
-        self.offers.len() < before
+        self.offers.retain(|offer| !is_match(offer));
+        self.offers.len() < old_len
     }
 
-    /// A whole state comes: what is open is offered again behind it.
+    /// Drops the queue when a full state arrives. The server offers the open updates again after that state.
     pub fn clear_offers(&mut self) {
         self.offers.clear();
-        self.of_offer.clear();
+        self.offer_files.clear();
     }
 }
 
@@ -215,19 +224,19 @@ mod tests {
     use understudy_proto::large_file::{FileHash, LargeFile};
 
     #[test]
-    fn a_file_is_asked_for_once_and_again_on_another_stream() {
+    fn a_file_is_requested_once_per_stream() {
         let files = Files::default();
         let content = files.of(LargeFile::new(FileHash([3; 32]), 3 << 20).unwrap());
         let key = Bytes::from("all/x");
-        let (mut fetching, (say, mut said)) = (Fetching::default(), mpsc::channel(4));
-        fetching.begin(say.clone());
-        fetching.ask(&key, &content);
-        fetching.ask(&key, &content);
-        let Ok(Say::Want(want)) = said.try_recv() else {
+        let (mut fetching, (outbox, mut sent)) = (Fetching::default(), mpsc::channel(4));
+        fetching.restart(outbox.clone());
+        fetching.request(&key, &content);
+        fetching.request(&key, &content);
+        let Ok(Say::Want(want)) = sent.try_recv() else {
             panic!("it is wanted");
         };
         assert_eq!((&want.key, want.from), (&key, 0));
-        assert!(said.try_recv().is_err());
+        assert!(sent.try_recv().is_err());
 
         let part = |number: u64, missing: &str| FilePart {
             sha256: want.sha256.clone(),
@@ -235,8 +244,8 @@ mod tests {
             data: vec![0; 1 << 20].into(),
             missing: missing.to_string(),
         };
-        assert!(!fetching.take(&part(0, "")).unwrap());
-        let text = fetching.state().unwrap();
+        assert!(!fetching.on_part(&part(0, "")).unwrap());
+        let text = fetching.describe().unwrap();
         assert_eq!(
             text.0,
             "the file 'all/x' is on its way: 1 of 3 MiB are here"
@@ -245,16 +254,16 @@ mod tests {
             sha256: vec![4; 32].into(),
             ..part(1, "")
         };
-        assert!(!fetching.take(&other).unwrap() && content.here() == 1 << 20);
-        fetching.begin(say);
-        fetching.ask(&key, &content);
-        assert!(matches!(said.try_recv(), Ok(Say::Want(want)) if want.from == 1 << 20));
+        assert!(!fetching.on_part(&other).unwrap() && content.here() == 1 << 20);
+        fetching.restart(outbox);
+        fetching.request(&key, &content);
+        assert!(matches!(sent.try_recv(), Ok(Say::Want(want)) if want.from == 1 << 20));
 
-        // All parts came, and they are another file.
-        fetching.take(&part(1, "")).unwrap();
-        assert!(!fetching.take(&part(2, "")).unwrap() && !content.is_whole());
-        assert!(fetching.state().unwrap().1.unwrap().contains("its hash"));
-        fetching.ask(&key, &content);
-        assert!(said.try_recv().is_err(), "not at once");
+        // All parts arrive, but the hash does not match.
+        fetching.on_part(&part(1, "")).unwrap();
+        assert!(!fetching.on_part(&part(2, "")).unwrap() && !content.is_whole());
+        assert!(fetching.describe().unwrap().1.unwrap().contains("its hash"));
+        fetching.request(&key, &content);
+        assert!(sent.try_recv().is_err(), "not at once");
     }
 }

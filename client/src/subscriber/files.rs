@@ -1,14 +1,16 @@
-//! Large files of a subscriber, which are written piece by piece, and read when their hash is right.
+//! Stores a subscriber's large files. A file is written piece by piece, and becomes readable once its hash is verified.
 //!
 //! ```text
-//! <folder>/files/HASH          a whole file, read-only
-//! <folder>/files/HASH.coming   the beginning of one: a later process goes on behind it
+//! <dir>/files/HASH          a complete file, read-only
+//! <dir>/files/HASH.coming   a partial download, which a later process resumes
 //! ```
 //!
-//! Without a cache each is a file without a name below the system's folder for temporary ones. What nobody holds any more goes: no state,
-//! no open update, and no values that the application still has. What no state ever had stays for an hour: it may be offered again.
+//! Without a cache, each file is an unlinked file in the system's temporary directory. A file is removed when nothing
+//! refers to it: no state, no snapshot of the application, and no *open update* (a write that is offered to the
+//! subscribers and waits for their consent). A file that was never part of a state is kept for an hour, because it may
+//! be offered again.
 
-use crate::whole_file::put_in_place;
+use crate::whole_file::replace_file;
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use std::collections::HashMap;
@@ -22,87 +24,89 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use understudy_proto::large_file::{FileHash, LargeFile};
 
-/// For so long a file is kept that was only offered, or did not come to its end.
-const OFFERED_KEPT: Duration = Duration::from_secs(3_600);
-const COMING: &str = ".coming";
-/// What is hashed or copied at once.
+/// How long to keep a file that was only offered, or whose download did not finish.
+const UNUSED_RETENTION: Duration = Duration::from_secs(3_600);
+const PARTIAL: &str = ".coming";
+/// The size of the buffer for hashing.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// The files of a subscriber. Clones share them; only the thread of the subscription adds and removes some.
+/// The large files of a subscriber. Clones share them. Only the subscription's thread adds and removes files.
 #[derive(Clone, Debug, Default)]
 pub struct Files(Arc<FileTable>);
 
 #[derive(Debug, Default)]
 struct FileTable {
-    /// `None`: without a cache.
-    folder: Option<PathBuf>,
+    /// `None` if the subscriber has no cache.
+    dir: Option<PathBuf>,
     files: Mutex<HashMap<FileHash, Arc<Content>>>,
-    /// The folder has nothing that nobody holds.
+    /// Whether the directory contains no unreferenced files.
     clean: AtomicBool,
 }
 
-/// One file. Whoever holds it can read it, also when its name is gone.
+/// One large file. A holder can still read it after it was unlinked.
 pub struct Content {
+    /// The file's hash and size.
     pub of: LargeFile,
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     file: Mutex<Option<OpenFile>>,
-    whole: AtomicBool,
-    /// A state has it, or had it.
+    complete: AtomicBool,
+    /// Whether the file is or was part of a state.
     used: AtomicBool,
 }
 
 struct OpenFile {
     file: Arc<File>,
-    /// So many bytes are there, from the first on. While it is not whole, at least one is missing.
-    here: u64,
-    /// When the file was changed last, as of the moment at which its hash was found to be right. `None`: not since this process began.
-    checked: Option<SystemTime>,
+    /// The length of the prefix that is on disk. It is less than the file's size until the file is complete.
+    received: u64,
+    /// The file's modification time when its hash was last verified. `None` if this process has not verified it.
+    verified: Option<SystemTime>,
 }
 
-/// What a piece did for its file.
+/// The state of a download after a piece was written.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PieceOutcome {
-    /// More has to come.
+    /// More pieces are needed.
     Coming,
+    /// The file is complete and its hash is verified.
     Whole,
-    /// All of it was there and not what the hash says: it is gone.
+    /// All bytes arrived but the hash did not match, so they were discarded.
     Wrong,
 }
 
 impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Content({} whole: {})", self.of, self.is_whole())
+        write!(f, "Content({} complete: {})", self.of, self.is_whole())
     }
 }
 
 impl Files {
-    /// `cache`: the folder of the cache, if there is one.
+    /// `cache` is the cache directory, if there is one.
     pub fn new(cache: Option<&Path>) -> Files {
         Files(Arc::new(FileTable {
-            folder: cache.map(|cache| cache.join("files")),
+            dir: cache.map(|cache| cache.join("files")),
             ..FileTable::default()
         }))
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<FileHash, Arc<Content>>> {
+    fn table(&self) -> MutexGuard<'_, HashMap<FileHash, Arc<Content>>> {
         let files = self.0.files.lock();
         files.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The file, with what is here of it.
+    /// Returns the handle to a file, and opens any part of it that is already on disk.
     pub fn of(&self, file: LargeFile) -> Arc<Content> {
-        let mut files = self.known();
-        if let Some(known) = files.get(&file.hash).filter(|known| known.of == file) {
-            return known.clone();
+        let mut files = self.table();
+        if let Some(content) = files.get(&file.hash).filter(|content| content.of == file) {
+            return content.clone();
         }
-        let content = Arc::new(Content::open(file, self.0.folder.clone()));
+        let content = Arc::new(Content::open(file, self.0.dir.clone()));
         files.insert(file.hash, content.clone());
         content
     }
 
-    /// A part of a file that somebody holds; `None`: it is not here.
+    /// Reads a part of a known file. Returns `None` if the file or the part is not available.
     pub fn part(&self, hash: FileHash, number: u32) -> io::Result<Option<Bytes>> {
-        let content = self.known().get(&hash).cloned();
+        let content = self.table().get(&hash).cloned();
         match content.filter(|content| content.is_whole()) {
             Some(content) => content.part(number),
             None => Ok(None),
@@ -110,45 +114,45 @@ impl Files {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.known().is_empty()
+        self.table().is_empty()
     }
 
-    /// Whether all files that somebody holds are whole.
+    /// Whether all referenced files are complete.
     pub fn all_whole(&self) -> bool {
-        let files = self.known();
-        let mut held = files.values().filter(|known| is_held(known));
-        held.all(|known| known.is_whole())
+        let files = self.table();
+        let mut referenced = files.values().filter(|content| is_referenced(content));
+        referenced.all(|content| content.is_whole())
     }
 
-    /// Removes what nobody holds. What cannot be removed now goes another time: it only takes room.
+    /// Removes unreferenced files. A failed removal only wastes space, and is retried later.
     pub fn remove_unneeded(&self) {
-        let mut files = self.known();
+        let mut files = self.table();
         if files.is_empty() && self.0.clean.load(SeqCst) {
             return;
         }
         let mut outdated = Vec::new();
-        files.retain(|hash, known| {
-            if is_held(known) {
+        files.retain(|hash, content| {
+            if is_referenced(content) {
                 return true;
             }
-            if known.used.load(SeqCst) {
+            if content.used.load(SeqCst) {
                 outdated.push(*hash);
                 return false;
             }
-            match known.folder {
+            match content.dir {
                 Some(_) => {
-                    known.let_go();
+                    content.touch();
                     false
                 }
-                // It would be gone at once.
-                None => known.is_recent(),
+                // The file is unlinked, so dropping the handle would delete it at once.
+                None => content.is_recent(),
             }
         });
-        let entries = self.0.folder.as_ref().and_then(|it| fs::read_dir(it).ok());
+        let entries = self.0.dir.as_ref().and_then(|it| fs::read_dir(it).ok());
         let mut clean = true;
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let hash = name.strip_suffix(COMING).unwrap_or(&name);
+            let hash = name.strip_suffix(PARTIAL).unwrap_or(&name);
             let hash = hash.parse::<FileHash>().ok();
             if hash.is_some_and(|hash| files.contains_key(&hash)) {
                 continue;
@@ -163,59 +167,59 @@ impl Files {
     }
 }
 
-/// By somebody else than the list.
-fn is_held(known: &Arc<Content>) -> bool {
-    Arc::strong_count(known) > 1
+/// Whether the file has a reference besides the one in the table.
+fn is_referenced(content: &Arc<Content>) -> bool {
+    Arc::strong_count(content) > 1
 }
 
-/// Something was written there within the last hour, or will be, by a clock that was set back.
-fn is_recent(found: io::Result<Metadata>) -> bool {
-    let written = found.and_then(|found| found.modified());
-    let age = written.map(|written| written.elapsed().unwrap_or_default());
-    age.is_ok_and(|age| age <= OFFERED_KEPT)
+/// Whether the file was modified within the retention time, or in the future because the clock was turned back.
+fn is_recent(metadata: io::Result<Metadata>) -> bool {
+    let modified = metadata.and_then(|metadata| metadata.modified());
+    let age = modified.map(|modified| modified.elapsed().unwrap_or_default());
+    age.is_ok_and(|age| age <= UNUSED_RETENTION)
 }
 
 impl Content {
-    /// What cannot be opened counts as not here: it comes again, and what is wrong shows when it is written.
-    fn open(of: LargeFile, folder: Option<PathBuf>) -> Content {
+    /// A file that cannot be opened counts as missing. It is downloaded again, and any error then appears on the write.
+    fn open(of: LargeFile, dir: Option<PathBuf>) -> Content {
         let content = Content {
             of,
-            folder,
+            dir,
             file: Mutex::new(None),
-            whole: AtomicBool::new(false),
+            complete: AtomicBool::new(false),
             used: AtomicBool::new(false),
         };
-        let found = |ending, write| {
+        let try_open = |suffix, write| {
             let mut options = OpenOptions::new();
-            let file = options.read(true).write(write).open(content.path(ending)?);
+            let file = options.read(true).write(write).open(content.path(suffix)?);
             let file = file.ok()?;
             Some((file.metadata().ok()?.len(), Arc::new(file)))
         };
-        let held = match found("", false) {
+        let existing = match try_open("", false) {
             Some((bytes, file)) if bytes == of.bytes => {
-                content.whole.store(true, SeqCst);
+                content.complete.store(true, SeqCst);
                 Some((file, of.bytes))
             }
-            // The last byte is taken again, which tells that all are there.
-            _ => found(COMING, true).map(|(bytes, file)| (file, bytes.min(of.bytes - 1))),
+            // Download the last byte again, because its arrival triggers the hash check.
+            _ => try_open(PARTIAL, true).map(|(bytes, file)| (file, bytes.min(of.bytes - 1))),
         };
-        *content.lock() = held.map(|(file, here)| OpenFile {
+        *content.lock() = existing.map(|(file, received)| OpenFile {
             file,
-            here,
-            checked: None,
+            received,
+            verified: None,
         });
         content
     }
 
-    /// A state has it: when that is over, the file goes at once.
+    /// Marks the file as part of a state, so that it is removed as soon as it is unreferenced.
     pub fn mark_used(&self) {
         self.used.store(true, SeqCst);
     }
 
-    /// From now on it is kept for an hour.
-    fn let_go(&self) {
-        if let Some(held) = &*self.lock() {
-            let _ = held.file.set_modified(SystemTime::now());
+    /// Updates the modification time, which starts the retention period.
+    fn touch(&self) {
+        if let Some(open) = &*self.lock() {
+            let _ = open.file.set_modified(SystemTime::now());
         }
     }
 
@@ -225,71 +229,71 @@ impl Content {
             .is_some_and(|held| is_recent(held.file.metadata()))
     }
 
-    fn path(&self, ending: &str) -> Option<PathBuf> {
-        let folder = self.folder.as_ref()?;
-        Some(folder.join(format!("{}{ending}", self.of.hash)))
+    fn path(&self, suffix: &str) -> Option<PathBuf> {
+        let dir = self.dir.as_ref()?;
+        Some(dir.join(format!("{}{suffix}", self.of.hash)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<OpenFile>> {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether all of it is here.
+    /// Whether the file is completely downloaded.
     pub fn is_whole(&self) -> bool {
-        self.whole.load(SeqCst)
+        self.complete.load(SeqCst)
     }
 
-    /// How many bytes are here, from the first on.
+    /// Returns the length of the prefix that is on disk.
     pub fn here(&self) -> u64 {
-        self.lock().as_ref().map_or(0, |held| held.here)
+        self.lock().as_ref().map_or(0, |open| open.received)
     }
 
-    /// Adds the next piece, which begins at that byte. Another one than that changes nothing.
+    /// Appends the piece that starts at offset `at`. Ignores any piece other than the next one.
     pub fn take(&self, at: u64, data: &[u8]) -> io::Result<PieceOutcome> {
-        let mut held = self.lock();
+        let mut guard = self.lock();
         if self.is_whole() {
             return Ok(PieceOutcome::Whole);
         }
-        if held.is_none() {
-            *held = Some(OpenFile {
+        if guard.is_none() {
+            *guard = Some(OpenFile {
                 file: Arc::new(self.create()?),
-                here: 0,
-                checked: None,
+                received: 0,
+                verified: None,
             });
         }
-        let there = held.as_mut().expect("it was just made");
+        let open = guard.as_mut().expect("the file was just created");
         let end = at.saturating_add(data.len() as u64);
-        if at != there.here || end > self.of.bytes {
+        if at != open.received || end > self.of.bytes {
             return Ok(PieceOutcome::Coming);
         }
-        there.file.write_all_at(data, at)?;
-        // Until all that follows went well the last byte may have to come again.
-        there.here = end.min(self.of.bytes - 1);
+        open.file.write_all_at(data, at)?;
+        // Do not count the last byte until the steps below succeed, so that a failure downloads it again.
+        open.received = end.min(self.of.bytes - 1);
         if end < self.of.bytes {
             return Ok(PieceOutcome::Coming);
         }
-        // More may be there of an earlier start.
-        there.file.set_len(self.of.bytes)?;
-        if hash(&there.file)? != self.of.hash {
-            there.file.set_len(0)?;
-            there.here = 0;
+        // An earlier process may have left a longer file.
+        open.file.set_len(self.of.bytes)?;
+        if hash(&open.file)? != self.of.hash {
+            open.file.set_len(0)?;
+            open.received = 0;
             return Ok(PieceOutcome::Wrong);
         }
-        self.name(&there.file)?;
-        (there.here, there.checked) = (end, there.file.metadata()?.modified().ok());
-        self.whole.store(true, SeqCst);
+        self.finish(&open.file)?;
+        (open.received, open.verified) = (end, open.file.metadata()?.modified().ok());
+        self.complete.store(true, SeqCst);
         Ok(PieceOutcome::Whole)
     }
 
     fn create(&self) -> io::Result<File> {
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(true);
-        if let (Some(folder), Some(path)) = (&self.folder, self.path(COMING)) {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            made?;
-            // One that was to become a whole file may be there, and be read-only.
+        if let (Some(dir), Some(path)) = (&self.dir, self.path(PARTIAL)) {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created?;
+            // A failed attempt to finish the file may have left it read-only.
             let _ = fs::remove_file(&path);
-            // Others may read it when it is linked into a folder that they may read.
+            // Other users may read the file once it is hard-linked into a directory that they can access.
             return options.mode(0o644).open(path);
         }
         let name = format!(".understudy-{:032x}", rand::random::<u128>());
@@ -299,43 +303,44 @@ impl Content {
         Ok(file)
     }
 
-    /// From here on the next start finds it whole.
-    fn name(&self, file: &File) -> io::Result<()> {
-        let (Some(from), Some(to)) = (self.path(COMING), self.path("")) else {
+    /// Makes the file read-only and gives it its final name, so that the next start finds it complete.
+    fn finish(&self, file: &File) -> io::Result<()> {
+        let (Some(from), Some(to)) = (self.path(PARTIAL), self.path("")) else {
             return Ok(());
         };
         let mode = file.metadata()?.permissions().mode();
         file.set_permissions(Permissions::from_mode(mode & 0o444))?;
-        let folder = match put_in_place(file, &from, &to) {
-            // An earlier attempt came so far.
+        let dir = match replace_file(file, &from, &to) {
+            // An earlier attempt has already renamed the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => {
-                File::open(to.parent().expect("it is in a folder"))?
+                File::open(to.parent().expect("the path has a parent directory"))?
             }
-            folder => folder?,
+            dir => dir?,
         };
-        folder.sync_all()
+        dir.sync_all()
     }
 
-    /// The file, to be read at any place. What others wrote is checked first: an earlier process, or somebody who changed it since.
+    /// Returns the file for random access. Verifies the hash first if an earlier process wrote the file, or if it was
+    /// modified since.
     pub fn file(&self) -> io::Result<Arc<File>> {
-        let mut held = self.lock();
-        let there = held.as_mut().filter(|_| self.is_whole());
-        let there = there.ok_or_else(|| io::Error::other("not all of the file is here"))?;
-        let modified = there.file.metadata()?.modified().ok();
-        if there.checked.is_none() || there.checked != modified {
-            if hash(&there.file)? != self.of.hash {
-                self.whole.store(false, SeqCst);
-                *held = None;
-                // It comes again with the next start, or when something changes.
+        let mut guard = self.lock();
+        let open = guard.as_mut().filter(|_| self.is_whole());
+        let open = open.ok_or_else(|| io::Error::other("the file is not completely downloaded"))?;
+        let modified = open.file.metadata()?.modified().ok();
+        if open.verified.is_none() || open.verified != modified {
+            if hash(&open.file)? != self.of.hash {
+                self.complete.store(false, SeqCst);
+                *guard = None;
+                // The file is downloaded again after the next start or the next change.
                 let _ = self.path("").map(fs::remove_file);
                 return Err(io::Error::other("the file is damaged in the cache"));
             }
-            there.checked = modified;
+            open.verified = modified;
         }
-        Ok(there.file.clone())
+        Ok(open.file.clone())
     }
 
-    /// A part of it, for others; `None`: there is none of that number.
+    /// Reads one part to serve to other subscribers. Returns `None` if there is no part with this number.
     pub fn part(&self, number: u32) -> io::Result<Option<Bytes>> {
         let mut part = vec![0; self.of.part_length(number)];
         if part.is_empty() {
@@ -349,50 +354,56 @@ impl Content {
     /// Whether the file at that path has the same content.
     pub fn is_at(&self, path: &Path) -> io::Result<bool> {
         let ours = self.file()?;
-        let there = match File::open(path) {
+        let theirs = match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened?,
         };
-        let (one, other) = (ours.metadata()?, there.metadata()?);
-        if (one.dev(), one.ino()) == (other.dev(), other.ino()) {
+        let (our_meta, their_meta) = (ours.metadata()?, theirs.metadata()?);
+        if (our_meta.dev(), our_meta.ino()) == (their_meta.dev(), their_meta.ino()) {
             return Ok(true);
         }
-        Ok(other.len() == self.of.bytes && hash(&there)? == self.of.hash)
+        Ok(their_meta.len() == self.of.bytes && hash(&theirs)? == self.of.hash)
     }
 
-    /// Makes a read-only file of it, which takes no more room where that is possible.
+    /// Creates a read-only copy at `path`, as a hard link if possible.
     pub fn write_to(&self, path: &Path) -> io::Result<()> {
         let file = self.file()?;
-        if let Some(here) = self.path("")
-            && fs::hard_link(here, path).is_ok()
+        if let Some(source) = self.path("")
+            && fs::hard_link(source, path).is_ok()
         {
             return Ok(());
         }
         let mut options = OpenOptions::new();
         let options = options.write(true).create_new(true).mode(0o444);
         let mut copy = options.open(path)?;
-        io::copy(&mut At { file: &file, at: 0 }, &mut copy)?;
+        io::copy(
+            &mut OffsetReader {
+                file: &file,
+                offset: 0,
+            },
+            &mut copy,
+        )?;
         Ok(())
     }
 }
 
-/// Reads a file from a place of its own: others read it, too.
-struct At<'a> {
+/// A reader with its own offset, because the file handle is shared.
+struct OffsetReader<'a> {
     file: &'a File,
-    at: u64,
+    offset: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read_at(buffer, self.at)?;
-        self.at += read as u64;
+        let read = self.file.read_at(buffer, self.offset)?;
+        self.offset += read as u64;
         Ok(read)
     }
 }
 
 fn hash(file: &File) -> io::Result<FileHash> {
     let (mut context, mut piece) = (Context::new(&SHA256), vec![0; PIECE_BYTES]);
-    let mut file = At { file, at: 0 };
+    let mut file = OffsetReader { file, offset: 0 };
     loop {
         match file.read(&mut piece)? {
             0 => {
@@ -419,8 +430,8 @@ mod tests {
         (data, file)
     }
 
-    /// Of pieces of a MiB.
-    fn take(content: &Content, data: &[u8], pieces: std::ops::Range<usize>) -> PieceOutcome {
+    /// Appends pieces of 1 MiB each.
+    fn append(content: &Content, data: &[u8], pieces: std::ops::Range<usize>) -> PieceOutcome {
         let taken = pieces.map(|number| {
             let piece = data.chunks(MIB).nth(number).unwrap();
             content.take((number * MIB) as u64, piece).unwrap()
@@ -429,21 +440,21 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_goes_on_where_it_stopped_and_is_whole_when_the_hash_is_right() {
+    fn a_download_resumes_and_completes_when_the_hash_matches() {
         let cache = tempfile::tempdir().unwrap();
         let (data, large) = file(1);
         let open = || Files::new(Some(cache.path())).of(large);
         let content = open();
-        assert_eq!(take(&content, &data, 0..2), PieceOutcome::Coming);
+        assert_eq!(append(&content, &data, 0..2), PieceOutcome::Coming);
         assert_eq!(
-            take(&content, &data, 0..1),
+            append(&content, &data, 0..1),
             PieceOutcome::Coming,
             "it is there"
         );
         assert!(content.file().is_err() && !content.is_whole());
         let content = open();
         assert_eq!(content.here(), 2 * MIB as u64);
-        assert_eq!(take(&content, &data, 2..3), PieceOutcome::Whole);
+        assert_eq!(append(&content, &data, 2..3), PieceOutcome::Whole);
         let content = open();
         assert_eq!(content.part(2).unwrap().unwrap(), data[2 * MIB..]);
         assert_eq!(content.part(3).unwrap(), None);
@@ -454,17 +465,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_or_damaged_comes_again() {
+    fn a_mismatched_or_corrupt_file_is_downloaded_again() {
         let cache = tempfile::tempdir().unwrap();
         let (data, large) = file(1);
         let (other, _) = file(2);
         let content = Files::new(Some(cache.path())).of(large);
-        take(&content, &other, 0..1);
-        assert_eq!(take(&content, &data, 1..3), PieceOutcome::Wrong);
-        assert_eq!(take(&content, &data, 0..3), PieceOutcome::Whole);
+        append(&content, &other, 0..1);
+        assert_eq!(append(&content, &data, 1..3), PieceOutcome::Wrong);
+        assert_eq!(append(&content, &data, 0..3), PieceOutcome::Whole);
         let path = content.path("").unwrap();
         fs::remove_file(&path).unwrap();
-        assert!(content.file().is_ok(), "whoever has it can read it");
+        assert!(content.file().is_ok(), "a holder can still read the file");
         fs::write(&path, &other).unwrap();
         let content = Files::new(Some(cache.path())).of(large);
         assert!(content.is_whole(), "its length is right");
@@ -472,13 +483,13 @@ mod tests {
     }
 
     #[test]
-    fn files_that_no_state_has_any_more_are_removed() {
+    fn unreferenced_files_are_removed() {
         let cache = tempfile::tempdir().unwrap();
         let files = Files::new(Some(cache.path()));
         let contents = [1, 2, 3, 4].map(|fill| {
             let (data, large) = file(fill);
             let content = files.of(large);
-            take(&content, &data, if fill == 4 { 0..1 } else { 0..3 });
+            append(&content, &data, if fill == 4 { 0..1 } else { 0..3 });
             content
         });
         let [held, outdated, offered, coming] = contents;
@@ -496,7 +507,7 @@ mod tests {
         drop(held);
         files.remove_unneeded();
         assert_eq!(names(), 2);
-        let long_ago = SystemTime::now() - 2 * OFFERED_KEPT;
+        let long_ago = SystemTime::now() - 2 * UNUSED_RETENTION;
         for entry in fs::read_dir(cache.path().join("files")).unwrap() {
             let left = File::open(entry.unwrap().path()).unwrap();
             left.set_modified(long_ago).unwrap();
@@ -508,7 +519,7 @@ mod tests {
         let files = Files::new(None);
         let (data, large) = file(4);
         let unnamed = files.of(large);
-        assert_eq!(take(&unnamed, &data, 0..3), PieceOutcome::Whole);
+        assert_eq!(append(&unnamed, &data, 0..3), PieceOutcome::Whole);
         assert_eq!(unnamed.part(0).unwrap().unwrap(), data[..MIB]);
         drop(unnamed);
         files.remove_unneeded();
@@ -521,21 +532,21 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_finished_is_finished_later() {
+    fn a_failed_finish_is_retried() {
         let cache = tempfile::tempdir().unwrap();
         let (data, large) = file(1);
         let content = Files::new(Some(cache.path())).of(large);
-        take(&content, &data, 0..2);
-        // Something stands where the whole file belongs.
-        let place = content.path("").unwrap();
-        fs::create_dir(&place).unwrap();
+        append(&content, &data, 0..2);
+        // A directory blocks the file's final name.
+        let path = content.path("").unwrap();
+        fs::create_dir(&path).unwrap();
         assert!(content.take(2 * MIB as u64, &data[2 * MIB..]).is_err());
-        let here = content.here();
-        assert!(!content.is_whole() && here == data.len() as u64 - 1);
-        fs::remove_dir(&place).unwrap();
-        // The name is there, and the disk did not say so.
-        fs::rename(content.path(COMING).unwrap(), &place).unwrap();
-        let rest = &data[here as usize..];
-        assert_eq!(content.take(here, rest).unwrap(), PieceOutcome::Whole);
+        let received = content.here();
+        assert!(!content.is_whole() && received == data.len() as u64 - 1);
+        fs::remove_dir(&path).unwrap();
+        // The rename succeeded, but reported an error.
+        fs::rename(content.path(PARTIAL).unwrap(), &path).unwrap();
+        let rest = &data[received as usize..];
+        assert_eq!(content.take(received, rest).unwrap(), PieceOutcome::Whole);
     }
 }

@@ -1,6 +1,16 @@
-//! The thread of a subscription: it drives the state machine, asks the application and writes the cache. All of that may take its time,
-//! and holds up neither the stream nor whoever reads values. `consent` has what it does about open updates, `large_files` what it does
-//! about files that are not here yet.
+//! The thread of a subscription (the *keeper*). It receives the stream's messages, drives the state machine, runs the
+//! application's check and writes the cache. These steps may be slow, and block neither the stream nor readers of the
+//! values.
+//!
+//! A *state* is the set of subscribed objects at one log position. For each new state the machine returns three actions
+//! in turn: `Check` runs the application's check, `Keep` commits the state to the cache, and `Show` makes it the state
+//! that the application uses. The keeper reports back with `checked`, and with `kept` or `not_kept`. A `Kept` is one
+//! object in the cache.
+//!
+//! - A state is *held back* until its large files are downloaded (see `large_files`).
+//! - An *open update*, or `Offer`, is a write that waits for the subscribers' consent. `Settled` is its outcome (see
+//!   `consent`).
+//! - `Say` is a message to the server, and `Has` the position from which the subscriber resumes.
 
 mod consent;
 mod large_files;
@@ -26,15 +36,15 @@ use understudy_proto::v1::subscribe_request::{Has, Kind as Say};
 use understudy_proto::v1::subscribe_response::{Begun, FilePart, Offer, Settled, Update};
 use understudy_proto::{LogPosition, v1};
 
-/// What an application says of a state.
+/// The result of an application's check of a state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It can be used.
+    /// The state is usable.
     Good,
-    /// This application cannot use it: the last good one stays, and the next one is tried all the same.
+    /// The application cannot use the state. The last good state stays in use, and the next state is still checked.
     Refused(String),
-    /// Something on this machine kept it from being looked at, such as a full disk: it is asked again every few seconds. An open update
-    /// is declined, for the others do not wait.
+    /// A local problem, such as a full disk, prevented the check. It is retried every few seconds. An open update is
+    /// declined, so that other subscribers do not have to wait.
     Hindered(String),
 }
 
@@ -48,8 +58,8 @@ impl From<Result<(), String>> for Verdict {
 }
 
 impl Verdict {
-    /// The error: why it is not used now.
-    fn usable(self) -> Result<(), String> {
+    /// Returns the reason as an error if the state cannot be used now.
+    fn into_result(self) -> Result<(), String> {
         match self {
             Verdict::Good => Ok(()),
             Verdict::Refused(why) | Verdict::Hindered(why) => Err(why),
@@ -57,19 +67,19 @@ impl Verdict {
     }
 }
 
-/// Asks the application.
+/// The application's check of a state.
 pub type Check = Box<dyn Fn(&Values) -> Verdict + Send>;
 
-/// How often it is noted in the cache that nothing is new.
-const NOTE_EVERY: Duration = Duration::from_secs(60);
+/// How often to record in the cache that the state is still current.
+const FRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a stream is heard no more.
+/// The reason why the keeper abandons a stream.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// What it tells cannot be taken: another server may do better.
+    /// The stream's messages are invalid or cannot be stored. Another server may work.
     Failed(String),
-    /// Not all that it told was taken: another stream tells what is new since the newest state that is here.
-    Anew,
+    /// Some messages were skipped. A new stream resends the changes since the newest local state.
+    Resubscribe,
 }
 
 impl From<String> for Stop {
@@ -78,28 +88,33 @@ impl From<String> for Stop {
     }
 }
 
-/// What the stream tells.
+/// An event for the keeper, usually from the stream.
 pub enum StreamEvent {
-    /// A stream begins. What there is goes to `reply`; `broken` is told why it cannot go on.
-    Begin {
+    /// A new stream is starting. The keeper sends its position to `reply`, and later sends to `stop` if it abandons the
+    /// stream.
+    Connecting {
         reply: oneshot::Sender<Option<Has>>,
-        broken: oneshot::Sender<Stop>,
-        /// To the server, behind the first message.
-        say: mpsc::Sender<Say>,
+        stop: oneshot::Sender<Stop>,
+        /// Messages to the server, which are sent after the first one.
+        outbox: mpsc::Sender<Say>,
     },
+    /// The server has accepted the stream, and names its cluster and namespace.
     Begun(Begun),
+    /// A part of a newer state.
     Update(Update),
+    /// An open update.
     Offer(Offer),
+    /// The outcome of an open update.
     Settled(Settled),
-    /// Of a large file that was asked for.
+    /// A part of a requested large file.
     FilePart(FilePart),
-    /// Nothing else is new up to there; the time since when that was so.
-    Standing {
+    /// Nothing else has changed up to `through`. `fresh` is the time at which that position was current.
+    Progress {
         through: LogPosition,
         fresh: Option<Instant>,
     },
-    /// What the application was kept from looking at may be looked at now.
-    Again,
+    /// Retry a check that a local problem prevented.
+    Recheck,
 }
 
 pub struct Keeper {
@@ -109,24 +124,25 @@ pub struct Keeper {
     store: Store,
     files: Files,
     fetching: Fetching,
-    /// The state that is held back is not on the branch of the one before.
-    cut_off: bool,
-    /// Newer states were told on this stream, and not taken.
-    left_out: bool,
+    /// Whether the server reported that the previous state is no longer in its log, because a forced promotion
+    /// discarded that part of the log. Cleared when the incoming state is complete.
+    is_forked: bool,
+    /// Whether newer states arrived on this stream and were skipped.
+    skipped: bool,
     check: Option<Check>,
-    /// The application could not look at the newest state.
-    hindered: bool,
-    /// Of a relay.
+    /// Whether a local problem prevented the check of the newest state.
+    check_blocked: bool,
+    /// The callbacks of a relay, if this is a relay's subscription.
     relaying: Option<Arc<dyn Relaying>>,
     status: Arc<watch::Sender<Status>>,
-    /// Of the stream that is heard.
-    broken: Option<oneshot::Sender<Stop>>,
-    /// When it was noted in the cache how fresh it is.
-    noted: Option<Instant>,
+    /// Stops the current stream. `None` if there is none, or it was abandoned.
+    stop: Option<oneshot::Sender<Stop>>,
+    /// The time at which the state's freshness was last recorded in the cache.
+    fresh_recorded: Option<Instant>,
 }
 
 impl Keeper {
-    /// `opened`: the cache, if there is one.
+    /// `opened` is the cache, if there is one.
     pub fn new(
         namespace: &str,
         scope: Scope,
@@ -147,14 +163,14 @@ impl Keeper {
             store,
             files: files.unwrap_or_default(),
             fetching: Fetching::default(),
-            cut_off: false,
-            left_out: false,
+            is_forked: false,
+            skipped: false,
             check,
-            hindered: false,
+            check_blocked: false,
             relaying,
             status,
-            broken: None,
-            noted: None,
+            stop: None,
+            fresh_recorded: None,
         };
         let fresh = FreshAt {
             instant: None,
@@ -169,52 +185,56 @@ impl Keeper {
         keeper
     }
 
-    /// Until nobody tells anything any more.
-    pub fn run(mut self, mut told: mpsc::Receiver<StreamEvent>) {
-        // What lacks a file is tried when that is here.
-        let again = match self.files.all_whole() {
+    /// Handles events until all senders are dropped.
+    pub fn run(mut self, mut events: mpsc::Receiver<StreamEvent>) {
+        // A state with a missing file is checked once the file is downloaded.
+        let recheck = match self.files.all_whole() {
             true => self.machine.try_again(),
             false => None,
         };
-        if let Err(why) = self.carry_out(again) {
-            self.give_up(why.into());
+        if let Err(why) = self.run_actions(recheck) {
+            self.stop_stream(why.into());
         }
-        self.tell(false);
-        while let Some(told) = told.blocking_recv() {
-            if let Err(why) = self.take(told) {
-                self.give_up(why);
+        self.publish_status(false);
+        while let Some(event) = events.blocking_recv() {
+            if let Err(why) = self.on_event(event) {
+                self.stop_stream(why);
             }
         }
-        self.note_fresh();
+        self.record_fresh();
     }
 
-    fn give_up(&mut self, why: Stop) {
-        if let Some(broken) = self.broken.take() {
-            let _ = broken.send(why);
+    fn stop_stream(&mut self, why: Stop) {
+        if let Some(stop) = self.stop.take() {
+            let _ = stop.send(why);
         }
     }
 
-    fn take(&mut self, told: StreamEvent) -> Result<(), Stop> {
-        match told {
-            StreamEvent::Begin { reply, broken, say } => {
+    fn on_event(&mut self, event: StreamEvent) -> Result<(), Stop> {
+        match event {
+            StreamEvent::Connecting {
+                reply,
+                stop,
+                outbox,
+            } => {
                 self.machine.disconnected();
-                // What is still open is offered again.
-                self.status.send_modify(|status| status.answers.clear());
-                self.store.forget().map_err(cache_failed)?;
-                self.broken = Some(broken);
-                self.fetching.begin(say.clone());
-                (self.cut_off, self.left_out) = (false, false);
+                // The new stream offers all open updates again.
+                self.status.send_modify(|status| status.votes.clear());
+                self.store.rollback().map_err(cache_error)?;
+                self.stop = Some(stop);
+                self.fetching.restart(outbox.clone());
+                (self.is_forked, self.skipped) = (false, false);
                 if let Some(relaying) = &self.relaying {
-                    relaying.begins(say);
+                    relaying.begins(outbox);
                 }
-                let _ = reply.send(self.has());
+                let _ = reply.send(self.resume_point());
                 Ok(())
             }
-            StreamEvent::Again => Ok(self.look_again()?),
-            // Of a stream that was given up.
-            _ if self.broken.is_none() => Ok(()),
+            StreamEvent::Recheck => Ok(self.recheck()?),
+            // Ignore the remaining events of an abandoned stream.
+            _ if self.stop.is_none() => Ok(()),
             StreamEvent::Update(_) | StreamEvent::Offer(_) | StreamEvent::Settled(_)
-                if self.finishes_first() =>
+                if self.skip_if_overdue() =>
             {
                 Ok(())
             }
@@ -223,30 +243,30 @@ impl Keeper {
                     relaying.begun(&begun)?;
                 }
                 let (cluster, id) = (begun.cluster_id, begun.namespace_id);
-                let begun = self.store.begin(&self.namespace, cluster, id);
-                Ok(begun.map_err(cache_failed)?)
+                let bound = self.store.bind(&self.namespace, cluster, id);
+                Ok(bound.map_err(cache_error)?)
             }
-            StreamEvent::Update(update) => self.update(update),
+            StreamEvent::Update(update) => self.on_update(update),
             StreamEvent::Offer(offer) => {
                 self.fetching.queue(offer)?;
-                self.go_on()
+                self.process_waiting()
             }
-            StreamEvent::Settled(settled) => self.settled(&settled),
-            StreamEvent::FilePart(part) => self.file_part(&part),
-            StreamEvent::Standing { through, fresh } => {
-                self.stands(through, fresh);
-                self.hopes()?;
-                self.go_on()?;
-                // The application may have let go of old values.
+            StreamEvent::Settled(settled) => self.on_settled(&settled),
+            StreamEvent::FilePart(part) => self.on_file_part(&part),
+            StreamEvent::Progress { through, fresh } => {
+                self.on_progress(through, fresh);
+                self.resubscribe_if_stuck()?;
+                self.process_waiting()?;
+                // The application may have dropped old snapshots.
                 self.files.remove_unneeded();
                 Ok(())
             }
         }
     }
 
-    /// What a server needs to know to send only the rest.
-    fn has(&self) -> Option<Has> {
-        let (cluster_id, namespace_id) = self.store.of()?;
+    /// Returns the local position and scope, so that a server sends only the difference.
+    fn resume_point(&self) -> Option<Has> {
+        let (cluster_id, namespace_id) = self.store.ids()?;
         let (at, scope) = self.machine.has()?;
         Some(Has {
             cluster_id,
@@ -260,19 +280,19 @@ impl Keeper {
         Ok(self.store.put(object)?.with_file(&self.files))
     }
 
-    fn update(&mut self, update: Update) -> Result<(), Stop> {
+    fn on_update(&mut self, update: Update) -> Result<(), Stop> {
         if update.whole {
             self.fetching.clear_offers();
         }
         let mut objects = Vec::with_capacity(update.objects.len());
         for object in update.objects {
             let key = object.key.clone();
-            objects.push((key, self.put(object).map_err(cache_failed)?));
+            objects.push((key, self.put(object).map_err(cache_error)?));
         }
         if !objects.is_empty() {
-            self.fetching.try_again();
+            self.fetching.clear_failure();
         }
-        // Whether a file is missing shows when all of the state is there.
+        // Missing files are known only once all parts of the state have arrived.
         let is_held_back = !update.more && !self.files.all_whole();
         let part = Part {
             through: pair(update.through),
@@ -282,57 +302,58 @@ impl Keeper {
             whole: update.whole,
             more: update.more || is_held_back,
         };
-        self.cut_off |= update.cut_off;
-        let next = self.machine.told(part).map_err(|breach| breach.0)?;
-        self.carry_out(next)?;
+        self.is_forked |= update.cut_off;
+        // `told` passes the part to the machine, and fails if the server has violated the protocol.
+        let next = self.machine.told(part).map_err(|violation| violation.0)?;
+        self.run_actions(next)?;
         if is_held_back {
             self.machine.hold_back();
-            return self.go_on();
+            return self.process_waiting();
         }
         if update.more {
             return Ok(());
         }
-        self.is_there()?;
-        self.go_on()
+        self.on_state_complete()?;
+        self.process_waiting()
     }
 
-    /// All of a state came, and was checked.
-    fn is_there(&mut self) -> Result<(), Stop> {
-        self.fetching.waits_since = None;
-        // What was rejected is known before anybody takes the subscription to be in step.
-        let cut_off = std::mem::take(&mut self.cut_off);
-        self.tell(cut_off);
+    /// Finishes a state that was completely received and checked.
+    fn on_state_complete(&mut self) -> Result<(), Stop> {
+        self.fetching.waiting_since = None;
+        // Publish a rejection before `caught_up` is set, so that no reader sees the one without the other.
+        let is_forked = std::mem::take(&mut self.is_forked);
+        self.publish_status(is_forked);
         if !self.files.is_empty() {
             let objects = self.machine.saved().newest.objects.iter();
-            for file in objects.filter_map(|(_, kept)| kept.file()) {
+            for file in objects.filter_map(|(_, cached)| cached.file()) {
                 file.mark_used();
             }
         }
-        if self.left_out {
-            return Err(Stop::Anew);
+        if self.skipped {
+            return Err(Stop::Resubscribe);
         }
-        self.status.send_modify(|status| status.in_step = true);
-        self.rewrite_if_old()?;
+        self.status.send_modify(|status| status.caught_up = true);
+        self.rewrite_if_needed()?;
         self.files.remove_unneeded();
         Ok(())
     }
 
-    // ---- what the machine wants
+    // ---- the state machine's actions
 
-    fn carry_out(&mut self, mut next: Option<Action<Kept>>) -> Result<(), String> {
+    fn run_actions(&mut self, mut next: Option<Action<Kept>>) -> Result<(), String> {
         while let Some(action) = next {
             next = match action {
                 Action::Check(state) => {
-                    let verdict = self.ask(&Values::new(state, self.scope.clone()));
-                    self.hindered = matches!(verdict, Verdict::Hindered(_));
-                    Some(self.machine.checked(verdict.usable()))
+                    let verdict = self.run_check(&Values::new(state, self.scope.clone()));
+                    self.check_blocked = matches!(verdict, Verdict::Hindered(_));
+                    Some(self.machine.checked(verdict.into_result()))
                 }
-                Action::Keep(mark) => match self.store.mark(&mark) {
+                Action::Keep(mark) => match self.store.commit(&mark) {
                     Ok(()) => self.machine.kept(),
                     Err(error) => {
-                        let why = cache_failed(error);
-                        let refused = self.machine.not_kept(&why);
-                        Some(refused.ok_or(why)?)
+                        let why = cache_error(error);
+                        let vote = self.machine.not_kept(&why);
+                        Some(vote.ok_or(why)?)
                     }
                 },
                 Action::Show(state) => {
@@ -344,7 +365,7 @@ impl Keeper {
                     opened,
                     declined,
                 } => {
-                    self.answer(update, opened, declined)?;
+                    self.record_vote(update, opened, declined)?;
                     None
                 }
             };
@@ -352,7 +373,7 @@ impl Keeper {
         Ok(())
     }
 
-    fn ask(&self, values: &Values) -> Verdict {
+    fn run_check(&self, values: &Values) -> Verdict {
         let Some(check) = &self.check else {
             return Verdict::Good;
         };
@@ -360,30 +381,31 @@ impl Keeper {
         let panicked = |_| Verdict::Refused("the application's check panicked".to_string());
         match verdict.unwrap_or_else(panicked) {
             Verdict::Good => Verdict::Good,
-            Verdict::Refused(why) => Verdict::Refused(shortened(&why)),
-            Verdict::Hindered(why) => Verdict::Hindered(shortened(&why)),
+            Verdict::Refused(why) => Verdict::Refused(one_line(&why)),
+            Verdict::Hindered(why) => Verdict::Hindered(one_line(&why)),
         }
     }
 
-    /// Asks once more about the newest state, if the application could not look at it. As long as it cannot, nothing is written: the disk
-    /// may be full.
-    fn look_again(&mut self) -> Result<(), String> {
-        // One that could not be kept, either, is told again.
-        let is_kept = !self.machine.is_coming() && !self.machine.shows_newest();
-        if !self.hindered || !is_kept {
+    /// Repeats the check of the newest state if a local problem prevented it. Writes nothing while the problem lasts,
+    /// because the disk may be full.
+    fn recheck(&mut self) -> Result<(), String> {
+        // Only a state that is stored but not shown is checked again. If the state could not be stored either, the
+        // server sends it again.
+        let awaits_check = !self.machine.is_coming() && !self.machine.shows_newest();
+        if !self.check_blocked || !awaits_check {
             return Ok(());
         }
         let newest = self.machine.saved().newest.clone();
-        let verdict = self.ask(&Values::new(newest, self.scope.clone()));
+        let verdict = self.run_check(&Values::new(newest, self.scope.clone()));
         if matches!(verdict, Verdict::Hindered(_)) {
             return Ok(());
         }
-        self.hindered = false;
+        self.check_blocked = false;
         if self.machine.try_again().is_some() {
-            let next = self.machine.checked(verdict.usable());
-            self.carry_out(Some(next))?;
+            let next = self.machine.checked(verdict.into_result());
+            self.run_actions(Some(next))?;
         }
-        self.tell(false);
+        self.publish_status(false);
         Ok(())
     }
 
@@ -391,15 +413,16 @@ impl Keeper {
         let values = Values::new(state, self.scope.clone());
         self.status.send_modify(|status| {
             status.values = Some(values);
-            status.shown += 1;
+            status.generation += 1;
         });
     }
 
-    // ---- how it stands
+    // ---- status
 
-    fn stands(&mut self, through: LogPosition, fresh: Option<Instant>) {
-        // A newer state may be told and not be here.
+    fn on_progress(&mut self, through: LogPosition, fresh: Option<Instant>) {
+        // The local state is not current while a newer one is partly received or held back (`is_coming`).
         let fresh = fresh.filter(|_| !self.machine.is_coming());
+        // `passed` advances the machine's position, because nothing has changed up to `through`.
         self.machine.passed(through);
         if let (Some(relaying), Some(fresh)) = (&self.relaying, fresh) {
             relaying.fresh(fresh);
@@ -408,63 +431,66 @@ impl Keeper {
             let fresh = Some(FreshAt::new(fresh));
             self.status.send_modify(|status| status.fresh = fresh);
         }
-        self.tell(false);
-        // A relay is not to be behind its subscribers after a start.
-        let is_due = |noted: Instant| self.relaying.is_some() || noted.elapsed() >= NOTE_EVERY;
-        if self.noted.is_none_or(is_due) {
-            self.note_fresh();
+        self.publish_status(false);
+        // A relay records every position, so that it is not behind its subscribers after a restart.
+        let is_due =
+            |recorded: Instant| self.relaying.is_some() || recorded.elapsed() >= FRESH_INTERVAL;
+        if self.fresh_recorded.is_none_or(is_due) {
+            self.record_fresh();
         }
     }
 
-    /// What the handle, the next report and a relay say.
-    fn tell(&self, cut_off: bool) {
+    /// Publishes the machine's state to the handle, the next report and the relay.
+    fn publish_status(&self, is_forked: bool) {
         let machine = &self.machine;
-        let came = machine.saved().scope.is_some();
-        if let Some(relaying) = self.relaying.as_ref().filter(|_| came) {
-            relaying.has(machine.saved(), cut_off);
+        let has_state = machine.saved().scope.is_some();
+        if let Some(relaying) = self.relaying.as_ref().filter(|_| has_state) {
+            // `has` notifies the relay of the cache's contents.
+            relaying.has(machine.saved(), is_forked);
         }
-        let (newest, unused) = (machine.saved().newest.at, machine.rejected());
-        let unused = unused.map(str::to_string);
-        let (rejected, hindered) = match self.hindered {
-            true => (None, unused),
-            false => (unused, None),
+        let (newest, reason) = (machine.saved().newest.at, machine.rejected());
+        let reason = reason.map(str::to_string);
+        let (rejected, hindered) = match self.check_blocked {
+            true => (None, reason),
+            false => (reason, None),
         };
-        let shown = machine.shown().map(|state| state.at);
+        let shown_at = machine.shown().map(|state| state.at);
         self.status.send_if_modified(|status| {
-            if let (Some(values), Some(at)) = (&mut status.values, shown) {
-                values.passed(at);
+            if let (Some(values), Some(at)) = (&mut status.values, shown_at) {
+                values.set_version(at);
             }
             let changed = status.newest != newest
-                || (&status.rejected, &status.hindered) != (&rejected, &hindered);
+                || (&status.rejected, &status.check_error) != (&rejected, &hindered);
             status.newest = newest;
-            (status.rejected, status.hindered) = (rejected, hindered);
+            (status.rejected, status.check_error) = (rejected, hindered);
             changed
         });
     }
 
-    /// How old the state is has to be known after a start, too.
-    fn note_fresh(&mut self) {
+    /// Records the state's freshness in the cache, so that its age is known after a restart.
+    fn record_fresh(&mut self) {
         let fresh = self.status.borrow().fresh;
         if let (Some(fresh), true) = (fresh, self.machine.shows_newest()) {
-            self.noted = Some(Instant::now());
+            self.fresh_recorded = Some(Instant::now());
             let at = self.machine.saved().newest.at;
-            // Without the note the state only seems older than it is.
-            let _ = self.store.fresh(fresh.unix_ms, at);
+            // If this fails, the state only appears older than it is.
+            let _ = self.store.record_fresh(fresh.unix_ms, at);
         }
     }
 
-    fn rewrite_if_old(&mut self) -> Result<(), String> {
+    fn rewrite_if_needed(&mut self) -> Result<(), String> {
         let Store::Folder(cache) = &mut self.store else {
             return Ok(());
         };
-        // What was put for a state that is still coming would not be in the new file.
-        if !cache.is_old() || self.machine.is_coming() {
+        // A rewrite would lose the objects of a partly received state.
+        if !cache.needs_rewrite() || self.machine.is_coming() {
             return Ok(());
         }
         let fresh_ms = self.status.borrow().fresh.map_or(0, |fresh| fresh.unix_ms);
         let accepted: Vec<_> = self.machine.accepted().cloned().collect();
-        let moved = cache.rewrite(self.machine.saved(), &accepted, fresh_ms);
-        let (saved, accepted) = moved.map_err(cache_failed)?;
+        let rewritten = cache.rewrite(self.machine.saved(), &accepted, fresh_ms);
+        let (saved, accepted) = rewritten.map_err(cache_error)?;
+        // The objects now have other offsets, so the machine needs the new handles.
         self.machine.moved(saved, accepted);
         if let Some(state) = self.machine.shown() {
             let values = Values::new(state.clone(), self.scope.clone());
@@ -477,12 +503,12 @@ impl Keeper {
     }
 }
 
-fn cache_failed(error: io::Error) -> String {
+fn cache_error(error: io::Error) -> String {
     format!("the cache cannot be written: {error}")
 }
 
-/// In one line, as it is sent and shown.
-fn shortened(why: &str) -> String {
+/// Reduces a reason to one line of limited length, for reports and display.
+fn one_line(why: &str) -> String {
     let mut line = why.split_whitespace().collect::<Vec<_>>().join(" ");
     if line.len() > REFUSAL_BYTES_MAX {
         let end = (0..=REFUSAL_BYTES_MAX)
@@ -503,54 +529,58 @@ mod tests {
     use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
     #[test]
-    fn an_application_that_could_not_look_is_asked_again_and_has_refused_nothing() {
+    fn a_hindered_check_is_retried_and_is_not_a_rejection() {
         const VERDICTS: [Verdict; 3] = [
             Verdict::Hindered(String::new()),
             Verdict::Refused(String::new()),
             Verdict::Good,
         ];
-        let says = Arc::new(AtomicU8::new(0));
-        let said = says.clone();
+        let verdict = Arc::new(AtomicU8::new(0));
+        let current = verdict.clone();
         let status = Arc::new(watch::Sender::new(Status::default()));
         let mut keeper = Keeper::new(
             "config",
             Scope::new([Bytes::new()]).unwrap(),
             None,
             Some(Box::new(move |_| {
-                VERDICTS[said.load(SeqCst) as usize].clone()
+                VERDICTS[current.load(SeqCst) as usize].clone()
             })),
             None,
             status.clone(),
         );
         let (reply, _has) = oneshot::channel();
-        let (broken, _why) = oneshot::channel();
-        let (say, _said) = mpsc::channel(9);
+        let (stop, _why) = oneshot::channel();
+        let (outbox, _sent) = mpsc::channel(9);
         let update = Update {
             through: Some(wire_pair(LogPosition::new(1, 1))),
             whole: true,
             ..Update::default()
         };
-        for told in [
-            StreamEvent::Begin { reply, broken, say },
+        for event in [
+            StreamEvent::Connecting {
+                reply,
+                stop,
+                outbox,
+            },
             StreamEvent::Begun(Begun::default()),
             StreamEvent::Update(update),
-            StreamEvent::Again,
+            StreamEvent::Recheck,
         ] {
-            keeper.take(told).unwrap();
+            keeper.on_event(event).unwrap();
         }
-        let stands = || {
+        let flags = || {
             let status = status.borrow();
-            let (rejected, hindered) = (status.rejected.is_some(), status.hindered.is_some());
+            let (rejected, hindered) = (status.rejected.is_some(), status.check_error.is_some());
             (rejected, hindered, status.values.is_some())
         };
-        assert_eq!(stands(), (false, true, false));
-        says.store(1, SeqCst);
-        keeper.take(StreamEvent::Again).unwrap();
-        assert_eq!(stands(), (true, false, false));
-        // That was a verdict: only a newer state is looked at.
-        says.store(2, SeqCst);
-        keeper.take(StreamEvent::Again).unwrap();
-        assert_eq!(stands(), (true, false, false));
+        assert_eq!(flags(), (false, true, false));
+        verdict.store(1, SeqCst);
+        keeper.on_event(StreamEvent::Recheck).unwrap();
+        assert_eq!(flags(), (true, false, false));
+        // A refusal is final: only a newer state is checked.
+        verdict.store(2, SeqCst);
+        keeper.on_event(StreamEvent::Recheck).unwrap();
+        assert_eq!(flags(), (true, false, false));
         let newer = Update {
             through: Some(wire_pair(LogPosition::new(1, 2))),
             objects: vec![v1::Object {
@@ -559,19 +589,19 @@ mod tests {
             }],
             ..Update::default()
         };
-        says.store(0, SeqCst);
-        keeper.take(StreamEvent::Update(newer)).unwrap();
-        says.store(2, SeqCst);
-        keeper.take(StreamEvent::Again).unwrap();
-        assert_eq!(stands(), (false, false, true));
+        verdict.store(0, SeqCst);
+        keeper.on_event(StreamEvent::Update(newer)).unwrap();
+        verdict.store(2, SeqCst);
+        keeper.on_event(StreamEvent::Recheck).unwrap();
+        assert_eq!(flags(), (false, false, true));
     }
 
     #[test]
-    fn after_damage_no_start_shows_what_may_be_old() {
-        let folder = tempfile::tempdir().unwrap();
-        let objects = folder.path().join("objects");
+    fn after_corruption_no_start_shows_a_possibly_stale_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let objects = dir.path().join("objects");
         let scope = Scope::new([Bytes::new()]).unwrap();
-        let open = || Cache::open(folder.path(), "config").unwrap();
+        let open = || Cache::open(dir.path(), "config").unwrap();
         let shown = || {
             let status = Arc::new(watch::Sender::new(Status::default()));
             let keeper = Keeper::new(
@@ -582,14 +612,14 @@ mod tests {
                 None,
                 status.clone(),
             );
-            // Nobody tells anything: no server answers.
-            let (_, told) = mpsc::channel(1);
-            keeper.run(told);
+            // No events arrive, as if no server responded.
+            let (_, events) = mpsc::channel(1);
+            keeper.run(events);
             let values = status.borrow().values.clone();
             values.map(|values| values.version())
         };
         let mut cache = open().cache;
-        cache.begin("config", &vec![3; 16].into(), 9).unwrap();
+        cache.bind("config", &vec![3; 16].into(), 9).unwrap();
         let mut ends = Vec::new();
         for version in 1..=2 {
             let at = LogPosition::new(1, version);
@@ -606,7 +636,7 @@ mod tests {
                 removed: Vec::new(),
                 shown: true,
             };
-            cache.mark(&mark).unwrap();
+            cache.commit(&mark).unwrap();
             ends.push(fs::metadata(&objects).unwrap().len());
         }
         drop(cache);

@@ -1,4 +1,5 @@
-//! An object as a subscriber has it: in memory, or, if it is large, in the cache's file. One that names a large file holds that, too.
+//! An object as a subscriber stores it: in memory, or in the cache file if it is large. An object that refers to a
+//! large file also holds a handle to that file.
 
 use super::entries;
 use super::files::{Content, Files};
@@ -11,15 +12,15 @@ use std::sync::Arc;
 use understudy_proto::v1::cache_entry::Kind;
 use understudy_proto::{LogPosition, v1};
 
-/// Larger entries stay on the disk.
+/// Larger entries stay on disk.
 const IN_MEMORY_BYTES_MAX: usize = 64 * 1024;
 
-/// One object. Clones share it.
+/// One stored object. Clones share it.
 #[derive(Clone, Debug)]
 pub enum Kept {
-    /// With the large file that it names.
+    /// In memory, with the large file that it refers to.
     Here(Arc<Object>, Option<Arc<Content>>),
-    /// As an entry of that file.
+    /// An entry of the cache file. `pair` is the log position of the object's last write.
     OnDisk {
         file: Arc<File>,
         at: u64,
@@ -29,7 +30,7 @@ pub enum Kept {
 }
 
 impl Kept {
-    /// The object is, or will be, such an entry of the file.
+    /// Wraps an object whose entry is, or will be, at offset `at` of the cache file.
     pub fn new(object: v1::Object, file: &Arc<File>, at: u64, length: usize) -> Kept {
         match length > IN_MEMORY_BYTES_MAX {
             true => Kept::OnDisk {
@@ -42,12 +43,12 @@ impl Kept {
         }
     }
 
-    /// Of a subscriber without a cache.
+    /// Wraps an object that stays in memory regardless of its size.
     pub fn in_memory(object: v1::Object) -> Kept {
         Kept::Here(Arc::new(Object::from(object)), None)
     }
 
-    /// With the large file that it names, if it does.
+    /// Attaches the large file that the object refers to, if any.
     pub fn with_file(self, files: &Files) -> Kept {
         match self {
             Kept::Here(object, None) => {
@@ -58,7 +59,7 @@ impl Kept {
         }
     }
 
-    /// The same, of the same object that is kept elsewhere.
+    /// Attaches the large file of `other`, which is the same object stored elsewhere.
     pub fn with_file_of(self, other: &Kept) -> Kept {
         match self {
             Kept::Here(object, None) => Kept::Here(object, other.file().cloned()),
@@ -66,7 +67,7 @@ impl Kept {
         }
     }
 
-    /// The large file that it names.
+    /// Returns the large file that the object refers to.
     pub fn file(&self) -> Option<&Arc<Content>> {
         match self {
             Kept::Here(_, file) => file.as_ref(),
@@ -74,19 +75,21 @@ impl Kept {
         }
     }
 
-    /// Whether it names a large file of which something is missing.
+    /// Whether the object refers to a large file that is incomplete.
     pub fn lacks_file(&self) -> bool {
         self.file().is_some_and(|file| !file.is_whole())
     }
 
-    /// What an open update would make of an object: as that is when the update took effect with this record.
+    /// Returns this object with `record` as the log position of its last write. This is for the objects of an open
+    /// update (a write that waits for the subscribers' consent), whose position is known only when the update takes
+    /// effect.
     pub fn written_by(&self, record: LogPosition) -> Kept {
         match self {
             Kept::Here(object, file) => {
                 if let Some(file) = file {
                     file.mark_used();
                 }
-                Kept::Here(Arc::new(written_by(object, record)), file.clone())
+                Kept::Here(Arc::new(with_position(object, record)), file.clone())
             }
             Kept::OnDisk {
                 file, at, length, ..
@@ -99,7 +102,7 @@ impl Kept {
         }
     }
 
-    /// The record that wrote it last.
+    /// Returns the log position of the object's last write.
     pub fn pair(&self) -> LogPosition {
         match self {
             Kept::Here(object, _) => object.pair,
@@ -107,28 +110,28 @@ impl Kept {
         }
     }
 
-    /// How long its entry is, about.
+    /// Returns the approximate size of the object's entry.
     pub fn bytes(&self) -> u64 {
-        let value = |value: &Value| match value {
+        let value_len = |value_len: &Value| match value_len {
             Value::Data(data) => data.len(),
             Value::Counter(_) => 8,
         };
         match self {
             Kept::Here(object, _) => {
                 let components = object.components.iter();
-                let bytes = components.map(|it| 32 + it.name.len() + value(&it.value));
+                let bytes = components.map(|it| 32 + it.name.len() + value_len(&it.value));
                 32 + bytes.sum::<usize>() as u64
             }
             Kept::OnDisk { length, .. } => *length as u64,
         }
     }
 
-    /// Whether both are the same version of an object of one key.
+    /// Whether both are the same version. The caller ensures that the keys are equal.
     pub fn same(&self, other: &Kept) -> bool {
         self.pair() == other.pair()
     }
 
-    /// Reads it from the disk if need be.
+    /// Returns the object, and reads it from disk if necessary.
     pub fn load(&self) -> io::Result<Arc<Object>> {
         match self {
             Kept::Here(object, _) => Ok(object.clone()),
@@ -141,17 +144,18 @@ impl Kept {
                 let mut entry = vec![0; *length];
                 file.read_exact_at(&mut entry, *at)?;
                 let Some(Kind::Object(object)) = entries::decode_in_place(entry) else {
-                    return Err(io::Error::other("the cache is damaged there"));
+                    return Err(io::Error::other("the object's cache entry is damaged"));
                 };
                 let object = Object::from(object);
                 Ok(Arc::new(match object.pair == *pair {
                     true => object,
-                    false => written_by(&object, *pair),
+                    false => with_position(&object, *pair),
                 }))
             }
         }
     }
 
+    /// Loads the object and converts it to its protobuf message.
     pub fn wire(&self) -> io::Result<v1::Object> {
         let object = self.load()?;
         let components = object.components.iter().map(|component| v1::Component {
@@ -170,7 +174,7 @@ impl Kept {
     }
 }
 
-fn written_by(object: &Object, record: LogPosition) -> Object {
+fn with_position(object: &Object, record: LogPosition) -> Object {
     let mut object = object.clone();
     object.pair = record;
     for component in &mut object.components {

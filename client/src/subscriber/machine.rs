@@ -1,7 +1,6 @@
-//! What a subscriber does with what servers tell it, and in which order: without clock, disk and network, so that the simulator runs it
-//! too.
+//! The subscriber's state machine. It uses no clock, disk or network, so the simulator runs it too.
 //!
-//! Whoever drives it carries out one [`Action`] at a time, and says when it is done:
+//! The driver runs one [`Action`] at a time, and reports when it is done:
 //!
 //! ```text
 //! a newer state   told    -> Check -> checked -> Keep -> kept -> Show
@@ -9,53 +8,60 @@
 //! it took effect  settled -> Keep  -> kept    -> Show
 //! ```
 //!
-//! So nothing is shown that the application rejected, or that is open; and nothing is accepted that is not on the disk. An update that
-//! took effect is checked once more when something else changed since it was accepted.
+//! The inputs are `told` (a part of a newer state has arrived), `offered` (an open update has arrived) and `settled`
+//! (its outcome has arrived). A *state* is the set of subscribed objects at one log position. To *keep* is to make
+//! durable, and to *show* a state is to hand it to the application. An *open* update is a write that waits for the
+//! subscribers' consent, and is *taken* if it takes effect. A `Breach` is a protocol violation by the server.
+//!
+//! A rejected state or an open update is therefore never shown, and an update is accepted only once it is on disk. An
+//! update that took effect is checked again if anything else has changed since it was accepted.
 
 mod coming;
 mod states;
 
 use bytes::Bytes;
-use coming::Coming;
+use coming::Incoming;
 pub use states::{Action, Breach, Mark, Offer, Part, Saved, State};
 use understudy_proto::limits::OPEN_UPDATES_MAX;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, RequestId};
 
-/// One subscriber.
+/// The state machine of one subscriber.
 #[derive(Debug)]
 pub struct Machine<V> {
-    /// What is wanted.
+    /// The configured scope.
     scope: Scope,
     saved: Saved<V>,
-    /// What came of a state whose last part is still missing.
-    coming: Option<Coming<V>>,
-    /// Open updates that are kept and were accepted, at most `OPEN_UPDATES_MAX`.
+    /// A newer state that is partly received or held back.
+    incoming: Option<Incoming<V>>,
+    /// The open updates that are durable and accepted, at most `OPEN_UPDATES_MAX`.
     accepted: Vec<Accepted<V>>,
     step: Step<V>,
-    /// Why the newest state is not shown.
+    /// The reason why the newest state is not shown.
     rejected: Option<String>,
-    /// A server listed an object as unchanged that the saved state lacks.
+    /// Whether a server listed an object as unchanged that the saved state lacks.
     is_incomplete: bool,
 }
 
 #[derive(Debug)]
 struct Accepted<V> {
     offer: Offer<V>,
-    /// The newest state is still the one with which it was checked.
+    /// Whether the newest state is still the one that the update was checked against.
     is_checked: bool,
 }
 
-/// What the driver does at the moment.
+/// The action that the driver is running.
 #[derive(Debug)]
 enum Step<V> {
     Idle,
-    Checking(Candidate<V>),
-    Keeping(Candidate<V>),
+    Checking(Pending<V>),
+    Persisting(Pending<V>),
 }
 
+/// The state or update that is being checked or made durable. `put` is the number of objects received for it, and
+/// `shown` is whether the application has accepted it.
 #[derive(Debug)]
-enum Candidate<V> {
+enum Pending<V> {
     State {
         state: State<V>,
         scope: Scope,
@@ -74,14 +80,18 @@ enum Candidate<V> {
 impl<V: Clone> Machine<V> {
     pub fn new(scope: Scope, saved: Saved<V>) -> Machine<V> {
         let mut saved = saved;
-        if !saved.scope.as_ref().is_some_and(|had| had.covers(&scope)) {
-            // The application would miss what it never had.
+        if !saved
+            .scope
+            .as_ref()
+            .is_some_and(|saved_scope| saved_scope.covers(&scope))
+        {
+            // The saved state lacks a part of the configured scope, so the application must not use it.
             saved.shown = None;
         }
         Machine {
             scope,
             saved,
-            coming: None,
+            incoming: None,
             accepted: Vec::new(),
             step: Step::Idle,
             rejected: None,
@@ -89,7 +99,7 @@ impl<V: Clone> Machine<V> {
         }
     }
 
-    /// What is kept.
+    /// Returns the durable state.
     pub fn saved(&self) -> &Saved<V> {
         &self.saved
     }
@@ -110,17 +120,17 @@ impl<V: Clone> Machine<V> {
         self.saved.shown.as_ref()
     }
 
-    /// Why the newest state is not shown.
+    /// Returns the reason why the newest state is not shown.
     pub fn rejected(&self) -> Option<&str> {
         self.rejected.as_deref()
     }
 
-    /// Whether the application has the newest state that came.
+    /// Whether the application uses the newest received state.
     pub fn shows_newest(&self) -> bool {
         self.saved.shows_newest()
     }
 
-    /// After a start: a state that was rejected may suit the application of today.
+    /// Checks a rejected state again, such as after a restart with an application that may now accept it.
     pub fn try_again(&mut self) -> Option<Action<V>> {
         let scope = self.saved.scope.clone()?;
         if !scope.covers(&self.scope) || self.shows_newest() {
@@ -129,23 +139,24 @@ impl<V: Clone> Machine<V> {
         Some(self.check(self.saved.newest.clone(), scope, 0, Vec::new()))
     }
 
-    /// The stream ended: what came in part is worth nothing, and what is open is offered again.
+    /// Handles the end of a stream. Drops a partly received state and the open updates, which the next stream offers
+    /// again.
     pub fn disconnected(&mut self) {
-        self.coming = None;
+        self.incoming = None;
         self.accepted.clear();
     }
 
-    /// The open updates that are kept, and were accepted.
+    /// Returns the open updates that are durable and accepted.
     pub fn accepted(&self) -> impl Iterator<Item = &Offer<V>> {
         self.accepted.iter().map(|accepted| &accepted.offer)
     }
 
-    /// Up to there nothing changed that was not told.
+    /// Advances the position to `through`, up to which the server has sent all changes.
     pub fn passed(&mut self, through: LogPosition) {
         self.assert_idle();
         // The stream says nothing about keys outside its scope, which a state of another scope may have.
         let is_same_scope = self.saved.scope.as_ref() == Some(&self.scope);
-        if self.coming.is_some() || !is_same_scope || through <= self.saved.newest.at {
+        if self.incoming.is_some() || !is_same_scope || through <= self.saved.newest.at {
             return;
         }
         let shows_newest = self.shows_newest();
@@ -155,81 +166,92 @@ impl<V: Clone> Machine<V> {
         }
     }
 
-    /// A part of a newer state came.
+    /// Handles a received part of a newer state.
     pub fn told(&mut self, part: Part<V>) -> Result<Option<Action<V>>, Breach> {
         self.assert_idle();
-        let coming = self.coming.as_ref();
-        let before = coming.map_or(self.saved.newest.at, |coming| coming.state.at);
-        if part.through < before {
-            let why = format!("state {} came after {before}", part.through);
+        let incoming = self.incoming.as_ref();
+        let last_at = incoming.map_or(self.saved.newest.at, |incoming| incoming.state.at);
+        if part.through < last_at {
+            let why = format!(
+                "received state {} after the newer state {last_at}",
+                part.through
+            );
             return Err(Breach(why));
         }
         if !part.whole && self.saved.scope.as_ref() != Some(&self.scope) {
-            return Err(Breach("changes came before the whole state".to_string()));
+            return Err(Breach("received a delta before a full state".to_string()));
         }
-        let mut coming = match self.coming.take() {
-            Some(coming) if !coming.is_held_back => coming,
+        let mut incoming = match self.incoming.take() {
+            Some(incoming) if !incoming.is_held_back => incoming,
             held_back => {
                 if part.whole {
-                    // What is open is offered again behind it.
+                    // The server offers the open updates again after a full state.
                     self.accepted.clear();
                 }
-                Coming::behind(held_back, &part, &self.saved.newest)
+                Incoming::new(held_back, &part, &self.saved.newest)
             }
         };
         let more = part.more;
-        self.is_incomplete |= coming.lacks_any(&part.unchanged);
-        coming.add(part)?;
+        self.is_incomplete |= incoming.lacks_any(&part.unchanged);
+        incoming.add(part)?;
         if more {
-            self.coming = Some(coming);
+            self.incoming = Some(incoming);
             return Ok(None);
         }
-        Ok(self.came(coming))
+        Ok(self.on_complete(incoming))
     }
 
-    /// The state that came last, of which no part said that it was the last one, is all there, but is not to be used before
-    /// [`Machine::release`]. If another state comes first, this one is no more than a part of it.
+    /// Holds back the incoming state until [`Machine::release`]. The state must be complete, and its last part must
+    /// have been passed with `more` set. If another state arrives first, the two are merged.
     pub fn hold_back(&mut self) {
-        if let Some(coming) = &mut self.coming {
-            coming.is_held_back = true;
+        if let Some(incoming) = &mut self.incoming {
+            incoming.is_held_back = true;
         }
     }
 
-    /// Something of a state came that is not kept yet.
+    /// Whether a state is partly received or held back, and so not durable yet.
     pub fn is_coming(&self) -> bool {
-        self.coming.is_some()
+        self.incoming.is_some()
     }
 
-    /// Parts of a state came, and more follow.
+    /// Whether further parts of a state are expected.
     pub fn is_in_parts(&self) -> bool {
-        let coming = self.coming.as_ref();
-        coming.is_some_and(|coming| !coming.is_held_back)
+        let incoming = self.incoming.as_ref();
+        incoming.is_some_and(|incoming| !incoming.is_held_back)
     }
 
-    /// The state that is held back.
+    /// Returns the state that is held back.
     pub fn held_back(&self) -> Option<&State<V>> {
-        let coming = self.coming.as_ref().filter(|coming| coming.is_held_back);
-        coming.map(|coming| &coming.state)
+        let incoming = self
+            .incoming
+            .as_ref()
+            .filter(|incoming| incoming.is_held_back);
+        incoming.map(|incoming| &incoming.state)
     }
 
-    /// Nothing has to be waited for any more.
+    /// Releases the held-back state for its check.
     pub fn release(&mut self) -> Option<Action<V>> {
         self.assert_idle();
-        let coming = self.coming.take_if(|coming| coming.is_held_back)?;
-        self.came(coming)
+        let incoming = self.incoming.take_if(|incoming| incoming.is_held_back)?;
+        self.on_complete(incoming)
     }
 
-    /// The last part is there.
-    fn came(&mut self, coming: Coming<V>) -> Option<Action<V>> {
+    /// Handles a completely received state.
+    fn on_complete(&mut self, incoming: Incoming<V>) -> Option<Action<V>> {
         self.is_incomplete = false;
-        let removed = coming.removed(&self.saved.newest);
-        let same = coming.put == 0 && removed.is_empty();
-        let judged = self.shows_newest() || self.rejected.is_some();
-        if same && judged && self.saved.scope.as_ref() == Some(&self.scope) {
-            self.passed(coming.state.at);
+        let removed = incoming.removed(&self.saved.newest);
+        let is_unchanged = incoming.put_count == 0 && removed.is_empty();
+        let is_checked = self.shows_newest() || self.rejected.is_some();
+        if is_unchanged && is_checked && self.saved.scope.as_ref() == Some(&self.scope) {
+            self.passed(incoming.state.at);
             return None;
         }
-        Some(self.check(coming.state, self.scope.clone(), coming.put, removed))
+        Some(self.check(
+            incoming.state,
+            self.scope.clone(),
+            incoming.put_count,
+            removed,
+        ))
     }
 
     fn check(
@@ -239,23 +261,23 @@ impl<V: Clone> Machine<V> {
         put: usize,
         removed: Vec<Bytes>,
     ) -> Action<V> {
-        let asked = state.clone();
-        self.step = Step::Checking(Candidate::State {
+        let to_check = state.clone();
+        self.step = Step::Checking(Pending::State {
             state,
             scope,
             put,
             removed,
             shown: false,
         });
-        Action::Check(asked)
+        Action::Check(to_check)
     }
 
-    /// An open update came.
+    /// Handles a received open update.
     pub fn offered(&mut self, offer: Offer<V>) -> Result<Option<Action<V>>, Breach> {
         self.assert_idle();
-        if self.coming.is_some() || self.saved.scope.as_ref() != Some(&self.scope) {
+        if self.incoming.is_some() || self.saved.scope.as_ref() != Some(&self.scope) {
             return Err(Breach(
-                "an offer came before the state that it changes".to_string(),
+                "received an offer before the state that it changes".to_string(),
             ));
         }
         if self.accepted.len() >= OPEN_UPDATES_MAX {
@@ -263,23 +285,24 @@ impl<V: Clone> Machine<V> {
             return Err(Breach(why));
         }
         let newest = &self.saved.newest;
-        let state = changed(newest, &offer.changes, newest.at);
-        self.step = Step::Checking(Candidate::Offer(offer));
+        let state = with_changes(newest, &offer.changes, newest.at);
+        self.step = Step::Checking(Pending::Offer(offer));
         Ok(Some(Action::Check(state)))
     }
 
-    /// The values of an open update that this subscriber accepted are now these: what took effect may know more of them.
+    /// Maps the values of an accepted update, to add details that are known only once it takes effect, such as its log
+    /// position.
     pub fn complete(&mut self, update: RequestId, value: impl Fn(&V) -> V) {
         let mut accepted = self.accepted.iter_mut();
-        let found = accepted.find(|accepted| accepted.offer.update == update);
-        let changes = found.into_iter().flat_map(|it| &mut it.offer.changes);
+        let matching = accepted.find(|accepted| accepted.offer.update == update);
+        let changes = matching.into_iter().flat_map(|it| &mut it.offer.changes);
         for (_, changed) in changes {
             *changed = changed.as_ref().map(&value);
         }
     }
 
-    /// What was offered waits no more. `taken`: it took effect as it was accepted here, and makes the state at that position of the newest
-    /// one.
+    /// Handles the outcome of an open update. `taken` means that it took effect as accepted here: applying it to the
+    /// newest state gives the state at `through`.
     pub fn settled(
         &mut self,
         update: RequestId,
@@ -288,28 +311,32 @@ impl<V: Clone> Machine<V> {
     ) -> Result<Option<Action<V>>, Breach> {
         self.assert_idle();
         let mut accepted = self.accepted.iter();
-        let found = accepted.position(|accepted| accepted.offer.update == update);
-        let accepted = found.map(|at| self.accepted.remove(at));
+        let index = accepted.position(|accepted| accepted.offer.update == update);
+        let accepted = index.map(|at| self.accepted.remove(at));
         if !taken {
             return Ok(None);
         }
         let Some(Accepted { offer, is_checked }) = accepted else {
-            let why = format!("{update} is to be taken as it was accepted, and it was not");
+            let why =
+                format!("the server reports update {update} as accepted here, but it was not");
             return Err(Breach(why));
         };
         let newest = &self.saved.newest;
-        if self.coming.is_some() || through < newest.at {
-            let why = format!("{update} took effect at {through}, after {}", newest.at);
+        if self.incoming.is_some() || through < newest.at {
+            let why = format!(
+                "update {update} took effect at {through}, out of order with state {}",
+                newest.at
+            );
             return Err(Breach(why));
         }
-        let state = changed(newest, &offer.changes, through);
-        let candidate = |state, shown| Candidate::Taken {
+        let state = with_changes(newest, &offer.changes, through);
+        let candidate = |state, shown| Pending::Taken {
             update,
             state,
             shown,
         };
         if is_checked {
-            self.step = Step::Keeping(candidate(state, true));
+            self.step = Step::Persisting(candidate(state, true));
             let mark = Mark::Taken {
                 update,
                 at: through,
@@ -321,14 +348,14 @@ impl<V: Clone> Machine<V> {
         Ok(Some(Action::Check(state)))
     }
 
-    /// What the application says of the state that it was asked about.
+    /// Handles the result of [`Action::Check`].
     pub fn checked(&mut self, verdict: Result<(), String>) -> Action<V> {
         let Step::Checking(candidate) = std::mem::replace(&mut self.step, Step::Idle) else {
-            panic!("nothing is checked");
+            panic!("no check is in progress");
         };
         match (candidate, verdict) {
-            (Candidate::Offer(offer), Err(why)) => answer(&offer, Some(why)),
-            (Candidate::Offer(offer), Ok(())) => {
+            (Pending::Offer(offer), Err(why)) => vote(&offer, Some(why)),
+            (Pending::Offer(offer), Ok(())) => {
                 let deleted = offer.changes.iter().filter(|(_, value)| value.is_none());
                 let deleted: Vec<Bytes> = deleted.map(|(key, _)| key.clone()).collect();
                 let mark = Mark::Offer {
@@ -336,11 +363,11 @@ impl<V: Clone> Machine<V> {
                     put: offer.changes.len() - deleted.len(),
                     deleted,
                 };
-                self.step = Step::Keeping(Candidate::Offer(offer));
+                self.step = Step::Persisting(Pending::Offer(offer));
                 Action::Keep(mark)
             }
             (
-                Candidate::State {
+                Pending::State {
                     state,
                     scope,
                     put,
@@ -358,7 +385,7 @@ impl<V: Clone> Machine<V> {
                     removed,
                     shown,
                 };
-                self.step = Step::Keeping(Candidate::State {
+                self.step = Step::Persisting(Pending::State {
                     state,
                     scope,
                     put,
@@ -367,10 +394,10 @@ impl<V: Clone> Machine<V> {
                 });
                 Action::Keep(mark)
             }
-            (Candidate::Taken { update, state, .. }, verdict) => {
+            (Pending::Taken { update, state, .. }, verdict) => {
                 let (at, shown) = (state.at, verdict.is_ok());
                 self.rejected = verdict.err();
-                self.step = Step::Keeping(Candidate::Taken {
+                self.step = Step::Persisting(Pending::Taken {
                     update,
                     state,
                     shown,
@@ -380,34 +407,34 @@ impl<V: Clone> Machine<V> {
         }
     }
 
-    /// What was to be kept is durable.
+    /// Handles the success of [`Action::Keep`].
     pub fn kept(&mut self) -> Option<Action<V>> {
-        let Step::Keeping(candidate) = std::mem::replace(&mut self.step, Step::Idle) else {
-            panic!("nothing is being kept");
+        let Step::Persisting(candidate) = std::mem::replace(&mut self.step, Step::Idle) else {
+            panic!("no write is in progress");
         };
         match candidate {
-            Candidate::Offer(offer) => {
-                let accepted = answer(&offer, None);
+            Pending::Offer(offer) => {
+                let action = vote(&offer, None);
                 self.accepted
                     .retain(|known| known.offer.update != offer.update);
                 self.accepted.push(Accepted {
                     offer,
                     is_checked: true,
                 });
-                Some(accepted)
+                Some(action)
             }
-            Candidate::State {
+            Pending::State {
                 state,
                 scope,
                 shown,
                 ..
             } => {
                 self.saved.scope = Some(scope);
-                self.begin_with(&state);
+                self.set_newest(&state);
                 shown.then(|| self.show(state))
             }
-            Candidate::Taken { state, shown, .. } => {
-                self.begin_with(&state);
+            Pending::Taken { state, shown, .. } => {
+                self.set_newest(&state);
                 if shown {
                     self.rejected = None;
                 }
@@ -416,8 +443,8 @@ impl<V: Clone> Machine<V> {
         }
     }
 
-    /// From here on it is the newest state.
-    fn begin_with(&mut self, state: &State<V>) {
+    /// Makes this state the newest. Accepted updates then need another check.
+    fn set_newest(&mut self, state: &State<V>) {
         self.saved.newest = state.clone();
         for accepted in &mut self.accepted {
             accepted.is_checked = false;
@@ -429,31 +456,37 @@ impl<V: Clone> Machine<V> {
         Action::Show(state)
     }
 
-    /// The disk did not take it. An offer is declined with the reason; a state has to be asked for again.
+    /// Handles the failure of [`Action::Keep`]. An open update is declined with the reason `why`. A state must be
+    /// requested again.
     pub fn not_kept(&mut self, why: &str) -> Option<Action<V>> {
-        let Step::Keeping(candidate) = std::mem::replace(&mut self.step, Step::Idle) else {
-            panic!("nothing is being kept");
+        let Step::Persisting(candidate) = std::mem::replace(&mut self.step, Step::Idle) else {
+            panic!("no write is in progress");
         };
         match candidate {
-            Candidate::Offer(offer) => Some(answer(&offer, Some(why.to_string()))),
-            Candidate::State { .. } | Candidate::Taken { .. } => None,
+            Pending::Offer(offer) => Some(vote(&offer, Some(why.to_string()))),
+            Pending::State { .. } | Pending::Taken { .. } => None,
         }
     }
 
-    /// The driver keeps the same objects elsewhere, and those of the accepted updates in their order.
+    /// Replaces the states and accepted updates with equal ones that the driver has stored elsewhere. The updates must
+    /// be in the same order.
     pub fn moved(&mut self, saved: Saved<V>, accepted: Vec<Offer<V>>) {
         self.assert_idle();
-        let place = |saved: &Saved<V>| {
+        let summary = |saved: &Saved<V>| {
             let shown = saved
                 .shown
                 .as_ref()
                 .map(|shown| (shown.at, shown.objects.len()));
             (saved.newest.at, saved.newest.objects.len(), shown)
         };
-        assert_eq!(place(&saved), place(&self.saved), "it is another state");
+        assert_eq!(
+            summary(&saved),
+            summary(&self.saved),
+            "the moved state differs"
+        );
         let known = self.accepted().map(|offer| offer.update);
-        let same = known.eq(accepted.iter().map(|offer| offer.update));
-        assert!(same, "they are other updates");
+        let is_same = known.eq(accepted.iter().map(|offer| offer.update));
+        assert!(is_same, "the moved updates differ");
         self.saved = saved;
         for (known, offer) in self.accepted.iter_mut().zip(accepted) {
             known.offer = offer;
@@ -462,11 +495,11 @@ impl<V: Clone> Machine<V> {
 
     fn assert_idle(&self) {
         let idle = matches!(self.step, Step::Idle);
-        assert!(idle, "one thing at a time: the last action is not done");
+        assert!(idle, "the previous action has not finished");
     }
 }
 
-fn answer<V>(offer: &Offer<V>, declined: Option<String>) -> Action<V> {
+fn vote<V>(offer: &Offer<V>, declined: Option<String>) -> Action<V> {
     Action::Answer {
         update: offer.update,
         opened: offer.opened,
@@ -474,7 +507,11 @@ fn answer<V>(offer: &Offer<V>, declined: Option<String>) -> Action<V> {
     }
 }
 
-fn changed<V: Clone>(from: &State<V>, changes: &[(Bytes, Option<V>)], at: LogPosition) -> State<V> {
+fn with_changes<V: Clone>(
+    from: &State<V>,
+    changes: &[(Bytes, Option<V>)],
+    at: LogPosition,
+) -> State<V> {
     let mut state = State {
         at,
         objects: from.objects.clone(),

@@ -1,4 +1,5 @@
-//! Subscriptions to a distribution: what a namespace has for this process, kept on its disk and always at hand.
+//! Subscriptions to a distribution: a local copy of a namespace's objects, cached on disk and always available to the
+//! process.
 //!
 //! ```no_run
 //! # #[cfg(feature = "subscriber")]
@@ -6,7 +7,7 @@
 //! use understudy_client::Subscription;
 //!
 //! let config = Subscription::to("config", ["http://127.0.0.1:7430"])
-//!     .scope(["host/web-17/", "all/"]) // the first that has a name counts
+//!     .scope(["host/web-17/", "all/"]) // earlier prefixes take precedence
 //!     .cache("/var/lib/shop/config")
 //!     .check(|next| next.parse::<u32>("threads").map(drop))
 //!     .start()
@@ -18,18 +19,20 @@
 //! # }
 //! ```
 //!
-//! `start` returns at once if the cache has a state. If there is none, `start_patiently` waits for a server as long as it takes. With
-//! `fresh` both wait for the newest state.
+//! `start` returns at once if the cache has a state. Without one, `start_patiently` waits for a server indefinitely.
+//! With `fresh`, both wait for the newest state.
 //!
-//! `values` returns a state that does not change while you use it, and `open` reads a large value piece by piece. `rejected` says why
-//! the newest version is not used, `trouble` why nothing new arrives, and `age` how old the state is at most.
+//! `values` returns an immutable snapshot, and `open` streams a large value. `rejected` says why the newest version is
+//! not in use, `trouble` why no updates arrive, and `age` how stale the state is at most.
 //!
-//! In the check, `next.is_open()` says that the update waits for consent. A subscription with `without_consent` is not asked.
+//! In the check, `next.is_open()` means that the update is *open*: it waits for the subscribers' consent. A
+//! subscription with `without_consent` does not vote on open updates.
 //!
-//! `machine` decides, on the states in `contents`, and is pure. The rest comes with the feature `subscriber`: `keeper` carries out what
-//! it says, with the folder of `cache`; `stream` follows a server, and says on each `open_stream` how the subscriber stands;
-//! `subscription` is what a program sees. Large files come behind the objects that name them (`fetching`), into `files`. A relay receives its
-//! states through `relaying`, and the pure `relay` decides what its subscribers are sent.
+//! `machine` is the pure state machine, and `contents` holds its states. The other modules need the feature
+//! `subscriber`. `keeper` runs the machine's actions against the on-disk `cache`. `stream` follows a server, and
+//! reports the subscriber's position on each `open_stream`. `subscription` is the public API. `fetching` downloads
+//! large files into `files`, after the objects that refer to them. A relay receives its states through `relaying`, and
+//! the pure `relay` decides what to send to its subscribers.
 
 pub mod contents;
 pub mod machine;

@@ -1,7 +1,11 @@
-//! One stream to a server, and what the subscriber says on it: where it stands, and what it says to the updates that are offered there.
+//! One open stream to a server, on which the subscriber reports its position and its votes on open updates (writes that
+//! wait for the subscribers' consent).
+//!
+//! `Say` is a message to the server, and `Heard` a message from it. The server responds to each report with a
+//! `Standing` message that repeats the report's tag.
 
 use super::keeper::Stop;
-use super::offered::Offered;
+use super::offered::OpenUpdates;
 use super::status::Status;
 use crate::object::wire_pair;
 use crate::transport::progress::Transfer;
@@ -15,110 +19,112 @@ use understudy_proto::v1::subscribe_request::{Kind as Say, Report};
 use understudy_proto::v1::subscribe_response::Kind as Heard;
 use understudy_proto::v1::{SubscribeRequest, SubscribeResponse};
 
-/// How long a server may take to hear that the subscriber ends.
-const LEAVE_LIMIT: Duration = Duration::from_secs(1);
-/// What waits to be sent: a report, and what is said to open updates.
-pub const TO_SAY_MAX: usize = 2 * OPEN_UPDATES_MAX;
-/// The tag of the last report.
+/// How long to wait for a server to acknowledge that the subscriber is leaving.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The capacity of the outbox, which has to hold a report and the votes on all open updates.
+pub const OUTBOX_MAX: usize = 2 * OPEN_UPDATES_MAX;
+/// The tag of the final report.
 const LEAVING: u64 = u64::MAX;
 
-/// A stream that a server gave.
+/// A stream that a server has accepted.
 pub struct OpenStream {
-    pub began: Instant,
-    say: mpsc::Sender<Say>,
-    pub heard: Streaming<SubscribeResponse>,
+    pub started: Instant,
+    outbox: mpsc::Sender<Say>,
+    pub responses: Streaming<SubscribeResponse>,
     pub transfer: Transfer,
-    pub offered: Offered,
-    /// Why the keeper cannot go on.
-    pub given_up: oneshot::Receiver<Stop>,
+    pub open_updates: OpenUpdates,
+    /// Receives the reason if the keeper abandons the stream.
+    pub stop: oneshot::Receiver<Stop>,
 }
 
 impl OpenStream {
     pub fn new(
-        say: mpsc::Sender<Say>,
-        heard: Streaming<SubscribeResponse>,
+        outbox: mpsc::Sender<Say>,
+        responses: Streaming<SubscribeResponse>,
         transfer: Transfer,
-        given_up: oneshot::Receiver<Stop>,
+        stop: oneshot::Receiver<Stop>,
     ) -> OpenStream {
         OpenStream {
-            began: Instant::now(),
-            say,
-            heard,
+            started: Instant::now(),
+            outbox,
+            responses,
             transfer,
-            offered: Offered::default(),
-            given_up,
+            open_updates: OpenUpdates::default(),
+            stop,
         }
     }
 
-    /// Says where the subscriber stands, and what it said to open updates: a new primary has to hear that again.
+    /// Sends the subscriber's position and all its votes. The votes are repeated because a new primary does not have
+    /// them.
     pub fn report(&self, status: &Status) {
-        let tag = self.began.elapsed().as_millis() as u64;
-        let awaited = status.missing.as_ref().or(status.coming.as_ref());
-        let awaited = awaited.map(String::as_str);
+        let tag = self.started.elapsed().as_millis() as u64;
+        let download = status.download_error.as_ref().or(status.download.as_ref());
+        let download = download.map(String::as_str);
         let answers = self
-            .offered
-            .answers(&status.answers, awaited, Instant::now());
-        self.say(Say::Report(report(status, tag)));
+            .open_updates
+            .votes(&status.votes, download, Instant::now());
+        self.send(Say::Report(report(status, tag)));
         answers
             .into_iter()
             .map(Say::Answer)
-            .for_each(|answer| self.say(answer));
+            .for_each(|answer| self.send(answer));
     }
 
-    fn say(&self, kind: Say) {
-        // With no room the server does not read: it hears the next one, or is left.
-        let _ = self.say.try_send(kind);
+    fn send(&self, kind: Say) {
+        // A full outbox means that the server is not reading. It then gets the next report, or the subscriber switches
+        // servers.
+        let _ = self.outbox.try_send(kind);
     }
 
-    /// The subscriber ends: it is not to be asked about what is opened later.
+    /// Reports that the subscriber is leaving, so that later updates do not wait for its consent.
     pub async fn leave(mut self, status: &watch::Sender<Status>) {
         let (answers, report) = {
             let status = status.borrow();
-            // What it has not checked is not refused: it may be back in time.
-            let answers = self.offered.answers(&status.answers, None, self.began);
+            // Do not refuse unchecked updates, because the subscriber may return in time.
+            let answers = self.open_updates.votes(&status.votes, None, self.started);
             (answers, report(&status, LEAVING))
         };
         answers
             .into_iter()
             .map(Say::Answer)
-            .for_each(|answer| self.say(answer));
-        self.say(Say::Report(Report {
+            .for_each(|answer| self.send(answer));
+        self.send(Say::Report(Report {
             leaves: true,
             ..report
         }));
-        let is_heard = |message: SubscribeResponse| matches!(message.kind, Some(Heard::Standing(standing)) if standing.tag == LEAVING);
-        let heard = async {
-            while let Ok(Some(message)) = self.heard.message().await {
-                if is_heard(message) {
+        let is_ack = |message: SubscribeResponse| matches!(message.kind, Some(Heard::Standing(progress)) if progress.tag == LEAVING);
+        let acked = async {
+            while let Ok(Some(message)) = self.responses.message().await {
+                if is_ack(message) {
                     return;
                 }
             }
         };
-        // Else it is asked until it was silent for too long.
-        let _ = timeout(LEAVE_LIMIT, heard).await;
+        // Without the acknowledgement, updates wait for this subscriber until the server times it out.
+        let _ = timeout(LEAVE_TIMEOUT, acked).await;
     }
 }
 
 fn report(status: &Status, tag: u64) -> Report {
-    let shows = status.values.as_ref();
+    let in_use = status.values.as_ref();
     Report {
         tag,
         has: Some(wire_pair(status.newest)),
-        shows: shows.map(|values| wire_pair(values.version())),
+        shows: in_use.map(|values| wire_pair(values.version())),
         rejected: status.refusal().cloned().unwrap_or_default(),
         leaves: false,
     }
 }
 
-/// The first message, and what is said behind it.
+/// Returns the request stream: the first message, followed by those from the outbox.
 pub fn requests(
     begin: Say,
-    said: mpsc::Receiver<Say>,
+    outbox: mpsc::Receiver<Say>,
 ) -> impl Stream<Item = SubscribeRequest> + Send {
     let request = |kind: Say| SubscribeRequest { kind: Some(kind) };
-    let rest = stream::unfold(said, |mut said| async move {
-        let next = said.recv().await?;
-        Some((next, said))
+    let rest = stream::unfold(outbox, |mut outbox| async move {
+        let next = outbox.recv().await?;
+        Some((next, outbox))
     });
     stream::iter([begin]).chain(rest).map(request)
 }

@@ -1,4 +1,4 @@
-//! A value that is read piece by piece, like a file: large ones are never in memory as a whole.
+//! Reads a value like a file, so that a large value is never in memory as a whole.
 
 use bytes::Bytes;
 use std::fs::File;
@@ -6,12 +6,12 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// The value as it was when it was asked for, whatever is published meanwhile.
+/// A reader of one version of a value, which later publications do not affect.
 #[derive(Debug)]
 pub struct ValueReader {
     value: ValueSource,
     length: u64,
-    at: u64,
+    offset: u64,
 }
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl ValueReader {
         ValueReader {
             length: value.len() as u64,
             value: ValueSource::Memory(value),
-            at: 0,
+            offset: 0,
         }
     }
 
@@ -33,11 +33,11 @@ impl ValueReader {
         ValueReader {
             value: ValueSource::File(file),
             length,
-            at: 0,
+            offset: 0,
         }
     }
 
-    /// How many bytes the whole value has.
+    /// Returns the size of the value in bytes.
     pub fn len(&self) -> u64 {
         self.length
     }
@@ -49,18 +49,18 @@ impl ValueReader {
 
 impl Read for ValueReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.length.saturating_sub(self.at);
-        let wanted = (buffer.len() as u64).min(left) as usize;
+        let left = self.length.saturating_sub(self.offset);
+        let count = (buffer.len() as u64).min(left) as usize;
         let read = match &self.value {
-            ValueSource::Memory(_) if wanted == 0 => 0,
+            ValueSource::Memory(_) if count == 0 => 0,
             ValueSource::Memory(value) => {
-                let from = self.at as usize;
-                buffer[..wanted].copy_from_slice(&value[from..from + wanted]);
-                wanted
+                let from = self.offset as usize;
+                buffer[..count].copy_from_slice(&value[from..from + count]);
+                count
             }
-            ValueSource::File(file) => file.read_at(&mut buffer[..wanted], self.at)?,
+            ValueSource::File(file) => file.read_at(&mut buffer[..count], self.offset)?,
         };
-        self.at += read as u64;
+        self.offset += read as u64;
         Ok(read)
     }
 }
@@ -70,11 +70,12 @@ impl Seek for ValueReader {
         let at = match to {
             SeekFrom::Start(at) => Some(at),
             SeekFrom::End(by) => self.length.checked_add_signed(by),
-            SeekFrom::Current(by) => self.at.checked_add_signed(by),
+            SeekFrom::Current(by) => self.offset.checked_add_signed(by),
         };
-        let before = || io::Error::new(io::ErrorKind::InvalidInput, "a place before the beginning");
-        self.at = at.ok_or_else(before)?;
-        Ok(self.at)
+        let invalid_seek =
+            || io::Error::new(io::ErrorKind::InvalidInput, "seek to an invalid position");
+        self.offset = at.ok_or_else(invalid_seek)?;
+        Ok(self.offset)
     }
 }
 

@@ -1,4 +1,5 @@
-//! What a relay is told of its own subscription, so that it can serve others from it, and its way to the server that it follows.
+//! The callbacks through which a relay observes its own subscription, so that it can serve other subscribers and send
+//! to its upstream server. An *open update* is a write that waits for the subscribers' consent.
 
 use bytes::Bytes;
 use std::time::Instant;
@@ -11,39 +12,44 @@ pub use super::files::Files;
 pub use super::kept::Kept;
 pub use super::machine::Saved;
 
-/// With what a relay starts.
+/// The identity and cache of the relay's own subscription to its upstream server, as they are at startup.
 #[derive(Clone, Debug)]
 pub struct Own {
-    /// That of its cache.
+    /// The subscriber id from the relay's cache.
     pub id: SubscriberId,
-    /// The ids of the cluster and of the namespace that the cache is of. `None`: it is new.
+    /// The cluster id and namespace id that the cached data belongs to. `None` if the cache is new.
     pub of: Option<(Bytes, u64)>,
-    /// When what it has was the newest state, in milliseconds since 1970. 0: that is not known.
+    /// The time at which the cached state was last known to be current, in Unix milliseconds. 0 if unknown.
     pub fresh_ms: u64,
-    /// The large files that states and open updates name: whole when these are told.
+    /// The large files of states and open updates. The files are complete by the time a state or update is reported.
     pub files: Files,
 }
 
-/// Told on the thread of the subscription, in the order of the log. Nothing may wait there.
+/// Callbacks that run on the subscription's thread, in log order. They must not block. All of them notify the relay of
+/// an event; none is a query.
 pub trait Relaying: Send + Sync {
-    /// Before anything else.
+    /// Called once when the subscription starts, before any other callback.
     fn begins_with(&self, own: &Own);
 
-    /// A stream begins. What is said into `say` goes to the server behind `begun`.
-    fn begins(&self, say: mpsc::Sender<Kind>);
+    /// Called each time a stream to a server is opened, before the server has accepted it. Messages sent to `outbox`
+    /// follow the stream's first message to the server.
+    fn begins(&self, outbox: mpsc::Sender<Kind>);
 
-    /// A server answers. An error: this one is not to be followed.
+    /// Called when the server has accepted that stream. An error makes the subscription leave this server.
     fn begun(&self, begun: &Begun) -> Result<(), String>;
 
-    /// This waits for consent, and would change the state that was told last. On each stream it is offered again.
+    /// Called for an update that waits for consent and would change the last reported state. Each new stream offers it
+    /// again.
     fn offered(&self, offer: &Offer);
 
-    /// It waits no more. If it was taken, the state that follows is what it makes.
+    /// Called with the outcome of an open update. If it took effect, the next reported state is its result.
     fn settled(&self, settled: &Settled);
 
-    /// The contents of the cache, whose scope may still be that of an earlier start. `cut_off`: the previous state is not in its log.
+    /// Called with the contents of the cache: the persisted states (`Saved`) and their cached objects (`Kept`). After a
+    /// restart with other key prefixes, `saved.scope` may still hold the old prefixes. `cut_off` means that a forced
+    /// promotion discarded log records that the previously reported state included.
     fn has(&self, saved: &Saved<Kept>, cut_off: bool);
 
-    /// The newest state was that of the cluster then.
+    /// Called with the time at which the newest state was last known to be current.
     fn fresh(&self, at: Instant);
 }

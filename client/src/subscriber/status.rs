@@ -1,4 +1,4 @@
-//! How a subscription stands: what its thread and its stream tell, and its handle reads.
+//! The status of a subscription. Its thread and its stream write the status, and its handle reads it.
 
 use super::values::Values;
 use crate::error::{AttemptError, Error};
@@ -7,68 +7,69 @@ use understudy_proto::{LogPosition, RequestId};
 
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// What the application uses.
+    /// The state that the application uses.
     pub values: Option<Values>,
-    /// Counts the states that it got.
-    pub shown: u64,
-    /// The newest state that is here.
+    /// The number of states handed to the application so far.
+    pub generation: u64,
+    /// The position of the newest local state.
     pub newest: LogPosition,
-    /// Why that one is not shown.
+    /// The application's reason for rejecting the newest state.
     pub rejected: Option<String>,
-    /// The same where the application could not look at it yet.
-    pub hindered: Option<String>,
-    /// All that the server had when its stream began is here.
-    pub in_step: bool,
+    /// The local problem that has prevented the check of the newest state.
+    pub check_error: Option<String>,
+    /// Whether the subscriber has caught up with the state that the server had when the stream started.
+    pub caught_up: bool,
     pub fresh: Option<FreshAt>,
-    /// Of a large file that is awaited, for people: how far it is.
-    pub coming: Option<String>,
-    /// And what is wrong with it.
-    pub missing: Option<String>,
-    /// Counts the parts of such files.
-    pub parts: u64,
-    /// What was said to updates that wait for consent.
-    pub answers: Vec<Answered>,
-    /// Why nothing comes at the moment.
-    pub trouble: Option<Error>,
-    /// No other server can better it.
-    pub refused: bool,
+    /// The human-readable progress of the current large-file download.
+    pub download: Option<String>,
+    /// The error of that download.
+    pub download_error: Option<String>,
+    /// The number of large-file parts received so far.
+    pub parts_received: u64,
+    /// The votes on updates that wait for consent.
+    pub votes: Vec<Vote>,
+    /// The error that currently prevents updates.
+    pub error: Option<Error>,
+    /// Whether that error is a refusal that another server would repeat.
+    pub is_refused: bool,
 }
 
 impl Status {
-    /// Why the newest state is not used, as servers are told.
+    /// Returns the reason why the newest state is not in use, as reported to servers.
     pub fn refusal(&self) -> Option<&String> {
-        let hindered = self.hindered.as_ref();
+        let hindered = self.check_error.as_ref();
         self.rejected
             .as_ref()
             .or(hindered)
-            .or(self.missing.as_ref())
+            .or(self.download_error.as_ref())
     }
 
-    /// Why nothing comes at the moment.
-    pub fn trouble(&self) -> Option<Error> {
-        let file = self.missing.as_ref().or(self.coming.as_ref());
-        let awaited = self
-            .hindered
+    /// Returns the reason why no updates arrive at the moment.
+    pub fn blocking_error(&self) -> Option<Error> {
+        let file = self.download_error.as_ref().or(self.download.as_ref());
+        let local_error = self
+            .check_error
             .as_ref()
             .or(file)
             .map(|why| Error::Unavailable(AttemptError::Lost(why.clone())));
-        self.trouble.clone().or(awaited)
+        self.error.clone().or(local_error)
     }
 }
 
-/// What the application said of an open update, or what kept it from being asked.
+/// The vote on an open update: the application's verdict, or the error that prevented its check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answered {
+pub struct Vote {
     pub update: RequestId,
+    /// The log position of the record that opened the update.
     pub opened: LogPosition,
-    /// `None`: it is accepted.
+    /// The reason for declining, or `None` to accept.
     pub refusal: Option<String>,
 }
 
-/// When a state was certainly the newest one.
+/// The time at which a state was known to be current.
 #[derive(Clone, Copy, Debug)]
 pub struct FreshAt {
-    /// `None`: before this process began.
+    /// `None` if that time was before this process started.
     pub instant: Option<Instant>,
     pub unix_ms: u64,
 }
@@ -82,11 +83,12 @@ impl FreshAt {
         }
     }
 
-    /// The longer time of both clocks: one stands still while the machine is suspended, the other may be set.
+    /// Returns the larger age of two clocks: the monotonic clock stops during a suspend, and the wall clock can be
+    /// adjusted.
     pub fn age(&self) -> Option<Duration> {
-        let by_date = unix_ms().checked_sub(self.unix_ms);
-        let by_date = by_date.map(Duration::from_millis);
-        self.instant.map(|instant| instant.elapsed()).max(by_date)
+        let wall_age = unix_ms().checked_sub(self.unix_ms);
+        let wall_age = wall_age.map(Duration::from_millis);
+        self.instant.map(|instant| instant.elapsed()).max(wall_age)
     }
 }
 

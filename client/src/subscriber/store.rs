@@ -1,4 +1,4 @@
-//! Where a subscription keeps its objects: in the folder of its cache, or only in memory.
+//! The storage of a subscription's objects: its cache directory, or memory only.
 
 use super::cache::Cache;
 use super::kept::Kept;
@@ -9,27 +9,28 @@ use understudy_proto::{LogPosition, v1};
 
 pub enum Store {
     Folder(Cache),
-    /// Nothing survives the process. The cluster and the namespace that it is of.
+    /// Nothing survives the process. Holds the cluster id and namespace id, once known.
     Memory(Option<(Bytes, u64)>),
 }
 
 impl Store {
-    /// The cluster and the namespace.
-    pub fn of(&self) -> Option<(Bytes, u64)> {
+    /// Returns the cluster id and namespace id that the objects belong to.
+    pub fn ids(&self) -> Option<(Bytes, u64)> {
         match self {
             Store::Folder(cache) => {
-                let of = cache.of()?;
-                Some((of.cluster_id.clone(), of.namespace_id))
+                let header = cache.header()?;
+                Some((header.cluster_id.clone(), header.namespace_id))
             }
-            Store::Memory(of) => of.clone(),
+            Store::Memory(ids) => ids.clone(),
         }
     }
 
-    pub fn begin(&mut self, namespace: &str, cluster_id: Bytes, id: u64) -> io::Result<()> {
+    /// Binds the store to a namespace of a cluster.
+    pub fn bind(&mut self, namespace: &str, cluster_id: Bytes, id: u64) -> io::Result<()> {
         match self {
-            Store::Folder(cache) => cache.begin(namespace, &cluster_id, id),
-            Store::Memory(of) => {
-                *of = Some((cluster_id, id));
+            Store::Folder(cache) => cache.bind(namespace, &cluster_id, id),
+            Store::Memory(ids) => {
+                *ids = Some((cluster_id, id));
                 Ok(())
             }
         }
@@ -42,23 +43,25 @@ impl Store {
         }
     }
 
-    pub fn forget(&mut self) -> io::Result<()> {
+    /// Discards the objects that were put since the last commit.
+    pub fn rollback(&mut self) -> io::Result<()> {
         match self {
-            Store::Folder(cache) => cache.forget(),
+            Store::Folder(cache) => cache.rollback(),
             Store::Memory(_) => Ok(()),
         }
     }
 
-    pub fn mark(&mut self, mark: &Mark) -> io::Result<()> {
+    /// Makes the objects that were put since the last commit durable. `commit` says which state or update they belong to.
+    pub fn commit(&mut self, commit: &Mark) -> io::Result<()> {
         match self {
-            Store::Folder(cache) => cache.mark(mark),
+            Store::Folder(cache) => cache.commit(commit),
             Store::Memory(_) => Ok(()),
         }
     }
 
-    pub fn fresh(&mut self, unix_ms: u64, at: LogPosition) -> io::Result<()> {
+    pub fn record_fresh(&mut self, unix_ms: u64, at: LogPosition) -> io::Result<()> {
         match self {
-            Store::Folder(cache) => cache.fresh(unix_ms, at),
+            Store::Folder(cache) => cache.record_fresh(unix_ms, at),
             Store::Memory(_) => Ok(()),
         }
     }

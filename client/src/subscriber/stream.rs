@@ -1,10 +1,15 @@
-//! The stream of a subscription: at the first server that gives one, in the order in which they were named, and anew after each break.
+//! Runs the stream of a subscription. Connects to the first server that accepts it, in the configured order, and
+//! reconnects after each break.
 //!
-//! It passes on what comes, and reports where the subscriber stands. A server that falls silent is left for the next one.
+//! The task passes messages to the keeper (the subscription's thread), and reports the subscriber's position. It
+//! switches servers if one stops responding.
+//!
+//! `Say` is a message to the server, and `Heard` a message from it. A `Standing` message is the server's response to a
+//! report.
 
 use super::keeper::{Stop, StreamEvent};
-use super::open_stream::{OpenStream, TO_SAY_MAX, requests};
-use super::status::{Answered, Status};
+use super::open_stream::{OUTBOX_MAX, OpenStream, requests};
+use super::status::{Status, Vote};
 use crate::error::{AttemptError, Error};
 use crate::identity::Mismatch;
 use crate::namespace::Namespace;
@@ -25,83 +30,83 @@ use understudy_proto::v1::subscribe_request::{Begin, Kind as Say};
 use understudy_proto::v1::subscribe_response::Kind as Heard;
 use understudy_proto::{LogPosition, SubscriberId};
 
-/// How long a server may take until the stream begins.
-const OPEN_LIMIT: Duration = Duration::from_secs(5);
-/// Between two reports, a fifth more or less: thousands begin at the same time.
+/// The time that a server has to accept the stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between reports. It is jittered by 20%, because thousands of subscribers may start at once.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// To a node whose copy does not know yet how old it is.
+/// The shorter interval for a node whose copy is stale or of unknown age.
 const REPORT_SOON: Duration = Duration::from_secs(1);
-/// Each report is answered: after so long without a byte another server is asked.
-const SILENCE: Duration = Duration::from_secs(12);
-/// A server whose copy is older for so long is cut off from the others.
+/// A server responds to each report. After this time without a byte, the subscriber switches servers.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+/// A server whose copy is at least this stale, and stays so for this long, counts as partitioned from the cluster.
 const STALE: Duration = Duration::from_secs(30);
-/// Addresses that servers told and that are remembered.
+/// The maximum number of advertised addresses to remember.
 const LEARNED_MAX: usize = 16;
-/// Between two rounds over all servers.
-const PAUSE: Backoff = Backoff {
+/// The backoff between two rounds over all servers.
+const BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(50),
     max: Duration::from_secs(5),
 };
 
-pub struct Subscribed {
+pub struct StreamTask {
     pub shared: Arc<Shared>,
     pub namespace: String,
-    /// Knows the nodes when only managers were named.
+    /// Used to discover the nodes if the endpoints are only managers.
     pub routes: Namespace,
     pub id: SubscriberId,
-    /// For people.
+    /// The subscriber's display name.
     pub name: String,
     pub scope: Scope,
     pub consent: Consent,
     pub keeper: mpsc::Sender<StreamEvent>,
     pub status: Arc<watch::Sender<Status>>,
-    /// Further servers, as one of them told.
-    pub learned: Vec<String>,
+    /// Further server addresses that a server has reported.
+    pub discovered: Vec<String>,
 }
 
 /// Whether updates wait for this subscriber.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consent {
-    /// As long as it was heard of within this time, in milliseconds.
-    Asked {
+    /// Updates wait for the subscriber if it has reported within the last `keep_ms`.
+    Required {
         keep_ms: u32,
     },
-    NotAsked,
-    /// It speaks for others.
-    Relays,
+    NotRequired,
+    /// The subscriber is a relay, and votes on behalf of its own subscribers.
+    Relay,
 }
 
 /// How a stream ended.
-enum Ended {
-    /// Nobody can take what it tells.
-    Unneeded,
-    /// The subscriber ends.
-    Left,
-    /// It never began, or fell silent: the next server may do better.
-    Useless(Error),
+enum StreamEnd {
+    /// The keeper has exited.
+    KeeperGone,
+    /// The subscriber is leaving.
+    Leaving,
+    /// The stream never started, or stalled. The next server may work.
+    Failed(Error),
     /// The server belongs to another cluster.
     OtherCluster(AttemptError),
-    /// It worked until then.
+    /// The stream worked, and then broke.
     Broken(Error),
-    /// What follows is to be told on another stream.
-    Anew,
+    /// The keeper needs a new stream.
+    Resubscribe,
 }
 
-impl Subscribed {
-    /// Until the other end of `end` is dropped.
+impl StreamTask {
+    /// Runs until the sender of `end` is dropped.
     pub async fn run(mut self, mut end: oneshot::Receiver<()>) {
-        let (mut at, mut failures) = (0, 0);
+        let (mut index, mut failures) = (0, 0);
         // Consecutive servers that belonged to another cluster.
-        let mut foreign = 0;
+        let mut mismatches = 0;
         loop {
             let mut servers = self.shared.seeds();
-            let known = servers.clone();
+            let seeds = servers.clone();
             let others = self
-                .learned
+                .discovered
                 .iter()
-                .filter(|address| !known.contains(address));
+                .filter(|address| !seeds.contains(address));
             servers.extend(others.cloned());
-            let address = servers[at % servers.len()].clone();
+            let address = servers[index % servers.len()].clone();
             let opened = tokio::select! {
                 opened = self.open(&address) => opened,
                 _ = &mut end => return,
@@ -109,12 +114,12 @@ impl Subscribed {
             let ended = match opened {
                 Err(ended) => ended,
                 Ok(mut open) => match self.listen(&mut open, &address, &mut end).await {
-                    Ended::Left => {
+                    StreamEnd::Leaving => {
                         let status = self.status.clone();
-                        let is_asked = matches!(self.consent, Consent::Asked { .. });
-                        // The cache is free for another process, whatever the server says.
+                        let votes = matches!(self.consent, Consent::Required { .. });
+                        // Release the cache for another process without waiting for the server.
                         drop(self);
-                        if is_asked {
+                        if votes {
                             open.leave(&status).await;
                         }
                         return;
@@ -122,35 +127,35 @@ impl Subscribed {
                     ended => ended,
                 },
             };
-            foreign = match ended {
-                Ended::OtherCluster(_) => foreign + 1,
+            mismatches = match ended {
+                StreamEnd::OtherCluster(_) => mismatches + 1,
                 _ => 0,
             };
             let error = match ended {
-                Ended::Unneeded | Ended::Left => return,
-                Ended::Anew => {
-                    self.status.send_modify(|status| status.in_step = false);
+                StreamEnd::KeeperGone | StreamEnd::Leaving => return,
+                StreamEnd::Resubscribe => {
+                    self.status.send_modify(|status| status.caught_up = false);
                     continue;
                 }
-                Ended::Useless(error) => {
-                    if is_no_node(&error) {
+                StreamEnd::Failed(error) => {
+                    if is_not_a_node(&error) {
                         tokio::select! {
                             () = self.learn_nodes() => {}
                             _ = &mut end => return,
                         }
                     }
-                    (at, failures) = (at + 1, failures + 1);
+                    (index, failures) = (index + 1, failures + 1);
                     error
                 }
-                Ended::OtherCluster(error) => {
-                    (at, failures) = (at + 1, failures + 1);
-                    match foreign >= servers.len() {
+                StreamEnd::OtherCluster(error) => {
+                    (index, failures) = (index + 1, failures + 1);
+                    match mismatches >= servers.len() {
                         true => all_of_another_cluster(&error),
                         false => Error::Unavailable(error),
                     }
                 }
-                Ended::Broken(error) => {
-                    (at, failures) = (0, 1);
+                StreamEnd::Broken(error) => {
+                    (index, failures) = (0, 1);
                     error
                 }
             };
@@ -159,14 +164,14 @@ impl Subscribed {
                 Error::Invalid(_) | Error::NotFound(_) | Error::Refused(_) | Error::Forked(_)
             );
             self.status.send_modify(|status| {
-                status.in_step = false;
-                status.refused = refused;
-                status.trouble = Some(error);
+                status.caught_up = false;
+                status.is_refused = refused;
+                status.error = Some(error);
             });
             let rounds = failures / servers.len() as u32;
-            let pause = PAUSE.after(rounds.min(16), rand::random());
+            let pause = BACKOFF.after(rounds.min(16), rand::random());
             let pause = match refused {
-                true => pause.max(PAUSE.max / 2),
+                true => pause.max(BACKOFF.max / 2),
                 false => pause,
             };
             tokio::select! {
@@ -176,61 +181,62 @@ impl Subscribed {
         }
     }
 
-    /// From a manager, which knows the nodes and has no data.
+    /// Gets the nodes' addresses from a manager, which has no data itself.
     async fn learn_nodes(&mut self) {
         if let Ok(route) = self.routes.route().await {
             let nodes = route.nodes.values().map(|node| node.address.clone());
-            self.learned = nodes.take(LEARNED_MAX).collect();
+            self.discovered = nodes.take(LEARNED_MAX).collect();
         }
     }
 
-    /// Begins a stream there.
-    async fn open(&self, address: &str) -> Result<OpenStream, Ended> {
-        let (reply, has) = oneshot::channel();
-        let (broken, given_up) = oneshot::channel();
-        let (say, said) = mpsc::channel(TO_SAY_MAX);
-        let begin = StreamEvent::Begin {
+    /// Opens a stream at this address.
+    async fn open(&self, address: &str) -> Result<OpenStream, StreamEnd> {
+        let (reply, position) = oneshot::channel();
+        let (stop_sender, stop) = oneshot::channel();
+        let (outbox, outgoing) = mpsc::channel(OUTBOX_MAX);
+        let begin = StreamEvent::Connecting {
             reply,
-            broken,
-            say: say.clone(),
+            stop: stop_sender,
+            outbox: outbox.clone(),
         };
         if self.keeper.send(begin).await.is_err() {
-            return Err(Ended::Unneeded);
+            return Err(StreamEnd::KeeperGone);
         }
-        let useless = |error| Err(Ended::Useless(error));
-        let Ok(has) = has.await else {
-            return useless(lost(address, "the cache cannot be written"));
+        let failed = |error| Err(StreamEnd::Failed(error));
+        let Ok(position) = position.await else {
+            return failed(lost_error(address, "the cache cannot be written"));
         };
         let begin = Say::Begin(Begin {
             namespace: self.namespace.clone(),
             subscriber_id: self.id.to_bytes().to_vec().into(),
             name: self.name.clone(),
             scope: self.scope.prefixes().to_vec(),
-            has,
+            has: position,
             site: self.shared.settings.site.clone(),
             refuse_forwarding: false,
             keep_ms: match self.consent {
-                Consent::Asked { keep_ms } => keep_ms,
-                Consent::NotAsked | Consent::Relays => 0,
+                Consent::Required { keep_ms } => keep_ms,
+                Consent::NotRequired | Consent::Relay => 0,
             },
-            relay: self.consent == Consent::Relays,
+            relay: self.consent == Consent::Relay,
         });
         let server = match self.shared.servers.at(address) {
             Ok(server) => server,
-            Err(error) => return useless(Error::Unavailable(error)),
+            Err(error) => return failed(Error::Unavailable(error)),
         };
         let (channel, transfer) = server.channel_for(ConnectionUse::Subscription).tracked();
         let mut stub = distribution(channel);
-        let open_limit = OPEN_LIMIT.max(self.shared.settings.attempt_timeout);
-        let heard = match timeout(open_limit, stub.subscribe(requests(begin, said))).await {
+        let open_timeout = OPEN_TIMEOUT.max(self.shared.settings.attempt_timeout);
+        let responses = match timeout(open_timeout, stub.subscribe(requests(begin, outgoing))).await
+        {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) if Mismatch::of(&status) == Some(Mismatch::Cluster) => {
-                return Err(Ended::OtherCluster(attempt_error(address, &status)));
+                return Err(StreamEnd::OtherCluster(attempt_error(address, &status)));
             }
-            Ok(Err(status)) => return useless(told(attempt_error(address, &status))),
-            Err(_) => return useless(lost(address, "no answer in time")),
+            Ok(Err(status)) => return failed(classify_error(attempt_error(address, &status))),
+            Err(_) => return failed(lost_error(address, "no answer in time")),
         };
-        Ok(OpenStream::new(say, heard, transfer, given_up))
+        Ok(OpenStream::new(outbox, responses, transfer, stop))
     }
 
     async fn listen(
@@ -238,84 +244,84 @@ impl Subscribed {
         open: &mut OpenStream,
         address: &str,
         end: &mut oneshot::Receiver<()>,
-    ) -> Ended {
-        let began = open.began;
-        let (mut heard, mut report_at, mut fresh) = (began, began, began);
+    ) -> StreamEnd {
+        let started = open.started;
+        let (mut received_at, mut report_at, mut fresh_at) = (started, started, started);
         let mut status = self.status.subscribe();
         let mut reported = None;
-        let mut waiting: Option<StreamEvent> = None;
+        let mut pending: Option<StreamEvent> = None;
         let keeper = self.keeper.clone();
         loop {
-            let check_late = open.offered.next(Instant::now());
+            let vote_due = open.open_updates.next_deadline(Instant::now());
             tokio::select! {
-                room = keeper.reserve(), if waiting.is_some() => {
-                    let Ok(room) = room else { return Ended::Unneeded };
-                    room.send(waiting.take().expect("it was asked for"));
-                    heard = Instant::now();
+                permit = keeper.reserve(), if pending.is_some() => {
+                    let Ok(permit) = permit else { return StreamEnd::KeeperGone };
+                    permit.send(pending.take().expect("the branch requires a waiting event"));
+                    received_at = Instant::now();
                 }
-                message = open.heard.message(), if waiting.is_none() => {
+                message = open.responses.message(), if pending.is_none() => {
                     let message = match message {
                         Ok(Some(message)) => message,
-                        Ok(None) => return self.broke_off(lost(address, "the server ended the stream")),
-                        Err(status) => return self.broke_off(told(attempt_error(address, &status))),
+                        Ok(None) => return self.classify_break(lost_error(address, "the server ended the stream")),
+                        Err(status) => return self.classify_break(classify_error(attempt_error(address, &status))),
                     };
-                    heard = Instant::now();
-                    match age(&message) {
+                    received_at = Instant::now();
+                    match staleness(&message) {
                         None => {}
-                        Some(age) if age < STALE => fresh = heard,
-                        Some(_) if heard.duration_since(fresh) > STALE => {
-                            return Ended::Useless(lost(address, "it is cut off from the cluster"));
+                        Some(age) if age < STALE => fresh_at = received_at,
+                        Some(_) if received_at.duration_since(fresh_at) > STALE => {
+                            return StreamEnd::Failed(lost_error(address, "the server is cut off from the cluster"));
                         }
-                        Some(_) => report_at = report_at.min(heard + REPORT_SOON),
+                        Some(_) => report_at = report_at.min(received_at + REPORT_SOON),
                     }
-                    waiting = self.understood(message, open);
+                    pending = self.decode_event(message, open);
                 }
-                () = sleep_until(heard + SILENCE), if waiting.is_none() => {
-                    // A long message may be on its way.
-                    heard = heard.max(open.transfer.received_at().unwrap_or(heard));
-                    if heard.elapsed() >= SILENCE {
-                        return Ended::Useless(lost(address, "the server fell silent"));
+                () = sleep_until(received_at + IDLE_TIMEOUT), if pending.is_none() => {
+                    // A large message may still be arriving.
+                    received_at = received_at.max(open.transfer.received_at().unwrap_or(received_at));
+                    if received_at.elapsed() >= IDLE_TIMEOUT {
+                        return StreamEnd::Failed(lost_error(address, "the server stopped responding"));
                     }
                 }
                 () = sleep_until(report_at) => {
                     report_at = Instant::now() + REPORT_EVERY.mul_f64(0.8 + 0.4 * rand::random::<f64>());
-                    reported = Some(standing(&status.borrow_and_update()));
+                    reported = Some(reported_state(&status.borrow_and_update()));
                     open.report(&status.borrow());
                 }
-                () = sleep_until(check_late.unwrap_or(report_at)), if check_late.is_some() => {
+                () = sleep_until(vote_due.unwrap_or(report_at)), if vote_due.is_some() => {
                     report_at = Instant::now();
                 }
                 changed = status.changed() => {
                     if changed.is_err() {
-                        return Ended::Unneeded;
+                        return StreamEnd::KeeperGone;
                     }
-                    let now = standing(&status.borrow_and_update());
-                    if reported.as_ref().is_some_and(|reported| *reported != now) {
+                    let current = reported_state(&status.borrow_and_update());
+                    if reported.as_ref().is_some_and(|reported| *reported != current) {
                         report_at = Instant::now();
                     }
                 }
-                why = &mut open.given_up => {
+                why = &mut open.stop => {
                     return match why {
-                        Ok(Stop::Anew) => Ended::Anew,
-                        Ok(Stop::Failed(why)) => Ended::Useless(lost(address, &why)),
-                        Err(_) => Ended::Useless(lost(address, "the subscription ended")),
+                        Ok(Stop::Resubscribe) => StreamEnd::Resubscribe,
+                        Ok(Stop::Failed(why)) => StreamEnd::Failed(lost_error(address, &why)),
+                        Err(_) => StreamEnd::Failed(lost_error(address, "the subscription ended")),
                     };
                 }
-                _ = &mut *end => return Ended::Left,
+                _ = &mut *end => return StreamEnd::Leaving,
             }
         }
     }
 
-    /// A server that ends a stream before it told a state is not asked again at once.
-    fn broke_off(&self, error: Error) -> Ended {
-        match self.status.borrow().in_step {
-            true => Ended::Broken(error),
-            false => Ended::Useless(error),
+    /// Classifies a broken stream. A server that ended it before the subscriber caught up is not retried at once.
+    fn classify_break(&self, error: Error) -> StreamEnd {
+        match self.status.borrow().caught_up {
+            true => StreamEnd::Broken(error),
+            false => StreamEnd::Failed(error),
         }
     }
 
-    /// `None`: nothing that this version knows.
-    fn understood(
+    /// Converts a message to an event for the keeper. Returns `None` for a kind that this version does not know.
+    fn decode_event(
         &mut self,
         message: SubscribeResponse,
         open: &mut OpenStream,
@@ -323,63 +329,64 @@ impl Subscribed {
         Some(match message.kind? {
             Heard::Begun(begun) => {
                 let addresses = begun.addresses.iter().take(LEARNED_MAX);
-                self.learned = addresses.cloned().collect();
+                self.discovered = addresses.cloned().collect();
                 self.status.send_modify(|status| {
-                    status.trouble = None;
-                    status.refused = false;
+                    status.error = None;
+                    status.is_refused = false;
                 });
                 StreamEvent::Begun(begun)
             }
             Heard::Update(update) => {
                 if update.whole {
-                    open.offered.clear();
+                    open.open_updates.clear();
                 }
                 StreamEvent::Update(update)
             }
             Heard::Offer(offer) => {
-                open.offered.add(&offer, Instant::now());
+                open.open_updates.add(&offer, Instant::now());
                 StreamEvent::Offer(offer)
             }
             Heard::Settled(settled) => {
-                open.offered.settle(&settled);
+                open.open_updates.remove(&settled);
                 StreamEvent::Settled(settled)
             }
             Heard::FilePart(part) => StreamEvent::FilePart(part),
-            Heard::Standing(standing) => {
-                // The tag says when the report went.
-                let asked = Duration::from_millis(standing.tag);
-                let asked = open.began.checked_add(asked)?;
-                let age = standing.age_ms.map(Duration::from_millis);
-                StreamEvent::Standing {
-                    through: pair(standing.through),
-                    fresh: age.and_then(|age| asked.into_std().checked_sub(age)),
+            Heard::Standing(progress) => {
+                // The tag is the time at which the report was sent, counted from the start of the stream.
+                let sent_at = Duration::from_millis(progress.tag);
+                let sent_at = open.started.checked_add(sent_at)?;
+                let age = progress.age_ms.map(Duration::from_millis);
+                StreamEvent::Progress {
+                    through: pair(progress.through),
+                    fresh: age.and_then(|age| sent_at.into_std().checked_sub(age)),
                 }
             }
         })
     }
 }
 
-/// How old the server's copy is, as far as it knows. `None`: it says nothing of that.
-fn age(message: &SubscribeResponse) -> Option<Duration> {
+/// Returns the staleness of the server's copy, which is `Duration::MAX` if the server does not know it. `None` for
+/// other kinds of messages.
+fn staleness(message: &SubscribeResponse) -> Option<Duration> {
     match &message.kind {
-        Some(Heard::Standing(standing)) => {
-            let age = standing.age_ms.map(Duration::from_millis);
+        Some(Heard::Standing(progress)) => {
+            let age = progress.age_ms.map(Duration::from_millis);
             Some(age.unwrap_or(Duration::MAX))
         }
         _ => None,
     }
 }
 
-type ReportedState = (LogPosition, u64, Option<String>, Vec<Answered>);
+type ReportedState = (LogPosition, u64, Option<String>, Vec<Vote>);
 
-/// What is worth a report at once.
-fn standing(status: &Status) -> ReportedState {
-    let (rejected, answers) = (status.refusal().cloned(), status.answers.clone());
-    (status.newest, status.shown, rejected, answers)
+/// Returns the parts of the status whose change triggers an immediate report.
+fn reported_state(status: &Status) -> ReportedState {
+    let (rejected, answers) = (status.refusal().cloned(), status.votes.clone());
+    (status.newest, status.generation, rejected, answers)
 }
 
-fn lost(address: &str, why: &str) -> Error {
-    Error::Unavailable(AttemptError::Lost(why.to_string()).at(address))
+fn lost_error(address: &str, why: &str) -> Error {
+    Error::Unavailable(AttemptError::Lost(why.to_string()).with_address(address))
 }
 
 fn all_of_another_cluster(last: &AttemptError) -> Error {
@@ -390,14 +397,14 @@ fn all_of_another_cluster(last: &AttemptError) -> Error {
     Error::Refused(Failure::no(Reason::NotAllowed, why))
 }
 
-fn is_no_node(error: &Error) -> bool {
+fn is_not_a_node(error: &Error) -> bool {
     let reason = error.failure().map(|failure| failure.reason);
     reason == Some(Reason::Unimplemented)
 }
 
-fn told(error: AttemptError) -> Error {
+fn classify_error(error: AttemptError) -> Error {
     match error {
-        // Another address may be that of a node.
+        // UNIMPLEMENTED is not final, because another address may be a node.
         AttemptError::Failure(failure)
             if failure.reason.advice() == Advice::Stop
                 && failure.reason != Reason::Unimplemented =>

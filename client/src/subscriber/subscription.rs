@@ -1,4 +1,4 @@
-//! The entry: a subscription that is being put together, and the handle of one that runs.
+//! The public API of subscriptions: the builder, and the handle to a running subscription.
 
 use super::cache::{Cache, Opened};
 use super::identity;
@@ -6,7 +6,7 @@ use super::keeper::{Check, Keeper, StreamEvent, Verdict};
 use super::reader::ValueReader;
 use super::relaying::{Own, Relaying};
 use super::status::Status;
-use super::stream::{Consent, Subscribed};
+use super::stream::{Consent, StreamTask};
 use super::values::{ValueError, Values};
 use crate::check;
 use crate::client::Client;
@@ -27,16 +27,16 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::scope::Scope;
 use understudy_proto::{ClusterId, LogPosition, SubscriberId};
 
-/// Messages that wait for the thread of a subscription, of about 1 MiB at most.
-const TOLD_MAX: usize = 2;
-/// An update that needs consent still waits for a subscriber that was heard of within so long.
+/// The number of messages, each up to about 1 MiB, that may queue for the subscription's thread.
+const EVENTS_MAX: usize = 2;
+/// An update that needs consent waits for any subscriber that has reported within this time.
 const KEEP_MS: u32 = 60_000;
-/// How soon a subscription that has no state yet is looked at again.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// When an application is asked again about a state that it could not look at.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+/// The delay before waiting again for a subscription's first state.
+const START_RETRY: Duration = Duration::from_secs(1);
+/// The interval at which a check is retried if a local problem prevented it.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A subscription that is being put together.
+/// A builder for a subscription.
 #[must_use = "nothing is subscribed before `start`"]
 pub struct Subscription {
     namespace: String,
@@ -59,7 +59,8 @@ impl fmt::Debug for Subscription {
 }
 
 impl Subscription {
-    /// To a namespace, at some nodes or managers, which are asked in this order. Nothing needs to be up yet.
+    /// Starts building a subscription to a namespace. `endpoints` are nodes or managers, which are tried in this order.
+    /// No server needs to be up yet.
     pub fn to<I>(namespace: &str, endpoints: I) -> Subscription
     where
         I: IntoIterator,
@@ -74,15 +75,15 @@ impl Subscription {
             cache: None,
             fresh: false,
             check: None,
-            consent: Consent::Asked { keep_ms: KEEP_MS },
+            consent: Consent::Required { keep_ms: KEEP_MS },
             relaying: None,
             settings: Settings::default(),
             cluster_id: None,
         }
     }
 
-    /// Key prefixes, at most 64. Names are what follows them, and the first prefix that has a name counts. Without any it is every
-    /// key.
+    /// Sets up to 64 key prefixes. A *name* is a key without its prefix. If several prefixes have the same name, the
+    /// first one wins. By default, the scope is all keys.
     pub fn scope<I>(mut self, prefixes: I) -> Subscription
     where
         I: IntoIterator,
@@ -92,26 +93,28 @@ impl Subscription {
         self
     }
 
-    /// What `understudy subscribers list` calls it; by default the name of the host.
+    /// Sets the name that `understudy subscribers list` shows. The default is the host name.
     pub fn name(mut self, name: impl Into<String>) -> Subscription {
         self.name = Some(name.into());
         self
     }
 
-    /// Keeps what comes in this folder, and begins with it: also when no server answers. One process at a time uses it.
-    pub fn cache(mut self, folder: impl Into<PathBuf>) -> Subscription {
-        self.cache = Some(folder.into());
+    /// Caches the state in this directory, so that the subscription can start even if no server responds. Only one
+    /// process can use the directory at a time.
+    pub fn cache(mut self, dir: impl Into<PathBuf>) -> Subscription {
+        self.cache = Some(dir.into());
         self
     }
 
-    /// Do not begin with what the cache has before a server has said what is new.
+    /// Makes the start wait until the subscription has caught up with a server, instead of starting from the cache.
     pub fn fresh(mut self) -> Subscription {
         self.fresh = true;
         self
     }
 
-    /// Asked before a state is shown. After an error the last good state stays, also after a restart, and the next one is tried all the
-    /// same. It is also asked about updates that wait for the subscribers' consent ([`Values::is_open`]): an error declines them.
+    /// Sets a check that runs before a state is used. After an error, the last good state stays in use, even across a
+    /// restart, and the next state is still checked. The check also runs on updates that wait for the subscribers'
+    /// consent ([`Values::is_open`]), where an error declines the update.
     pub fn check<F, E>(self, check: F) -> Subscription
     where
         F: Fn(&Values) -> Result<(), E> + Send + 'static,
@@ -120,7 +123,8 @@ impl Subscription {
         self.judge(move |values| check(values).map_err(|error| error.to_string()).into())
     }
 
-    /// Like [`Subscription::check`], for an application that something else than the state may keep from looking at it.
+    /// Like [`Subscription::check`], for a check that can also fail for a local reason that has nothing to do with the
+    /// state ([`Verdict::Hindered`]).
     pub fn judge<F>(mut self, judge: F) -> Subscription
     where
         F: Fn(&Values) -> Verdict + Send + 'static,
@@ -129,21 +133,22 @@ impl Subscription {
         self
     }
 
-    /// No update waits for this subscriber's consent: it gets each when that took effect.
+    /// Opts out of consent. Updates do not wait for this subscriber, which receives them once they have taken effect.
     pub fn without_consent(mut self) -> Subscription {
-        self.consent = Consent::NotAsked;
+        self.consent = Consent::NotRequired;
         self
     }
 
     /// For `understudy relay`.
     #[doc(hidden)]
     pub fn relaying(mut self, relaying: Arc<dyn Relaying>) -> Subscription {
-        self.consent = Consent::Relays;
+        self.consent = Consent::Relay;
         self.relaying = Some(relaying);
         self
     }
 
-    /// With a certificate, a site, or another deadline: how long `start` waits for a first state, and for each part of its large files.
+    /// Sets the client settings, such as a certificate or a site. Their `deadline` is how long `start` waits for the
+    /// first state, and for each part of its large files.
     pub fn settings(mut self, settings: Settings) -> Subscription {
         self.settings = settings;
         self
@@ -156,51 +161,52 @@ impl Subscription {
         self
     }
 
-    /// Begins, and gives a handle as soon as there is a state to show. Ask inside of a tokio runtime, which has to live as long.
+    /// Starts the subscription, and returns a handle as soon as there is a usable state. Call this inside a tokio
+    /// runtime that outlives the subscription.
     pub async fn start(self) -> Result<Subscriber, Error> {
         let (fresh, limit) = (self.fresh, self.settings.clone().bounded().deadline);
-        let mut subscriber = self.begin().await?;
+        let mut subscriber = self.spawn().await?;
         let deadline = Instant::now() + limit;
-        subscriber.until_shown(fresh, deadline).await?;
+        subscriber.wait_for_state(fresh, deadline).await?;
         Ok(subscriber)
     }
 
-    /// Like [`Subscription::start`], but waits for the first state as long as it takes: for a cluster that is not there yet, and for a
-    /// state that the application's check accepts. `waits` is told why there is none, whenever that is something else.
-    pub async fn start_patiently<F>(self, waits: F) -> Result<Subscriber, Error>
+    /// Like [`Subscription::start`], but waits indefinitely for the cluster to come up, and for a state that the check
+    /// accepts. Calls `on_wait` with the reason for the wait whenever that reason changes.
+    pub async fn start_patiently<F>(self, on_wait: F) -> Result<Subscriber, Error>
     where
         F: FnMut(&Error),
     {
-        let started = self.start_until(waits, pending::<()>()).await?;
-        Ok(started.expect("nothing ends it"))
+        let started = self.start_until(on_wait, pending::<()>()).await?;
+        Ok(started.expect("a pending future never cancels the start"))
     }
 
-    /// The same until `end`. Then it leaves, and there is none.
-    pub async fn start_until<F, E>(self, waits: F, end: E) -> Result<Option<Subscriber>, Error>
+    /// Like [`Subscription::start_patiently`], but leaves and returns `None` when `end` completes.
+    pub async fn start_until<F, E>(self, on_wait: F, end: E) -> Result<Option<Subscriber>, Error>
     where
         F: FnMut(&Error),
         E: Future,
     {
         let (fresh, limit) = (self.fresh, self.settings.clone().bounded().deadline);
-        // Its machine may be up before anybody made the namespace.
+        // A relay may start before its namespace is created.
         let is_relay = self.relaying.is_some();
-        let may_change = |error: &Error| match error {
+        let is_transient = |error: &Error| match error {
             Error::Unavailable(_) | Error::Refused(_) => true,
             Error::NotFound(_) => is_relay,
             _ => false,
         };
-        let mut subscriber = self.begin().await?;
-        let shown = tokio::select! {
-            shown = subscriber.patiently(fresh, limit, may_change, waits) => shown,
+        let mut subscriber = self.spawn().await?;
+        let result = tokio::select! {
+            result = subscriber.wait_with_retries(fresh, limit, is_transient, on_wait) => result,
             _ = end => {
                 subscriber.leave().await;
                 return Ok(None);
             }
         };
-        shown.map(|()| Some(subscriber))
+        result.map(|()| Some(subscriber))
     }
 
-    async fn begin(self) -> Result<Subscriber, Error> {
+    async fn spawn(self) -> Result<Subscriber, Error> {
         check::name("namespace", &self.namespace).map_err(Error::Invalid)?;
         let scope = match self.scope.is_empty() {
             true => vec![Bytes::new()],
@@ -214,16 +220,16 @@ impl Subscription {
         let shared = client.session().shared().clone();
         let opened = match self.cache {
             None => None,
-            Some(folder) => {
+            Some(dir) => {
                 let namespace = self.namespace.clone();
-                let open = move || Cache::open(&folder, &namespace);
+                let open = move || Cache::open(&dir, &namespace);
                 let opened = tokio::task::spawn_blocking(open).await;
                 let opened = opened.unwrap_or_else(|error| Err(error.to_string()));
                 Some(opened.map_err(|why| Error::Invalid(Failure::field("cache", why)))?)
             }
         };
-        let cached = opened.as_ref().and_then(|opened| opened.cache.of());
-        if let Some(cluster) = cached.and_then(|of| ClusterId::from_slice(&of.cluster_id)) {
+        let cached = opened.as_ref().and_then(|opened| opened.cache.header());
+        if let Some(cluster) = cached.and_then(|header| ClusterId::from_slice(&header.cluster_id)) {
             if let Some(pinned) = self.cluster_id.filter(|pinned| *pinned != cluster) {
                 let why = format!(
                     "the cache holds data of cluster {cluster}, but cluster {pinned} is pinned; correct the id or remove the cache"
@@ -234,13 +240,13 @@ impl Subscription {
         }
         let id = opened
             .as_ref()
-            .map_or_else(identity::draw, |opened| opened.cache.id());
+            .map_or_else(identity::generate, |opened| opened.cache.id());
         if let Some(relaying) = &self.relaying {
-            relaying.begins_with(&opened_by(id, opened.as_ref()));
+            relaying.begins_with(&relay_start(id, opened.as_ref()));
         }
         let status = Arc::new(watch::Sender::new(Status::default()));
-        let seen = status.subscribe();
-        let (keeper, told) = mpsc::channel(TOLD_MAX);
+        let receiver = status.subscribe();
+        let (keeper, events) = mpsc::channel(EVENTS_MAX);
         let thread = Keeper::new(
             &self.namespace,
             scope.clone(),
@@ -249,16 +255,16 @@ impl Subscription {
             self.relaying,
             status.clone(),
         );
-        let run = move || thread.run(told);
-        let begun = std::thread::Builder::new()
+        let run = move || thread.run(events);
+        let spawned = std::thread::Builder::new()
             .name("subscription".to_string())
             .spawn(run);
-        begun.map_err(|error| {
-            let why = format!("no thread can be started: {error}");
+        spawned.map_err(|error| {
+            let why = format!("cannot start the subscription's thread: {error}");
             Error::Unavailable(AttemptError::NotSent(why))
         })?;
-        tokio::spawn(look_again(keeper.downgrade(), seen.clone()));
-        let subscribed = Subscribed {
+        tokio::spawn(recheck_loop(keeper.downgrade(), receiver.clone()));
+        let stream_task = StreamTask {
             shared,
             routes: client.namespace(&self.namespace),
             namespace: self.namespace,
@@ -268,73 +274,73 @@ impl Subscription {
             consent: self.consent,
             keeper,
             status,
-            learned: Vec::new(),
+            discovered: Vec::new(),
         };
-        let (end, ends) = oneshot::channel();
+        let (end, end_rx) = oneshot::channel();
         Ok(Subscriber {
-            status: seen,
-            seen: AtomicU64::new(0),
+            status: receiver,
+            last_generation: AtomicU64::new(0),
             end,
-            task: tokio::spawn(subscribed.run(ends)),
+            task: tokio::spawn(stream_task.run(end_rx)),
         })
     }
 }
 
-/// A subscription that runs until this is dropped.
+/// The handle to a subscription, which runs until the handle is dropped.
 #[derive(Debug)]
 pub struct Subscriber {
     status: watch::Receiver<Status>,
-    /// How many states were shown when the last change was told.
-    seen: AtomicU64,
-    /// The stream ends with it.
+    /// The status generation that the last call of `changed` returned for.
+    last_generation: AtomicU64,
+    /// Dropping this sender ends the stream.
     end: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Subscriber {
-    /// Waits for a first state as long as it may still come.
-    async fn patiently(
+    /// Waits for the first state for as long as the errors are transient.
+    async fn wait_with_retries(
         &mut self,
         fresh: bool,
         limit: Duration,
-        may_change: impl Fn(&Error) -> bool,
-        mut waits: impl FnMut(&Error),
+        is_transient: impl Fn(&Error) -> bool,
+        mut on_wait: impl FnMut(&Error),
     ) -> Result<(), Error> {
-        let mut told = String::new();
+        let mut last_reason = String::new();
         loop {
-            match self.until_shown(fresh, Instant::now() + limit).await {
-                Err(error) if may_change(&error) && self.status.has_changed().is_ok() => {
+            match self.wait_for_state(fresh, Instant::now() + limit).await {
+                Err(error) if is_transient(&error) && self.status.has_changed().is_ok() => {
                     let why = error.to_string();
-                    if why != told {
-                        waits(&error);
-                        told = why;
+                    if why != last_reason {
+                        on_wait(&error);
+                        last_reason = why;
                     }
-                    sleep(LOOK_AGAIN).await;
+                    sleep(START_RETRY).await;
                 }
-                ended => return ended,
+                result => return result,
             }
         }
     }
 
-    async fn until_shown(&mut self, fresh: bool, mut deadline: Instant) -> Result<(), Error> {
+    async fn wait_for_state(&mut self, fresh: bool, mut deadline: Instant) -> Result<(), Error> {
         let (limit, mut parts) = (deadline - Instant::now(), 0);
         loop {
             let rejected = {
                 let status = self.status.borrow_and_update();
-                let is_used = status.rejected.is_none() && status.hindered.is_none();
-                let in_step = status.in_step && is_used;
-                if status.values.is_some() && (in_step || !fresh) {
-                    self.seen.store(status.shown, Relaxed);
+                let is_accepted = status.rejected.is_none() && status.check_error.is_none();
+                let is_current = status.caught_up && is_accepted;
+                if status.values.is_some() && (is_current || !fresh) {
+                    self.last_generation.store(status.generation, Relaxed);
                     return Ok(());
                 }
-                if let Some(error) = status.trouble.as_ref().filter(|_| status.refused) {
+                if let Some(error) = status.error.as_ref().filter(|_| status.is_refused) {
                     return Err(error.clone());
                 }
-                if status.parts > parts {
-                    // A large file comes: it may take its time.
-                    (parts, deadline) = (status.parts, Instant::now() + limit);
+                if status.parts_received > parts {
+                    // Each part of a large file extends the deadline.
+                    (parts, deadline) = (status.parts_received, Instant::now() + limit);
                 }
-                status.rejected.clone().filter(|_| status.in_step)
+                status.rejected.clone().filter(|_| status.caught_up)
             };
             if let Some(why) = rejected {
                 let why = format!("the application rejects the newest state: {why}");
@@ -344,39 +350,42 @@ impl Subscriber {
                 timeout_at(deadline, self.status.changed()).await,
                 Ok(Ok(()))
             ) {
-                let trouble = self.status.borrow().trouble();
-                return Err(trouble.unwrap_or_else(|| {
-                    let why = "no first state came and was checked in time".to_string();
+                let error = self.status.borrow().blocking_error();
+                return Err(error.unwrap_or_else(|| {
+                    let why = "timed out waiting for the first state to arrive and be checked"
+                        .to_string();
                     Error::Unavailable(AttemptError::Lost(why))
                 }));
             }
         }
     }
 
-    /// Ends it, and waits at most a second until a server heard that. So does dropping it, without waiting; but when the runtime ends at
-    /// once, updates still wait for the consent of this subscriber for a minute.
+    /// Ends the subscription, and waits up to one second for a server to acknowledge that. Dropping the handle does the
+    /// same without waiting. If the runtime then ends at once, updates still wait for this subscriber's consent for a
+    /// minute.
     pub async fn leave(self) {
         drop(self.end);
         let _ = self.task.await;
     }
 
-    /// All values as they are now. Reads of them belong together; those of the subscriber may see an update in between.
+    /// Returns a snapshot of all values. Reads from one snapshot are consistent, whereas an update may come between two
+    /// reads from the subscriber.
     pub fn values(&self) -> Values {
         let values = self.status.borrow().values.clone();
-        values.expect("it began with some, and they only get newer")
+        values.expect("a started subscription always has values")
     }
 
-    /// The plain value of a name, or none.
+    /// Returns the plain value of a name, or `None` if there is none.
     pub fn get(&self, name: impl AsRef<[u8]>) -> Result<Option<Bytes>, ValueError> {
         self.values().get(name)
     }
 
-    /// The value of a name, to be read piece by piece; or none.
+    /// Opens the value of a name for streaming, or returns `None` if there is none.
     pub fn open(&self, name: impl AsRef<[u8]>) -> Result<Option<ValueReader>, ValueError> {
         self.values().open(name)
     }
 
-    /// The plain value of a name, read as a `T`.
+    /// Parses the plain value of a name as a `T`.
     pub fn parse<T>(&self, name: impl AsRef<[u8]>) -> Result<T, ValueError>
     where
         T: FromStr,
@@ -385,60 +394,61 @@ impl Subscriber {
         self.values().parse(name)
     }
 
-    /// Waits until there is a state that no earlier call told of.
+    /// Waits for a state that is newer than the one at the previous call, or at the start.
     pub async fn changed(&self) -> Result<(), Error> {
-        let seen = self.seen.load(Relaxed);
+        let seen = self.last_generation.load(Relaxed);
         let mut status = self.status.clone();
-        let newer = status.wait_for(|status| status.shown > seen).await;
+        let newer = status.wait_for(|status| status.generation > seen).await;
         let newer = newer.map_err(|_| {
             let why = "the subscription ended with its runtime".to_string();
             Error::Unavailable(AttemptError::Lost(why))
         })?;
-        self.seen.store(newer.shown, Relaxed);
+        self.last_generation.store(newer.generation, Relaxed);
         Ok(())
     }
 
-    /// The record that the values are the state of.
+    /// Returns the log position of the current values.
     pub fn version(&self) -> LogPosition {
         self.values().version()
     }
 
-    /// How old the values are at most: everything acknowledged so long ago is in them. `None`: that is not known.
+    /// Returns an upper bound on staleness: the values include every write acknowledged at least this long ago. `None`
+    /// if unknown.
     pub fn age(&self) -> Option<Duration> {
         self.status.borrow().fresh.and_then(|fresh| fresh.age())
     }
 
-    /// Why the newest state is not among the values: what the application's check said of it.
+    /// Returns the check's reason if it rejected the newest state.
     pub fn rejected(&self) -> Option<String> {
         self.status.borrow().rejected.clone()
     }
 
-    /// Why nothing new comes at the moment. It goes on trying.
+    /// Returns the reason why no updates arrive at the moment. The subscription keeps retrying.
     pub fn trouble(&self) -> Option<Error> {
-        self.status.borrow().trouble()
+        self.status.borrow().blocking_error()
     }
 }
 
-/// Ends with the subscription.
-async fn look_again(keeper: mpsc::WeakSender<StreamEvent>, status: watch::Receiver<Status>) {
+/// Periodically retries a check that a local problem prevented. Ends with the subscription.
+async fn recheck_loop(keeper: mpsc::WeakSender<StreamEvent>, status: watch::Receiver<Status>) {
     loop {
-        sleep(ASK_AGAIN).await;
-        let is_hindered = status.borrow().hindered.is_some();
+        sleep(RECHECK_INTERVAL).await;
+        let is_hindered = status.borrow().check_error.is_some();
         let Some(keeper) = keeper.upgrade() else {
             return;
         };
         if is_hindered {
-            // An error: its thread has ended, and so does the stream.
-            let _ = keeper.send(StreamEvent::Again).await;
+            // An error means that the keeper's thread has ended, which also ends the stream.
+            let _ = keeper.send(StreamEvent::Recheck).await;
         }
     }
 }
 
-fn opened_by(id: SubscriberId, opened: Option<&Opened>) -> Own {
-    let of = opened.and_then(|opened| opened.cache.of());
+fn relay_start(id: SubscriberId, opened: Option<&Opened>) -> Own {
+    let header = opened.and_then(|opened| opened.cache.header());
     Own {
         id,
-        of: of.map(|of| (of.cluster_id.clone(), of.namespace_id)),
+        of: header.map(|header| (header.cluster_id.clone(), header.namespace_id)),
         fresh_ms: opened.map_or(0, |opened| opened.fresh_ms),
         files: opened.map_or_else(Default::default, |opened| opened.files.clone()),
     }

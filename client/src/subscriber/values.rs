@@ -1,5 +1,5 @@
-//! A state as an application reads it: names without the prefix of the scope in which they were found, and plain values. Those of large
-//! files are read like files.
+//! A state as the application reads it. A *name* is a key without the scope's prefix. Values are returned as bytes, and
+//! large files are read like files.
 
 use super::kept::Kept;
 use super::machine::State;
@@ -19,7 +19,7 @@ use understudy_proto::large_file::LargeFile;
 use understudy_proto::limits::VALUE_IN_MEMORY_BYTES_MAX;
 use understudy_proto::scope::Scope;
 
-/// All objects of a subscription at one version. It stands still, whatever is published meanwhile; clones share it.
+/// An immutable snapshot of all objects of a subscription at one version. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Values {
     state: State<Kept>,
@@ -27,7 +27,7 @@ pub struct Values {
     is_open: bool,
 }
 
-/// Why there is no such value.
+/// The reason why a value cannot be returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValueError {
     pub name: String,
@@ -38,7 +38,7 @@ pub struct ValueError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Class {
     Missing,
-    Wrong,
+    Invalid,
     Disk,
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for ValueError {
 impl std::error::Error for ValueError {}
 
 impl ValueError {
-    /// Nothing is wrong with the value: this machine could not read or write it.
+    /// Whether the error is a local I/O error, and not a problem with the value.
     pub fn is_of_machine(&self) -> bool {
         self.class == Class::Disk
     }
@@ -62,7 +62,7 @@ impl From<ValueError> for Error {
         let text = error.to_string();
         match error.class {
             Class::Missing => Error::NotFound(Failure::no(Reason::NotFound, text)),
-            Class::Wrong => Error::Invalid(Failure::field(&error.name, text)),
+            Class::Invalid => Error::Invalid(Failure::field(&error.name, text)),
             Class::Disk => Error::Storage(Failure::no(Reason::StorageFailed, text)),
         }
     }
@@ -77,7 +77,7 @@ impl Values {
         }
     }
 
-    /// What an update that waits for consent would make.
+    /// Creates the snapshot that an open update would produce.
     pub(super) fn offered(state: State<Kept>, scope: Arc<Scope>) -> Values {
         Values {
             is_open: true,
@@ -85,22 +85,22 @@ impl Values {
         }
     }
 
-    pub(super) fn passed(&mut self, at: LogPosition) {
+    pub(super) fn set_version(&mut self, at: LogPosition) {
         self.state.at = at;
     }
 
-    /// Whether an update that waits for the subscribers' consent would make it: then it is asked about, and may never be.
-    /// [`Values::version`] is that of the state before.
+    /// Whether this snapshot previews an update that waits for the subscribers' consent, and may never take effect.
+    /// [`Values::version`] is then the version before the update.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// The record that it is the state of.
+    /// Returns the log position of this snapshot.
     pub fn version(&self) -> LogPosition {
         self.state.at
     }
 
-    fn kept(&self, name: &[u8]) -> Option<&Kept> {
+    fn lookup(&self, name: &[u8]) -> Option<&Kept> {
         let mut prefixes = self.scope.prefixes().iter();
         prefixes.find_map(|prefix| match prefix.is_empty() {
             true => self.state.objects.get(name),
@@ -108,64 +108,66 @@ impl Values {
         })
     }
 
-    /// The plain value of a name, or none. The first prefix of the scope that has the name counts. A value of more than 4 MiB is an
-    /// error: read it with [`Values::open`].
+    /// Returns the plain value of a name, or `None` if there is none. The first prefix of the scope that has the name
+    /// wins. A value over 4 MiB is an error: read it with [`Values::open`].
     pub fn get(&self, name: impl AsRef<[u8]>) -> Result<Option<Bytes>, ValueError> {
         let name = name.as_ref();
-        let kept = self.kept(name);
-        let value = kept.map(|kept| value(name, kept)).transpose();
+        let cached = self.lookup(name);
+        let value = cached.map(|cached| value(name, cached)).transpose();
         Ok(value?.flatten())
     }
 
-    /// The plain value of a name, to be read piece by piece, or none. So it takes no memory, however large it is.
+    /// Opens the plain value of a name for streaming, so that a large file is not loaded into memory. Returns `None` if
+    /// there is no value.
     pub fn open(&self, name: impl AsRef<[u8]>) -> Result<Option<ValueReader>, ValueError> {
         let name = name.as_ref();
-        let kept = self.kept(name);
-        let reader = kept.map(|kept| reader(name, kept)).transpose();
+        let cached = self.lookup(name);
+        let reader = cached.map(|cached| reader(name, cached)).transpose();
         Ok(reader?.flatten())
     }
 
-    /// The whole object of a name. One that names a large file has its content elsewhere, see [`Values::open`].
+    /// Returns the object of a name, with all its components. The content of a large file is not in its object: see
+    /// [`Values::open`].
     pub fn object(&self, name: impl AsRef<[u8]>) -> Result<Option<Arc<Object>>, ValueError> {
         let name = name.as_ref();
-        let object = self.kept(name).map(Kept::load).transpose();
+        let object = self.lookup(name).map(Kept::load).transpose();
         object.map_err(|error| unreadable(name, &error))
     }
 
-    /// The plain value of a name, read as a `T`. Blanks around it do not count.
+    /// Parses the plain value of a name as a `T`, ignoring surrounding whitespace.
     pub fn parse<T>(&self, name: impl AsRef<[u8]>) -> Result<T, ValueError>
     where
         T: FromStr,
         T::Err: fmt::Display,
     {
         let name = name.as_ref();
-        let missing = || failed(name, Class::Missing, "is not there".to_string());
-        let kept = self.kept(name).ok_or_else(missing)?;
-        let wrong = |why: String| failed(name, Class::Wrong, why);
-        let object = kept.load().map_err(|error| unreadable(name, &error))?;
+        let missing = || value_error(name, Class::Missing, "is not there".to_string());
+        let cached = self.lookup(name).ok_or_else(missing)?;
+        let invalid = |why: String| value_error(name, Class::Invalid, why);
+        let object = cached.load().map_err(|error| unreadable(name, &error))?;
         let text = match object.component("") {
             Some(Value::Counter(counter)) => counter.to_string(),
             _ => {
-                let value = value(name, kept)?;
-                let value = value.ok_or_else(|| wrong("has no plain value".to_string()))?;
+                let value = value(name, cached)?;
+                let value = value.ok_or_else(|| invalid("has no plain value".to_string()))?;
                 String::from_utf8_lossy(&value).trim().to_string()
             }
         };
         text.parse().map_err(|error: T::Err| {
-            let shown: String = text.chars().take(80).collect();
-            wrong(format!("is '{}': {error}", shown.escape_debug()))
+            let excerpt: String = text.chars().take(80).collect();
+            invalid(format!("is '{}': {error}", excerpt.escape_debug()))
         })
     }
 
-    /// Every name once, in order, with the object that counts.
+    /// Returns all names in order, each with the object from the first prefix that has the name.
     pub fn named(&self) -> BTreeMap<Bytes, Named> {
         let mut named = BTreeMap::new();
         for prefix in self.scope.prefixes() {
-            for (key, kept) in self.state.objects.starting_with(prefix) {
+            for (key, cached) in self.state.objects.starting_with(prefix) {
                 let name = key.slice(prefix.len()..);
                 named.entry(name).or_insert_with(|| Named {
                     key: key.clone(),
-                    kept: kept.clone(),
+                    cached: cached.clone(),
                 });
             }
         }
@@ -173,43 +175,44 @@ impl Values {
     }
 }
 
-/// An object behind a name.
+/// The object that a name resolves to.
 #[derive(Clone, Debug)]
 pub struct Named {
     pub key: Bytes,
-    kept: Kept,
+    cached: Kept,
 }
 
 impl Named {
-    /// The record that wrote it last: the same, the same object.
+    /// Returns the log position of the object's last write. The object is unchanged for as long as this position is.
     pub fn pair(&self) -> LogPosition {
-        self.kept.pair()
+        self.cached.pair()
     }
 
-    /// Reads it, from the disk if it is large.
+    /// Returns the object, and reads it from disk if it is large.
     pub fn object(&self) -> Result<Arc<Object>, ValueError> {
-        let object = self.kept.load();
+        let object = self.cached.load();
         object.map_err(|error| unreadable(&self.key, &error))
     }
 
-    /// The plain value, to be read piece by piece, or none.
+    /// Opens the plain value for streaming, or returns `None` if there is none.
     pub fn open(&self) -> Result<Option<ValueReader>, ValueError> {
-        reader(&self.key, &self.kept)
+        reader(&self.key, &self.cached)
     }
 
-    /// The large file that it names.
+    /// Returns the large file that the object refers to, if any.
     pub fn large_file(&self) -> Option<LargeFile> {
-        self.kept.file().map(|file| file.of)
+        self.cached.file().map(|file| file.of)
     }
 
-    /// Makes a read-only file of that; where it can, without taking room for it once more. False: it names none.
+    /// Writes the large file to `path` as a read-only file, using a hard link if possible. Returns false if the object
+    /// has no large file.
     pub fn write_large_file(&self, path: &Path) -> Result<bool, ValueError> {
-        let Some(file) = self.kept.file() else {
+        let Some(file) = self.cached.file() else {
             return Ok(false);
         };
         let written = file.write_to(path);
         let why = |error| {
-            failed(
+            value_error(
                 &self.key,
                 Class::Disk,
                 format!("cannot be written: {error}"),
@@ -220,9 +223,10 @@ impl Named {
 }
 
 impl Named {
-    /// Whether the file at that path is the large one that it names. Without another copy of it that is seen at once.
+    /// Whether the file at `path` has the content of this object's large file. For a hard link, the content is not
+    /// compared.
     pub fn is_large_file_at(&self, path: &Path) -> Result<bool, ValueError> {
-        let Some(file) = self.kept.file() else {
+        let Some(file) = self.cached.file() else {
             return Ok(false);
         };
         file.is_at(path)
@@ -230,40 +234,40 @@ impl Named {
     }
 }
 
-/// The plain value, also that of a large file of at most 4 MiB.
-fn value(name: &[u8], kept: &Kept) -> Result<Option<Bytes>, ValueError> {
-    let Some(file) = kept.file() else {
-        let object = kept.load().map_err(|error| unreadable(name, &error))?;
+/// Returns the plain value, or the content of a large file of at most 4 MiB.
+fn value(name: &[u8], cached: &Kept) -> Result<Option<Bytes>, ValueError> {
+    let Some(file) = cached.file() else {
+        let object = cached.load().map_err(|error| unreadable(name, &error))?;
         return Ok(object.value().cloned());
     };
     if file.of.bytes > VALUE_IN_MEMORY_BYTES_MAX {
         let why = format!("has {} bytes: read it with `open`", file.of.bytes);
-        return Err(failed(name, Class::Wrong, why));
+        return Err(value_error(name, Class::Invalid, why));
     }
     let mut value = Vec::with_capacity(file.of.bytes as usize);
-    let read = file.file().and_then(|held| {
-        let mut reader = ValueReader::of_file(held, file.of.bytes);
+    let read = file.file().and_then(|handle| {
+        let mut reader = ValueReader::of_file(handle, file.of.bytes);
         reader.read_to_end(&mut value)
     });
     read.map_err(|error| unreadable(name, &error))?;
     Ok(Some(value.into()))
 }
 
-fn reader(name: &[u8], kept: &Kept) -> Result<Option<ValueReader>, ValueError> {
-    match kept.file() {
-        None => Ok(value(name, kept)?.map(ValueReader::of_bytes)),
+fn reader(name: &[u8], cached: &Kept) -> Result<Option<ValueReader>, ValueError> {
+    match cached.file() {
+        None => Ok(value(name, cached)?.map(ValueReader::of_bytes)),
         Some(file) => {
-            let held = file.file().map_err(|error| unreadable(name, &error))?;
-            Ok(Some(ValueReader::of_file(held, file.of.bytes)))
+            let handle = file.file().map_err(|error| unreadable(name, &error))?;
+            Ok(Some(ValueReader::of_file(handle, file.of.bytes)))
         }
     }
 }
 
 fn unreadable(name: &[u8], error: &io::Error) -> ValueError {
-    failed(name, Class::Disk, format!("cannot be read: {error}"))
+    value_error(name, Class::Disk, format!("cannot be read: {error}"))
 }
 
-fn failed(name: &[u8], class: Class, why: String) -> ValueError {
+fn value_error(name: &[u8], class: Class, why: String) -> ValueError {
     ValueError {
         name: String::from_utf8_lossy(name).escape_debug().to_string(),
         why,
@@ -300,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_prefix_that_has_a_name_counts() {
+    fn the_first_prefix_with_a_name_wins() {
         let objects = [
             ("all/motd", "hello"),
             ("all/threads", "4"),
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_does_not_do_says_which_and_why() {
+    fn a_value_error_names_the_value_and_the_reason() {
         let values = values(&[("threads", "many")], &[""]);
         let error = values.parse::<u32>("threads").unwrap_err();
         assert_eq!(

@@ -1,12 +1,12 @@
-//! What a certificate says: who it is for, as what, under which hosts, and from when to when.
+//! Parses the name, roles, hosts and validity period of an X.509 certificate.
 //!
-//! The subject's common name is the name, its organizational units are the roles. Directories write the names of all folders above the
-//! holder's own, and units of their own, so only the last name counts, and a unit in which every word is a role. Nothing is decided here;
-//! whether a certificate is one of the cluster's is for the handshake.
+//! The subject's common name (CN) is the name, and its organizational units (OU) are the roles. Directory services add
+//! the CNs of parent containers and OUs of their own. So only the last CN counts, and only OUs in which every word is a
+//! role. This module does not decide on trust: the handshake verifies that a certificate belongs to the cluster.
 
 use super::der::{
     ALTERNATIVE_NAMES, COMMON_NAME, EXTENDED_KEY_USAGE, ORGANIZATIONAL_UNIT, Parts, Tagged,
-    hexadecimal, texts,
+    attribute_values, hexadecimal,
 };
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -17,28 +17,28 @@ use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::server::ParsedCertificate;
 
-/// The kinds of names that servers have.
+/// The tags of the subject alternative names that identify a server.
 const DNS_NAME: u8 = 0x82;
 const ADDRESS: u8 = 0x87;
-/// Other kinds of names for a holder.
+/// The tags of other subject alternative names.
 const MAIL: u8 = 0x81;
 const URI: u8 = 0x86;
-/// What a key may be used for.
+/// The OIDs of the extended key usages serverAuth and anyExtendedKeyUsage.
 const SERVER: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
 const ANY: &[u8] = &[0x55, 0x1d, 0x25, 0];
 
-/// As what somebody takes part.
+/// The role of a certificate's holder in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum Role {
     Manager,
     Node,
     Agent,
-    /// It serves subscribers, and may do what was granted to its name.
+    /// A relay, which serves subscribers and has the grants of its name.
     Relay,
-    /// A program or a person.
+    /// An application or a user.
     Client,
-    /// A person who runs the cluster.
+    /// An operator of the cluster.
     Admin,
 }
 
@@ -52,7 +52,7 @@ impl Role {
         Role::Admin,
     ];
 
-    /// As it stands in a certificate.
+    /// Returns the role's name as it appears in a certificate.
     pub fn word(self) -> &'static str {
         match self {
             Role::Manager => "manager",
@@ -64,44 +64,46 @@ impl Role {
         }
     }
 
-    fn parse(word: &str) -> Option<Role> {
-        Role::ALL.into_iter().find(|role| role.word() == word)
+    fn parse(text: &str) -> Option<Role> {
+        Role::ALL.into_iter().find(|role| role.word() == text)
     }
 }
 
-/// The facts of one certificate.
+/// The parsed fields of one certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Certificate {
-    /// Its common name; without one its only URI, mail address or DNS name. Empty: it has none, or nobody can tell which it is.
+    /// The common name, or else the only URI, email address or DNS name. Empty if there is none, or if it is ambiguous.
     pub name: String,
     pub roles: Vec<Role>,
-    /// DNS names and addresses under which a server with it may be reached.
+    /// The DNS names and IP addresses for which a server may use the certificate.
     pub hosts: Vec<String>,
-    /// As hexadecimal digits; no other certificate of the same CA has it.
+    /// The serial number in hexadecimal, which is unique within its CA.
     pub serial: String,
     pub from: SystemTime,
+    /// The end of the validity period, which starts at `from`.
     pub until: SystemTime,
     /// The CA's name.
     pub issuer: String,
-    /// Whether a server may show it.
+    /// Whether a server may present the certificate.
     pub for_servers: bool,
     pub is_ca: bool,
-    /// As it came, with those of its CAs behind it.
+    /// The certificate in DER, followed by the CA certificates that came with it.
     pub(super) chain: Vec<CertificateDer<'static>>,
 }
 
 impl Certificate {
-    /// An error: it is none.
+    /// Parses a certificate in DER. The error is a predicate, such as "is not a certificate", for the caller to prefix
+    /// with a subject.
     pub fn parse(der: &[u8]) -> Result<Certificate, String> {
-        let parts = Parts::of_certificate(der).ok_or("is no certificate")?;
-        let others = parts.extension(ALTERNATIVE_NAMES).unwrap_or_default();
+        let parts = Parts::of_certificate(der).ok_or("is not a certificate")?;
+        let alt_names = parts.extension(ALTERNATIVE_NAMES).unwrap_or_default();
         let usages = parts.extension(EXTENDED_KEY_USAGE);
         let for_server = |(_, usage): &Tagged<'_>| [SERVER, ANY].contains(usage);
-        let name = common_name(parts.subject).unwrap_or_else(|| only_name(&others));
+        let name = common_name(parts.subject).unwrap_or_else(|| only_name(&alt_names));
         Ok(Certificate {
             name: name.unwrap_or_default(),
             roles: roles(parts.subject),
-            hosts: others.iter().filter_map(host).collect(),
+            hosts: alt_names.iter().filter_map(host).collect(),
             serial: hexadecimal(parts.serial),
             from: parts.from,
             until: parts.until,
@@ -112,7 +114,7 @@ impl Certificate {
         })
     }
 
-    /// The first one, behind which may be those of its CAs.
+    /// Parses the first certificate of a chain, and keeps the CA certificates after it.
     pub(super) fn of_chain(chain: &[CertificateDer<'_>]) -> Result<Certificate, String> {
         let first = chain.first().ok_or("is missing")?;
         let chain = chain.iter().map(|one| one.clone().into_owned()).collect();
@@ -120,13 +122,13 @@ impl Certificate {
         Ok(Certificate { chain, ..first })
     }
 
-    /// The one that the other end of a connection showed.
+    /// Parses the certificate that the peer of a connection presented.
     pub fn shown(chain: Option<&[CertificateDer<'_>]>) -> Result<Certificate, String> {
-        let shown = Certificate::of_chain(chain.unwrap_or_default());
-        shown.map_err(|why| format!("its certificate {why}"))
+        let parsed = Certificate::of_chain(chain.unwrap_or_default());
+        parsed.map_err(|why| format!("its certificate {why}"))
     }
 
-    /// Whether it is for that public key, given as it stands in a certificate.
+    /// Whether the certificate is for this public key, which is encoded as in a certificate.
     pub fn is_for_key(&self, key: &[u8]) -> bool {
         let Some(der) = self.chain.first() else {
             return false;
@@ -134,7 +136,7 @@ impl Certificate {
         !key.is_empty() && der.windows(key.len()).any(|part| part == key)
     }
 
-    /// Whether its issuer is exactly the subject of that CA, as a handshake requires.
+    /// Whether the certificate's issuer is exactly the subject of this CA, as a handshake requires.
     pub fn names_issuer(&self, ca: &Certificate) -> bool {
         fn parts(certificate: &Certificate) -> Option<Parts<'_>> {
             Parts::of_certificate(certificate.chain.first()?)
@@ -143,7 +145,7 @@ impl Certificate {
         both.is_some_and(|(own, ca)| own.issuer == ca.subject)
     }
 
-    /// Whether clients believe a server with it that they reach under that name or address.
+    /// Whether the certificate is valid for a server with this host name or IP address.
     pub fn is_for(&self, host: &str) -> bool {
         let parsed = self.chain.first().map(ParsedCertificate::try_from);
         match (parsed, ServerName::try_from(host)) {
@@ -152,7 +154,8 @@ impl Certificate {
         }
     }
 
-    /// Like "node db1"; a certificate of somebody else's CA may have neither, and is told by its number.
+    /// Describes the holder, such as "node db1". A certificate from an external CA may lack a name, and is then
+    /// described by its serial number.
     pub fn whose(&self) -> String {
         let roles: Vec<&str> = self.roles.iter().map(|role| role.word()).collect();
         match (roles.join("/"), self.name.as_str()) {
@@ -162,12 +165,12 @@ impl Certificate {
         }
     }
 
-    /// Whether it ends within that time, or has ended.
+    /// Whether the certificate expires within this time, or has expired.
     pub fn ends_within(&self, time: Duration) -> bool {
         self.until <= SystemTime::now() + time
     }
 
-    /// Why it does not count at this time. `None`: it does.
+    /// Returns why the certificate is not valid at the current time, or `None` if it is valid.
     pub fn out_of_time(&self) -> Option<OutOfTime> {
         let now = SystemTime::now();
         if now > self.until {
@@ -180,7 +183,7 @@ impl Certificate {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OutOfTime {
     Expired(SystemTime),
-    /// Most often a clock is behind.
+    /// The certificate is not valid yet. Usually a clock is behind.
     NotYet(SystemTime),
 }
 
@@ -190,13 +193,13 @@ impl fmt::Display for OutOfTime {
             OutOfTime::Expired(until) => {
                 write!(
                     f,
-                    "ended at {}: make another with `understudy cert` and --renew",
+                    "expired at {}: create a new one with `understudy cert` and --renew",
                     date(*until)
                 )
             }
             OutOfTime::NotYet(from) => write!(
                 f,
-                "begins at {}, and this machine's clock says {}: set the clock",
+                "is not valid before {}, and this machine's clock says {}: set the clock",
                 date(*from),
                 date(SystemTime::now())
             ),
@@ -204,32 +207,36 @@ impl fmt::Display for OutOfTime {
     }
 }
 
-/// The holder's own stands last. `None`: there is none. `Some(None)`: there are two at that place, or it cannot be read.
+/// Returns the last common name, which is the holder's own. `None` if there is none, and `Some(None)` if it is
+/// ambiguous or unreadable.
 fn common_name(name: &[u8]) -> Option<Option<String>> {
-    let mut last = texts(name, COMMON_NAME).pop()?;
+    let mut last = attribute_values(name, COMMON_NAME).pop()?;
     let only = last.pop().flatten();
     Some(only.filter(|name| last.is_empty() && !name.is_empty()))
 }
 
-/// Of those who have no common name. If there are two of a kind, nobody can tell which is meant.
-fn only_name(others: &[Tagged<'_>]) -> Option<String> {
-    let of = |kind| others.iter().filter(move |(tag, _)| *tag == kind);
+/// Returns the name of a certificate without a common name. Returns `None` if the preferred kind of alternative name
+/// occurs twice.
+fn only_name(alt_names: &[Tagged<'_>]) -> Option<String> {
+    let of_kind = |kind| alt_names.iter().filter(move |(tag, _)| *tag == kind);
     let kind = [URI, MAIL, DNS_NAME]
         .into_iter()
-        .find(|kind| of(*kind).next().is_some())?;
-    let (Some((_, name)), None) = (of(kind).next(), of(kind).nth(1)) else {
+        .find(|kind| of_kind(*kind).next().is_some())?;
+    let (Some((_, name)), None) = (of_kind(kind).next(), of_kind(kind).nth(1)) else {
         return None;
     };
     let name = std::str::from_utf8(name).ok()?;
     (!name.is_empty() && !name.contains(char::is_control)).then(|| name.to_string())
 }
 
-/// What the units say, each of which has nothing but roles.
+/// Returns the roles from those organizational units that consist only of roles.
 fn roles(subject: &[u8]) -> Vec<Role> {
-    let units = texts(subject, ORGANIZATIONAL_UNIT).into_iter().flatten();
+    let units = attribute_values(subject, ORGANIZATIONAL_UNIT)
+        .into_iter()
+        .flatten();
     let roles = units.flatten().filter_map(|unit| {
-        let words = unit.split_whitespace().map(Role::parse);
-        words.collect::<Option<Vec<Role>>>()
+        let parsed = unit.split_whitespace().map(Role::parse);
+        parsed.collect::<Option<Vec<Role>>>()
     });
     roles.flatten().collect()
 }
@@ -248,7 +255,7 @@ fn host((tag, name): &Tagged<'_>) -> Option<String> {
     }
 }
 
-/// To the second, in UTC.
+/// Formats a time as RFC 3339 in UTC, to the second.
 pub fn date(time: SystemTime) -> String {
     let time = OffsetDateTime::from(time);
     let time = time.replace_nanosecond(0).unwrap_or(time);
@@ -263,7 +270,7 @@ mod tests {
         [&[tag, u8::try_from(content.len()).unwrap()], content].concat()
     }
 
-    /// A name as a certificate has it, of parts with one text or several.
+    /// Encodes a distinguished name, each of whose parts has one or more attributes.
     fn name(parts: &[&[(&[u8], &str)]]) -> Vec<u8> {
         let attribute = |(kind, text): &(&[u8], &str)| {
             let text = value(0x0c, text.as_bytes());
@@ -277,14 +284,14 @@ mod tests {
     }
 
     #[test]
-    fn of_all_names_of_a_directory_the_holder_s_own_counts() {
+    fn the_last_common_name_is_the_holder() {
         let users = [(COMMON_NAME, "Users")];
         let alice = [(COMMON_NAME, "alice")];
         let found = |parts: &[&[(&[u8], &str)]]| common_name(&name(parts));
         assert_eq!(found(&[&users, &alice]), Some(Some("alice".to_string())));
         assert_eq!(found(&[]), None);
         let both = [(COMMON_NAME, "alice"), (COMMON_NAME, "bob")];
-        assert_eq!(found(&[&users, &both]), Some(None), "nobody can tell which");
+        assert_eq!(found(&[&users, &both]), Some(None), "ambiguous");
         let with_unit = [(ORGANIZATIONAL_UNIT, "node"), (COMMON_NAME, "db1")];
         assert_eq!(found(&[&with_unit]), Some(Some("db1".to_string())));
         assert_eq!(roles(&name(&[&with_unit])), [Role::Node]);

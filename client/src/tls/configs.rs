@@ -1,10 +1,10 @@
-//! What rustls goes by, made from the files.
+//! Builds the rustls configurations from the TLS files.
 //!
-//! Everybody takes part with a certificate of a CA in `ca.crt` that was not revoked, at both ends; only a client may have a token
-//! instead. Nothing is resumed: a resumed session would go by what was checked when it began.
+//! Both ends of a connection need an unrevoked certificate from a CA in `ca.crt`. Only a client may use a token
+//! instead. Session resumption is disabled, because a resumed session would rely on the checks made when it started.
 
 use super::certificate::Certificate;
-use super::files::{Files, Own, Trust};
+use super::files::{Files, Identity, Trust};
 use super::provider::provider;
 use super::revocations::Revocations;
 use super::verifiers::Verifiers;
@@ -17,27 +17,27 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 
 pub(super) struct Configs {
-    /// `None`: a token tells who this is.
-    pub own: Option<Arc<Own>>,
+    /// The process's own certificate and key. `None` for a client that uses a token.
+    pub own: Option<Arc<Identity>>,
     trust: Trust,
-    /// Rises when `trust` becomes another.
-    pub round: u64,
+    /// Increases whenever `trust` changes.
+    pub generation: u64,
     verifiers: Verifiers,
     pub client: Arc<ClientConfig>,
-    /// For what is not HTTP/2.
-    pub plain_client: Arc<ClientConfig>,
-    /// `None`: nobody serves without a certificate.
+    /// The client configuration for protocols other than HTTP/2.
+    pub http1_client: Arc<ClientConfig>,
+    /// `None` without a certificate, which every server needs.
     pub servers: Option<Servers>,
 }
 
-/// By who is let in.
+/// The server configurations for each kind of client authentication.
 pub(super) struct Servers {
-    pub of_certificates: ServerConfigs,
-    /// For ports at which a token does instead of a certificate.
-    pub of_tokens: ServerConfigs,
+    pub certificate_only: ServerConfigs,
+    /// For ports that accept a token instead of a certificate.
+    pub token_allowed: ServerConfigs,
 }
 
-/// By what the port speaks.
+/// The server configurations for each set of ALPN protocols.
 pub(super) struct ServerConfigs {
     pub grpc: Arc<ServerConfig>,
     pub http1: Arc<ServerConfig>,
@@ -45,83 +45,88 @@ pub(super) struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    fn of(server: &ServerConfig) -> ServerConfigs {
-        let speaking = |protocols: &[&[u8]]| {
+    fn new(server: &ServerConfig) -> ServerConfigs {
+        let with_alpn = |protocols: &[&[u8]]| {
             let mut config = server.clone();
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             Arc::new(config)
         };
         ServerConfigs {
-            grpc: speaking(&[b"h2"]),
-            http1: speaking(&[b"http/1.1"]),
-            grpc_and_http1: speaking(&[b"h2", b"http/1.1"]),
+            grpc: with_alpn(&[b"h2"]),
+            http1: with_alpn(&[b"http/1.1"]),
+            grpc_and_http1: with_alpn(&[b"h2", b"http/1.1"]),
         }
     }
 }
 
 impl Configs {
-    /// An error is one line: something is wrong with the files.
+    /// Reads the files. An error is one line that says what is wrong with them.
     pub fn read(files: &Files) -> Result<Configs, String> {
         let trust = files.read_trust()?;
         let own = read_own(files, &trust)?;
-        Configs::make(files, own, trust, 1)
+        Configs::build(files, own, trust, 1)
     }
 
-    /// The same after a change. An error: something is wrong, and is as it was. What could be used nevertheless comes beside it, because
-    /// revocations count also while one's own certificate is half renewed, or has ended.
-    pub fn read_again(&self, files: &Files) -> (Option<Configs>, Result<(), String>) {
-        let read = match files.read_trust() {
+    /// Reads the files after a change. On an error, the faulty part keeps its old value. The usable parts are still
+    /// returned, because revocations must apply even while the own certificate is half renewed or expired.
+    pub fn reload(&self, files: &Files) -> (Option<Configs>, Result<(), String>) {
+        let on_disk = match files.read_trust() {
             Ok(trust) => trust,
             Err(why) => return (None, Err(why)),
         };
-        let (trust, went_back) = read.with_seen(&self.trust.revocations);
-        let round = match trust == self.trust {
-            true => self.round,
-            false => self.round + 1,
+        let (trust, rolled_back) = on_disk.merge_earlier(&self.trust.revocations);
+        let generation = match trust == self.trust {
+            true => self.generation,
+            false => self.generation + 1,
         };
         let own = read_own(files, &trust);
-        match own.and_then(|own| Configs::make(files, own, trust.clone(), round)) {
-            Ok(configs) if went_back => (Some(configs), Err(files.went_back())),
+        match own.and_then(|own| Configs::build(files, own, trust.clone(), generation)) {
+            Ok(configs) if rolled_back => (Some(configs), Err(files.rollback_error())),
             Ok(configs) => (Some(configs), Ok(())),
             Err(why) => {
-                // Both may be wrong; the certificate is seen to count or not, a list that is gone is not.
-                let why = if went_back { files.went_back() } else { why };
-                let with_old = Configs::make(files, self.own.clone(), trust, round);
-                (with_old.ok(), Err(why))
+                // If both are wrong, report the revocation list. A bad certificate gets noticed anyway, but a missing
+                // list does not.
+                let why = if rolled_back {
+                    files.rollback_error()
+                } else {
+                    why
+                };
+                let fallback = Configs::build(files, self.own.clone(), trust, generation);
+                (fallback.ok(), Err(why))
             }
         }
     }
 
-    /// The same with what an earlier process has seen revoked. `None`: the bytes are damaged.
-    pub fn with_seen(&self, files: &Files, seen: &[u8]) -> Option<Result<Configs, String>> {
-        let seen = Revocations::from_bytes(seen, &self.trust.cas)?;
-        let (trust, _) = self.trust.clone().with_seen(&seen);
-        Some(Configs::make(
+    /// Adds the revocations that an earlier process saved. Returns `None` if the bytes are corrupt.
+    pub fn with_saved(&self, files: &Files, saved: &[u8]) -> Option<Result<Configs, String>> {
+        let saved = Revocations::from_bytes(saved, &self.trust.cas)?;
+        let (trust, _) = self.trust.clone().merge_earlier(&saved);
+        Some(Configs::build(
             files,
             self.own.clone(),
             trust,
-            self.round + 1,
+            self.generation + 1,
         ))
     }
 
-    /// All that is known to be revoked, for a later process.
+    /// Serializes all known revocations for a later process.
     pub fn revocations(&self) -> Vec<u8> {
         self.trust.revocations.to_bytes()
     }
 
-    fn make(
+    fn build(
         files: &Files,
-        own: Option<Arc<Own>>,
+        own: Option<Arc<Identity>>,
         trust: Trust,
-        round: u64,
+        generation: u64,
     ) -> Result<Configs, String> {
-        let wrong = |error: Error| match error {
+        let describe = |error: Error| match error {
             Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
-            ) => files.foreign(&files.certificate),
-            Error::InvalidCertRevocationList(_) => files.foreign(&files.revoked),
+            ) => files.foreign_ca_error(&files.certificate),
+            Error::InvalidCertRevocationList(_) => files.foreign_ca_error(&files.revoked),
             Error::InconsistentKeys(_) => format!(
-                "{} is not the key of {}: copy both from the same folder",
+                "{} is not the key of {}: copy both from the same directory",
                 files.key.display(),
                 files.certificate.display()
             ),
@@ -129,42 +134,46 @@ impl Configs {
         };
         for ca in &trust.cas {
             let added = RootCertStore::empty().add(ca.clone());
-            added.map_err(|error| format!("{} is no CA: {error}", files.ca.display()))?;
+            added.map_err(|error| {
+                format!("{} is not a CA certificate: {error}", files.ca.display())
+            })?;
         }
         let provider = Arc::new(provider());
-        let verifiers = Verifiers::new(&provider, &trust).map_err(wrong)?;
+        let verifiers = Verifiers::new(&provider, &trust).map_err(describe)?;
         let mut servers = None;
         if let Some(own) = &own {
-            verifiers.check_own(&own.certificate).map_err(wrong)?;
-            let server = |of_clients| server(own, of_clients, &provider).map_err(wrong);
+            verifiers.check_own(&own.certificate).map_err(describe)?;
+            let server =
+                |client_verifier| server_config(own, client_verifier, &provider).map_err(describe);
             servers = Some(Servers {
-                of_certificates: ServerConfigs::of(&server(&verifiers.of_clients)?),
-                of_tokens: ServerConfigs::of(&server(&verifiers.of_clients_or_none)?),
+                certificate_only: ServerConfigs::new(&server(&verifiers.client)?),
+                token_allowed: ServerConfigs::new(&server(&verifiers.optional_client)?),
             });
         }
-        let client = client(own.as_deref(), &verifiers, &provider).map_err(wrong)?;
+        let client = client_config(own.as_deref(), &verifiers, &provider).map_err(describe)?;
         let mut grpc_client = client.clone();
         grpc_client.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Configs {
             servers,
             client: Arc::new(grpc_client),
-            plain_client: Arc::new(client),
+            http1_client: Arc::new(client),
             own,
             trust,
-            round,
+            generation,
             verifiers,
         })
     }
 
+    /// Returns the names of the trusted CAs.
     pub fn cas(&self) -> Vec<String> {
         let cas = self.trust.cas.iter();
-        let named = cas.filter_map(|ca| Some(Certificate::parse(ca).ok()?.name));
-        named.collect()
+        let names = cas.filter_map(|ca| Some(Certificate::parse(ca).ok()?.name));
+        names.collect()
     }
 
-    /// Why a certificate that counted when it was shown counts no more. Its time is not looked at.
-    pub fn refuses(&self, other: &Certificate) -> Option<&'static str> {
-        match self.verifiers.judge(other) {
+    /// Returns why a certificate that passed its handshake is no longer trusted. Does not report expiry.
+    pub fn why_untrusted(&self, peer: &Certificate) -> Option<&'static str> {
+        match self.verifiers.verify(peer) {
             Err(Error::InvalidCertificate(CertificateError::Revoked)) => Some("was revoked"),
             Err(Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -174,7 +183,7 @@ impl Configs {
     }
 }
 
-fn read_own(files: &Files, trust: &Trust) -> Result<Option<Arc<Own>>, String> {
+fn read_own(files: &Files, trust: &Trust) -> Result<Option<Arc<Identity>>, String> {
     if !files.has_own() {
         return Ok(None);
     }
@@ -183,15 +192,15 @@ fn read_own(files: &Files, trust: &Trust) -> Result<Option<Arc<Own>>, String> {
     Ok(Some(Arc::new(own)))
 }
 
-fn client(
-    own: Option<&Own>,
+fn client_config(
+    own: Option<&Identity>,
     verifiers: &Verifiers,
     provider: &Arc<CryptoProvider>,
 ) -> Result<ClientConfig, Error> {
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(verifiers.of_servers.clone());
+        .with_custom_certificate_verifier(verifiers.server.clone());
     let mut config = match own {
         Some(own) => {
             builder.with_client_auth_cert(own.certificate.chain.clone(), own.key.clone_key())?
@@ -202,14 +211,14 @@ fn client(
     Ok(config)
 }
 
-fn server(
-    own: &Own,
-    of_clients: &Arc<dyn ClientCertVerifier>,
+fn server_config(
+    own: &Identity,
+    client_verifier: &Arc<dyn ClientCertVerifier>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<ServerConfig, Error> {
     let mut config = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(of_clients.clone())
+        .with_client_cert_verifier(client_verifier.clone())
         .with_single_cert(own.certificate.chain.clone(), own.key.clone_key())?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

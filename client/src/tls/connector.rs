@@ -1,7 +1,8 @@
-//! How a channel connects over TLS.
+//! Connects a channel over TLS.
 //!
-//! The connection counts as made when the server has answered our [first words](super::first_words), which it does once it accepted our
-//! certificate. So whoever is refused hears it before anything was asked, and knows that nothing ran.
+//! A connection counts as established once the server has acknowledged the [connection preface](super::first_words),
+//! which it does after accepting the client's certificate. So a refused client learns of that before it sends a
+//! request, and knows that nothing ran.
 
 use super::certificate::Certificate;
 use super::errors::{speaks_no_tls, why};
@@ -23,18 +24,19 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::{Channel, Endpoint, Uri};
 use understudy_proto::limits::FIRST_WORDS_MS_MAX;
 
-/// For the handshake and the first words, where the channel has no shorter limit.
+/// The timeout for the handshake and the preface, unless the channel has a shorter one.
 const HANDSHAKE_MAX: Duration = Duration::from_millis(FIRST_WORDS_MS_MAX);
 
-/// For the connection, the handshake and the server's first words; and another connection while a cluster moves.
+/// One round trip each for TCP, the handshake and the preface, and one for the plain-text fallback while a cluster
+/// migrates to TLS.
 const ROUND_TRIPS: u32 = 4;
 
 impl Tls {
-    /// A channel to that endpoint, which connects when it is first used.
+    /// Returns a channel to the endpoint, which connects when it is first used.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         let limit = endpoint.get_connect_timeout();
         let connector = Connector::new(self.clone(), limit);
-        // The limit is meant for one round trip, as a connection in plain text needs.
+        // The endpoint's timeout is meant for a plain-text connection, which needs one round trip.
         let endpoint = match limit {
             Some(limit) => endpoint
                 .clone()
@@ -44,7 +46,7 @@ impl Tls {
         endpoint.connect_with_connector_lazy(connector)
     }
 
-    /// One connection of such a channel. `limit`: for one round trip.
+    /// Opens one connection. `limit` is the timeout per round trip.
     pub(crate) async fn connect_within(
         &self,
         uri: &Uri,
@@ -58,12 +60,12 @@ impl Tls {
 
 struct Connector {
     tls: Tls,
-    /// As a channel in plain text has it: it tries all addresses of a name.
+    /// The same connector as a plain-text channel uses. It tries all addresses of a name.
     tcp: HttpConnector,
 }
 
 impl Connector {
-    /// `limit`: for the connection below TLS.
+    /// `limit` is the timeout for the TCP connection.
     fn new(tls: Tls, limit: Option<Duration>) -> Connector {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
@@ -92,20 +94,20 @@ impl Service<Uri> for Connector {
 
 async fn connect(tls: &Tls, mut tcp: HttpConnector, uri: &Uri) -> io::Result<Stream> {
     let stream = open(&mut tcp, uri).await?;
-    let speaking = timeout(HANDSHAKE_MAX, encrypted(tls, uri, stream));
-    let error = match speaking.await {
+    let handshake = timeout(HANDSHAKE_MAX, connect_tls(tls, uri, stream));
+    let error = match handshake.await {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(error)) => error,
-        Err(_) => io::Error::new(io::ErrorKind::TimedOut, "it does not answer to a handshake"),
+        Err(_) => io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"),
     };
     if tls.plain_until().is_none() || !speaks_no_tls(&error) {
         return Err(io::Error::new(error.kind(), why(&error)));
     }
     Ok(Stream {
-        wire: Wire::Plain(open(&mut tcp, uri).await?),
-        first_words: Vec::new(),
-        said: 0,
-        held: tls.hold(None),
+        socket: Socket::Plain(open(&mut tcp, uri).await?),
+        buffered: Vec::new(),
+        already_sent: 0,
+        registration: tls.hold(None),
     })
 }
 
@@ -114,42 +116,42 @@ async fn open(tcp: &mut HttpConnector, uri: &Uri) -> io::Result<TcpStream> {
     stream.map(TokioIo::into_inner).map_err(io::Error::other)
 }
 
-async fn encrypted(tls: &Tls, uri: &Uri, stream: TcpStream) -> io::Result<Stream> {
+async fn connect_tls(tls: &Tls, uri: &Uri, stream: TcpStream) -> io::Result<Stream> {
     let host = uri.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let config = tls.configs().client.clone();
-    let mut stream = tls.shake_hands(config, host, stream).await?;
-    let first_words = first_words::exchange(&mut stream).await?;
-    let shown = Certificate::shown(stream.get_ref().1.peer_certificates());
-    let shown = shown.map_err(io::Error::other)?;
+    let mut stream = tls.handshake(config, host, stream).await?;
+    let buffered = first_words::exchange(&mut stream).await?;
+    let peer = Certificate::shown(stream.get_ref().1.peer_certificates());
+    let peer = peer.map_err(io::Error::other)?;
     Ok(Stream {
-        wire: Wire::Encrypted(Box::new(stream)),
-        first_words,
-        said: PREFACE.len(),
-        held: tls.hold(Some(Arc::new(shown))),
+        socket: Socket::Encrypted(Box::new(stream)),
+        buffered,
+        already_sent: PREFACE.len(),
+        registration: tls.hold(Some(Arc::new(peer))),
     })
 }
 
 /// An open connection.
 struct Stream {
-    wire: Wire,
-    /// What was read before anybody asked for it.
-    first_words: Vec<u8>,
-    /// So much of what is written next was said already.
-    said: usize,
-    held: OpenConnection,
+    socket: Socket,
+    /// The bytes read during the preface exchange, which h2 has not seen yet.
+    buffered: Vec<u8>,
+    /// The number of bytes to skip in the next writes, because the preface was already sent.
+    already_sent: usize,
+    registration: OpenConnection,
 }
 
 impl Stream {
-    /// What of this need not be written any more.
-    fn leave_out(&mut self, data: &[u8]) -> Option<usize> {
-        let left_out = self.said.min(data.len());
-        self.said -= left_out;
-        (left_out > 0).then_some(left_out)
+    /// Returns how many bytes at the start of `data` were already sent, if any.
+    fn skip_sent(&mut self, data: &[u8]) -> Option<usize> {
+        let skipped = self.already_sent.min(data.len());
+        self.already_sent -= skipped;
+        (skipped > 0).then_some(skipped)
     }
 }
 
-enum Wire {
+enum Socket {
     Encrypted(Box<TlsStream<TcpStream>>),
     Plain(TcpStream),
 }
@@ -160,21 +162,21 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Poll::Ready(ended) = self.held.poll_end(context) {
-            return Poll::Ready(Err(ended));
+        if let Poll::Ready(error) = self.registration.poll_end(context) {
+            return Poll::Ready(Err(error));
         }
-        if !self.first_words.is_empty() {
-            let fitting = self.first_words.len().min(buffer.remaining());
-            buffer.put_slice(&self.first_words[..fitting]);
-            self.first_words.drain(..fitting);
+        if !self.buffered.is_empty() {
+            let count = self.buffered.len().min(buffer.remaining());
+            buffer.put_slice(&self.buffered[..count]);
+            self.buffered.drain(..count);
             return Poll::Ready(Ok(()));
         }
-        match &mut self.wire {
-            Wire::Encrypted(stream) => {
+        match &mut self.socket {
+            Socket::Encrypted(stream) => {
                 let read = ready!(Pin::new(stream).poll_read(context, buffer));
                 Poll::Ready(read.map_err(|error| io::Error::new(error.kind(), why(&error))))
             }
-            Wire::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
+            Socket::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
@@ -185,26 +187,26 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Some(left_out) = self.leave_out(data) {
-            return Poll::Ready(Ok(left_out));
+        if let Some(skipped) = self.skip_sent(data) {
+            return Poll::Ready(Ok(skipped));
         }
-        match &mut self.wire {
-            Wire::Encrypted(stream) => Pin::new(stream).poll_write(context, data),
-            Wire::Plain(stream) => Pin::new(stream).poll_write(context, data),
+        match &mut self.socket {
+            Socket::Encrypted(stream) => Pin::new(stream).poll_write(context, data),
+            Socket::Plain(stream) => Pin::new(stream).poll_write(context, data),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.wire {
-            Wire::Encrypted(stream) => Pin::new(stream).poll_flush(context),
-            Wire::Plain(stream) => Pin::new(stream).poll_flush(context),
+        match &mut self.socket {
+            Socket::Encrypted(stream) => Pin::new(stream).poll_flush(context),
+            Socket::Plain(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.wire {
-            Wire::Encrypted(stream) => Pin::new(stream).poll_shutdown(context),
-            Wire::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+        match &mut self.socket {
+            Socket::Encrypted(stream) => Pin::new(stream).poll_shutdown(context),
+            Socket::Plain(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 
@@ -214,12 +216,12 @@ impl AsyncWrite for Stream {
         data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let first = data.iter().find(|part| !part.is_empty());
-        if let Some(left_out) = first.and_then(|first| self.leave_out(first)) {
-            return Poll::Ready(Ok(left_out));
+        if let Some(skipped) = first.and_then(|first| self.skip_sent(first)) {
+            return Poll::Ready(Ok(skipped));
         }
-        match &mut self.wire {
-            Wire::Encrypted(stream) => Pin::new(stream).poll_write_vectored(context, data),
-            Wire::Plain(stream) => Pin::new(stream).poll_write_vectored(context, data),
+        match &mut self.socket {
+            Socket::Encrypted(stream) => Pin::new(stream).poll_write_vectored(context, data),
+            Socket::Plain(stream) => Pin::new(stream).poll_write_vectored(context, data),
         }
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::asn1_rs::Any;
+use x509_parser::oid_registry::OID_X509_EXT_CRL_NUMBER;
 use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer, X509Certificate};
 
 /// DER tags.
@@ -28,7 +29,7 @@ pub const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x25];
 pub type Tagged<'a> = (u8, &'a [u8]);
 
 /// Splits concatenated DER values. Each piece keeps its tag and length.
-pub fn wholes(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
+pub fn split_der(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
     let mut pieces = Vec::new();
     while !bytes.is_empty() {
         let (rest, _) = Any::from_der(bytes).ok()?;
@@ -45,7 +46,7 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
 
 /// Splits concatenated DER values into their tags and contents.
 fn values(bytes: &[u8]) -> Option<Vec<Tagged<'_>>> {
-    let pieces = wholes(bytes)?.into_iter();
+    let pieces = split_der(bytes)?.into_iter();
     pieces.map(|der| Some((der[0], contents(der)?))).collect()
 }
 
@@ -80,8 +81,8 @@ impl<'a> Parts<'a> {
     /// Returns the elements of the first extension with that OID.
     pub fn extension(&self, oid: &[u8]) -> Option<Vec<Tagged<'a>>> {
         let mut extensions = self.parsed.extensions().iter();
-        let found = extensions.find(|extension| extension.oid.as_bytes() == oid)?;
-        values(contents(found.value)?)
+        let extension = extensions.find(|extension| extension.oid.as_bytes() == oid)?;
+        values(contents(extension.value)?)
     }
 
     pub fn is_ca(&self) -> bool {
@@ -93,12 +94,12 @@ impl<'a> Parts<'a> {
 /// to the holder's own. A value that cannot be decoded is `None`.
 ///
 /// `X509Name` is not used, because it silently stops at a malformed component. An outer name would then pass for the holder's.
-pub fn texts(name: &[u8], oid: &[u8]) -> Vec<Vec<Option<String>>> {
+pub fn attribute_values(name: &[u8], oid: &[u8]) -> Vec<Vec<Option<String>>> {
     let in_component = |(_, component): Tagged<'_>| -> Vec<Option<String>> {
         let attributes = values(component).unwrap_or_default().into_iter();
         let attributes = attributes.filter_map(|(_, attribute)| values(attribute));
         let texts = attributes.filter_map(|attribute| match attribute.as_slice() {
-            [(_, found), value] if *found == oid => Some(text(*value)),
+            [(_, id), value] if *id == oid => Some(decode_string(*value)),
             _ => None,
         });
         texts.collect()
@@ -111,7 +112,7 @@ pub fn texts(name: &[u8], oid: &[u8]) -> Vec<Vec<Option<String>>> {
 }
 
 /// Decodes a string of a name. Invalid encodings and control characters give `None`, so that two different names never look the same.
-fn text((tag, bytes): Tagged<'_>) -> Option<String> {
+fn decode_string((tag, bytes): Tagged<'_>) -> Option<String> {
     let text = match tag {
         UTF8 | PRINTABLE | IA5 => std::str::from_utf8(bytes).ok()?.to_string(),
         // Teletex strings are Latin-1 in practice.
@@ -143,7 +144,7 @@ pub struct RevocationList<'a> {
     /// The CRL number without leading zeros, or empty if the list has none. Later lists of a CA have higher numbers.
     pub number: Vec<u8>,
     /// The time of issue (`thisUpdate`).
-    pub made: SystemTime,
+    pub issued_at: SystemTime,
     pub serials: BTreeSet<String>,
 }
 
@@ -152,12 +153,19 @@ impl<'a> RevocationList<'a> {
         let Ok(([], list)) = CertificateRevocationList::from_der(der) else {
             return None;
         };
-        let number = list.crl_number().map(|number| number.to_bytes_be());
+        // Read as unsigned, because some CAs omit the leading zero of a number whose highest bit is set.
+        let mut extensions = list.extensions().iter();
+        let number = extensions.find(|extension| extension.oid == OID_X509_EXT_CRL_NUMBER);
+        let number = number.map_or(Some(&[][..]), |extension| contents(extension.value))?;
         let revoked = list.iter_revoked_certificates();
         Some(RevocationList {
             issuer: contents(list.tbs_cert_list.issuer.as_raw())?,
-            number: number.filter(|number| *number != [0]).unwrap_or_default(),
-            made: system_time(list.last_update()),
+            number: number
+                .iter()
+                .copied()
+                .skip_while(|byte| *byte == 0)
+                .collect(),
+            issued_at: system_time(list.last_update()),
             serials: revoked
                 .map(|entry| hexadecimal(entry.raw_serial()))
                 .collect(),
@@ -179,7 +187,7 @@ impl<'a> Signed<'a> {
             return None;
         };
         Some(Signed {
-            message: wholes(content)?.first()?,
+            message: split_der(content)?.first()?,
             algorithm,
             signature: bits(signature)?,
         })
@@ -236,7 +244,7 @@ mod tests {
 
     #[test]
     fn every_string_type_is_decoded() {
-        let read = |tag, bytes: &[u8]| text((tag, bytes));
+        let read = |tag, bytes: &[u8]| decode_string((tag, bytes));
         let jurgen = || Some("Jürgen".to_string());
         assert_eq!(read(UTF8, "Jürgen".as_bytes()), jurgen());
         assert_eq!(read(TELETEX, b"J\xfcrgen"), jurgen());

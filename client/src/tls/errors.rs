@@ -1,4 +1,4 @@
-//! In words for people: why a handshake failed, and what to do. "It" is the other end.
+//! User-facing messages that say why a TLS handshake failed and what to do. In the messages, "it" is the peer.
 
 use super::certificate::date;
 use std::io;
@@ -7,67 +7,67 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
 
-/// Why a connection over TLS failed. Without a word about TLS in it the system's own.
+/// Describes why a TLS connection failed. An error that is unrelated to TLS keeps the system's text.
 pub fn why(error: &io::Error) -> String {
-    match of_tls(error) {
-        Some(Error::InvalidCertificate(what)) => certificate(what),
+    match tls_error(error) {
+        Some(Error::InvalidCertificate(problem)) => certificate_error(problem),
         Some(Error::NoCertificatesPresented) => {
-            "it shows no certificate: name one with tls.cert (--tls-cert)".to_string()
+            "it presented no certificate: set one with tls.cert (--tls-cert)".to_string()
         }
-        Some(Error::AlertReceived(alert)) => refused(*alert),
+        Some(Error::AlertReceived(alert)) => alert_error(*alert),
         Some(Error::NoApplicationProtocol) => {
             "it is not the public port, which clients have to use".to_string()
         }
         Some(Error::InvalidMessage(_)) => {
-            "it speaks no TLS: give it a certificate (tls.cert), or ask without one".to_string()
+            "it speaks no TLS: give it a certificate (tls.cert), or connect without one".to_string()
         }
         Some(other) => format!("TLS failed: {other}"),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "it closed the connection without a word".to_string()
+            "it closed the connection without a response".to_string()
         }
         None => error.to_string(),
     }
 }
 
-/// Whether the other end speaks plain text. A gRPC server says its settings at once, so one that only closes is no such sign: it may
-/// be starting again.
+/// Whether the peer uses plain text. A plain-text gRPC server sends its settings at once. A peer that only closes the
+/// connection may just be restarting.
 pub(super) fn speaks_no_tls(error: &io::Error) -> bool {
-    matches!(of_tls(error), Some(Error::InvalidMessage(_)))
+    matches!(tls_error(error), Some(Error::InvalidMessage(_)))
 }
 
-fn of_tls(error: &io::Error) -> Option<&Error> {
+fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-fn certificate(what: &CertificateError) -> String {
-    match what {
-        CertificateError::Expired => "its certificate has ended: renew it".to_string(),
+fn certificate_error(problem: &CertificateError) -> String {
+    match problem {
+        CertificateError::Expired => "its certificate has expired: renew it".to_string(),
         CertificateError::ExpiredContext { not_after, .. } => {
-            format!("its certificate ended at {}: renew it", at(*not_after))
+            format!("its certificate expired at {}: renew it", format_time(*not_after))
         }
         CertificateError::NotValidYet => {
-            "its certificate has not begun: set this machine's clock".to_string()
+            "its certificate is not valid yet: check this machine's clock".to_string()
         }
         CertificateError::NotValidYetContext { time, not_before } => format!(
-            "its certificate begins at {}, and this machine's clock says {}: set the clock",
-            at(*not_before),
-            at(*time)
+            "its certificate is not valid before {}, and this machine's clock says {}: set the clock",
+            format_time(*not_before),
+            format_time(*time)
         ),
-        CertificateError::Revoked => "its certificate was revoked: give it another".to_string(),
+        CertificateError::Revoked => "its certificate was revoked: issue a new one".to_string(),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "its certificate is of another CA than ours: name one of its cluster with tls.cert (--tls-cert), or give it one of ours".to_string()
         }
         CertificateError::NotValidForName => {
-            "its certificate is for other hosts: make it again with this one".to_string()
+            "its certificate is for other hosts: reissue it for this host".to_string()
         }
         CertificateError::NotValidForNameContext {
             expected,
             presented,
         } => {
             let host = expected.to_str();
-            let hosts: Vec<String> = presented.iter().map(|name| plain(name)).collect();
+            let hosts: Vec<String> = presented.iter().map(|name| host_of(name)).collect();
             format!(
-                "its certificate is for {}, not for {host}: reach it there, or make it again with {host}",
+                "its certificate is for {}, not for {host}: reach it there, or reissue it for {host}",
                 hosts.join(", ")
             )
         }
@@ -79,8 +79,9 @@ fn certificate(what: &CertificateError) -> String {
     }
 }
 
-/// rustls names hosts like `DnsName("db1")` and `IpAddress(10.0.0.1)`, and writes ::1 as 0::1.
-fn plain(name: &str) -> String {
+/// Extracts the host from rustls's `DnsName("db1")` or `IpAddress(10.0.0.1)`. Also normalizes addresses, because rustls
+/// writes ::1 as 0::1.
+fn host_of(name: &str) -> String {
     let inside = name
         .split_once('(')
         .and_then(|(_, rest)| rest.strip_suffix(')'));
@@ -91,17 +92,17 @@ fn plain(name: &str) -> String {
     }
 }
 
-/// What the other end said of our certificate.
-fn refused(alert: AlertDescription) -> String {
+/// Describes the alert with which the peer refused our certificate.
+fn alert_error(alert: AlertDescription) -> String {
     let why = match alert {
         AlertDescription::CertificateExpired => {
-            "says that our certificate has ended or not begun: renew ours, or set its clock"
+            "says that our certificate has expired or is not valid yet: renew ours, or check its clock"
         }
         AlertDescription::CertificateRevoked => {
-            "says that our certificate was revoked: get another"
+            "says that our certificate was revoked: get a new one"
         }
         AlertDescription::BadCertificate => {
-            "refuses our certificate, as a rule because that is for other hosts than the one it asked for: make it again with that one"
+            "refuses our certificate, usually because it is not valid for the requested host: reissue it for that host"
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             "says that our certificate is of another CA: it is of another cluster, or name the right one with tls.cert (--tls-cert)"
@@ -110,14 +111,14 @@ fn refused(alert: AlertDescription) -> String {
             "wants a certificate: name one with tls.cert (--tls-cert)"
         }
         AlertDescription::NoApplicationProtocol => {
-            "speaks something else: clients use the public port"
+            "speaks another protocol: clients use the public port"
         }
         other => return format!("it ended the handshake: {other:?}"),
     };
     format!("it {why}")
 }
 
-fn at(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     let time: SystemTime = UNIX_EPOCH + Duration::from_secs(time.as_secs());
     date(time)
 }

@@ -1,11 +1,11 @@
-//! The files of a process's TLS: which they are, when they changed, and what is in them.
+//! Locates and reads a process's TLS files, and detects changes to them.
 //!
-//! Everything that can be wrong with a file is told here, in one line that names it and says what to do.
+//! Every problem with a file is reported in one line, which names the file and says what to do.
 
 use super::certificate::Certificate;
 use super::private_key::parse_private_key;
 use super::revocations::{Revocations, Unusable};
-use crate::secret_file::how_to_close;
+use crate::secret_file::permissions_advice;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -16,27 +16,28 @@ use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
 };
 
-/// No file of certificates is larger; a list of that size names a hundred thousand of them.
+/// The size limit for TLS files. A revocation list of this size holds about 100,000 certificates.
 const BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The rights of everybody beside the owner and the group.
+/// The permission bits for users other than the owner and the group.
 const OTHERS: u32 = 0o007;
 
-/// What changes when a file does. `None`: there is none.
-pub(super) type Mark = Option<(u64, u64, i64, i64)>;
+/// A file's inode, size and modification time, for detecting changes. `None` if the file does not exist.
+pub(super) type FileStamp = Option<(u64, u64, i64, i64)>;
 
-/// Where certificates, keys and revocations lie.
+/// The paths of the certificate, the key, the CA and the revocation list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Files {
     pub certificate: PathBuf,
     pub key: PathBuf,
     pub ca: PathBuf,
-    /// It may be missing as long as nothing was revoked, unless it was named.
+    /// The certificate revocation list (CRL). It may be missing while nothing is revoked, unless its path was set
+    /// explicitly (`revoked_is_named`).
     pub revoked: PathBuf,
     pub revoked_is_named: bool,
 }
 
 impl Files {
-    /// As `understudy cert` puts them: all beside the certificate.
+    /// Returns the paths that `understudy cert` uses, which are all next to the certificate.
     pub fn beside(certificate: impl Into<PathBuf>) -> Files {
         let certificate = certificate.into();
         Files {
@@ -48,7 +49,7 @@ impl Files {
         }
     }
 
-    /// For a client that has a token, and no certificate.
+    /// Returns the paths for a client that has a token and no certificate.
     pub fn of_ca(ca: impl Into<PathBuf>) -> Files {
         let ca = ca.into();
         Files {
@@ -64,27 +65,32 @@ impl Files {
         !self.certificate.as_os_str().is_empty()
     }
 
-    pub(super) fn marks(&self) -> [Mark; 4] {
+    pub(super) fn stamps(&self) -> [FileStamp; 4] {
         let paths = [&self.certificate, &self.key, &self.ca, &self.revoked];
         paths.map(|path| {
-            let about = fs::metadata(path).ok()?;
-            Some((about.ino(), about.size(), about.mtime(), about.mtime_nsec()))
+            let metadata = fs::metadata(path).ok()?;
+            Some((
+                metadata.ino(),
+                metadata.size(),
+                metadata.mtime(),
+                metadata.mtime_nsec(),
+            ))
         })
     }
 
-    /// One's own certificate with its key. Whether both count is for [`Files::check`] and the handshake.
-    pub(super) fn read_own(&self) -> Result<Own, String> {
+    /// Reads the own certificate and its key. [`Files::check`] and the handshake validate them.
+    pub(super) fn read_own(&self) -> Result<Identity, String> {
         let chain = certificates(&self.certificate)?;
         let path = self.certificate.display();
         let certificate = Certificate::of_chain(&chain);
         let certificate = certificate.map_err(|why| format!("{path} {why}"))?;
         if certificate.is_ca {
-            // Nobody is to copy the CA's key here.
+            // Refuse this here, so that the missing-key error does not suggest copying the CA's key to this machine.
             return Err(format!(
-                "{path} is the certificate of the CA itself: name one that the CA made"
+                "{path} is the certificate of the CA itself: use one that the CA issued"
             ));
         }
-        Ok(Own {
+        Ok(Identity {
             certificate,
             key: self.read_key()?,
         })
@@ -92,11 +98,11 @@ impl Files {
 
     fn read_key(&self) -> Result<PrivateKeyDer<'static>, String> {
         let path = self.key.display();
-        let about = fs::metadata(&self.key).map_err(|error| unreadable(&self.key, &error))?;
-        if about.mode() & OTHERS != 0 {
+        let metadata = fs::metadata(&self.key).map_err(|error| unreadable(&self.key, &error))?;
+        if metadata.mode() & OTHERS != 0 {
             return Err(format!(
                 "{path} is a private key that every user of this machine can read: {}",
-                how_to_close(&self.key)
+                permissions_advice(&self.key)
             ));
         }
         parse_private_key(&read(&self.key)?).map_err(|why| format!("{path} {why}"))
@@ -113,35 +119,37 @@ impl Files {
             return Ok(Revocations::default());
         }
         let path = self.revoked.display();
-        let wrong = || {
+        let invalid = || {
             format!(
                 "{path} holds no list of revoked certificates, which begins with -----BEGIN X509 CRL-----"
             )
         };
         let lists = CertificateRevocationListDer::pem_slice_iter(&read(&self.revoked)?)
             .collect::<Result<Vec<_>, _>>();
-        let lists = lists.map_err(|_| wrong())?;
-        // A file that is just being written may be empty; that must not give back what was revoked.
+        let lists = lists.map_err(|_| invalid())?;
+        // A file that is being written may be empty. That must not undo revocations.
         if lists.is_empty() {
-            return Err(wrong());
+            return Err(invalid());
         }
         let mut revocations = Revocations::default();
         for list in &lists {
             revocations.add(list, cas).map_err(|why| match why {
-                Unusable::Damaged => wrong(),
-                Unusable::Foreign => self.foreign(&self.revoked),
-                Unusable::Second => format!("{path} has two lists of one CA: keep the newer one"),
+                Unusable::Damaged => invalid(),
+                Unusable::Foreign => self.foreign_ca_error(&self.revoked),
+                Unusable::Duplicate => {
+                    format!("{path} has two lists of one CA: keep the newer one")
+                }
             })?;
         }
         Ok(revocations)
     }
 
-    /// The file of revocations has none, or older ones than have been seen.
-    pub(super) fn went_back(&self) -> String {
+    /// Returns the error for a revocation file that is missing, or older than a list that was seen before.
+    pub(super) fn rollback_error(&self) -> String {
         let path = self.revoked.display();
         match self.revoked.exists() {
             true => format!(
-                "{path} is older than the list that counts here: copy the newest from the folder where `understudy cert revoke` wrote it"
+                "{path} is older than the list in use: copy the newest from the directory where `understudy cert revoke` wrote it"
             ),
             false => format!(
                 "{path} is missing: copy it back. Certificates that it had revoked stay revoked here"
@@ -149,33 +157,34 @@ impl Files {
         }
     }
 
-    /// What everybody else would refuse.
-    pub(super) fn check(&self, own: &Own, trust: &Trust) -> Result<(), String> {
+    /// Fails if the own certificate is outside its validity period or revoked, because every peer would refuse it.
+    pub(super) fn check(&self, own: &Identity, trust: &Trust) -> Result<(), String> {
         let path = self.certificate.display();
         if let Some(why) = own.certificate.out_of_time() {
             return Err(format!("{path} {why}"));
         }
         match trust.revocations.contains(&own.certificate.serial) {
             true => Err(format!(
-                "{path} was revoked: make another with `understudy cert` and --renew"
+                "{path} was revoked: create a new one with `understudy cert` and --renew"
             )),
             false => Ok(()),
         }
     }
 
-    /// About a file that does not belong to the CA.
-    pub(super) fn foreign(&self, file: &Path) -> String {
+    /// Returns the error for a file that belongs to another CA.
+    pub(super) fn foreign_ca_error(&self, file: &Path) -> String {
         let (file, ca) = (file.display(), self.ca.display());
-        format!("{file} is of another CA than {ca}: copy both from the same folder")
+        format!("{file} is of another CA than {ca}: copy both from the same directory")
     }
 }
 
-pub(super) struct Own {
+/// The process's own certificate and private key.
+pub(super) struct Identity {
     pub certificate: Certificate,
     pub key: PrivateKeyDer<'static>,
 }
 
-/// Whom to believe.
+/// The trusted CAs and their revocation lists.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Trust {
     pub cas: Vec<CertificateDer<'static>>,
@@ -183,19 +192,19 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// With what was revoked before. `true`: the files do not have all of it any more.
-    pub fn with_seen(self, seen: &Revocations) -> (Trust, bool) {
+    /// Merges in the revocations seen earlier. Also returns true if the files no longer contain all of them.
+    pub fn merge_earlier(self, seen: &Revocations) -> (Trust, bool) {
         let Trust { cas, revocations } = self;
-        let (revocations, went_back) = revocations.with_seen(seen, &cas);
-        (Trust { cas, revocations }, went_back)
+        let (revocations, rolled_back) = revocations.merge_earlier(seen, &cas);
+        (Trust { cas, revocations }, rolled_back)
     }
 }
 
-/// At least one.
+/// Reads the certificates of a PEM file. Fails if there is none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
+    let parsed = CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>();
+    match parsed {
+        Ok(parsed) if !parsed.is_empty() => Ok(parsed),
         _ => Err(format!(
             "{} holds no certificate, which begins with -----BEGIN CERTIFICATE-----",
             path.display()
@@ -203,16 +212,17 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-/// The certificates of a file, as facts.
+/// Reads and parses the certificates of a PEM file.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, String> {
-    let found = certificates(path)?;
-    let facts = |der: &CertificateDer<'_>| {
+    let parsed = certificates(path)?;
+    let parse = |der: &CertificateDer<'_>| {
         Certificate::parse(der).map_err(|why| format!("{} {why}", path.display()))
     };
-    found.iter().map(facts).collect()
+    parsed.iter().map(parse).collect()
 }
 
-/// The serial numbers that a list of revocations names; none if there is no such file. `ca`: the CA whose list it has to be.
+/// Returns the serial numbers in a revocation list, or none if the file does not exist. The list must be from the CA in
+/// the file `ca`.
 pub fn read_revoked(path: &Path, ca: &Path) -> Result<BTreeSet<String>, String> {
     let files = Files {
         revoked: path.to_path_buf(),
@@ -223,12 +233,12 @@ pub fn read_revoked(path: &Path, ca: &Path) -> Result<BTreeSet<String>, String> 
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let about = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
-    if about.len() > BYTES_MAX {
+    let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
+    if metadata.len() > BYTES_MAX {
         return Err(format!(
-            "{} has {} bytes, the limit is {BYTES_MAX}: it is no file of certificates",
+            "{} has {} bytes, the limit is {BYTES_MAX}: it is not a certificate file",
             path.display(),
-            about.len()
+            metadata.len()
         ));
     }
     fs::read(path).map_err(|error| unreadable(path, &error))
@@ -239,7 +249,7 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => {
             format!(
-                "{path} is not there: copy it from the folder where `understudy cert` made it, or name another"
+                "{path} is not there: copy it from the directory where `understudy cert` made it, or name another"
             )
         }
         io::ErrorKind::PermissionDenied => {

@@ -1,10 +1,10 @@
-//! [`Tls`]: what a process knows of its certificates. It reads its files again when they change.
+//! [`Tls`], the handle to a process's certificates. It reloads the files when they change.
 
 use super::certificate::Certificate;
 use super::configs::Configs;
-use super::files::{Files, Mark};
+use super::files::{FileStamp, Files};
 use super::open_connections::OpenConnections;
-use crate::whole_file::put_in_place;
+use crate::whole_file::replace_file;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,13 +18,14 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// How often the files are looked at, and open connections compared with them.
+/// How often the files are checked for changes, and open connections are verified against them.
 pub const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Whoever replaces a certificate copies its key, too, within this time.
-const COPIED_WITHIN: Duration = Duration::from_millis(50);
+/// The time to allow between the replacement of a certificate and that of its key.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
+/// How often the first read of the files is tried while they keep changing.
 const ATTEMPTS: u32 = 20;
 
-/// One's own certificate, and whom to believe. Clones share it.
+/// The process's own certificate and the CAs that it trusts. Clones share them.
 #[derive(Clone)]
 pub struct Tls {
     inner: Arc<Inner>,
@@ -32,29 +33,29 @@ pub struct Tls {
 
 struct Inner {
     files: Files,
-    /// Until then plain text is spoken with whoever speaks no TLS.
+    /// Until this time, peers without TLS may use plain text.
     plain_until: Option<SystemTime>,
     configs: RwLock<Arc<Configs>>,
-    seen: Mutex<LastRead>,
-    /// Where the newest lists of revocations are kept, too.
-    kept: Mutex<Option<PathBuf>>,
+    last_read: Mutex<LastRead>,
+    /// The file in which the newest revocation lists are saved.
+    saved_revocations: Mutex<Option<PathBuf>>,
     open: Mutex<OpenConnections>,
-    watched: AtomicBool,
+    has_reloader: AtomicBool,
 }
 
-/// How the files were when they were read last.
+/// The state of the files when they were last read.
 struct LastRead {
-    marks: [Mark; 4],
-    /// What was read is in use.
-    good: bool,
+    stamps: [FileStamp; 4],
+    /// Whether that read succeeded, so that its result is in use.
+    succeeded: bool,
 }
 
-/// What a port speaks inside of TLS.
+/// The protocols that a port offers inside TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Speaks {
     Grpc,
     Http1,
-    /// What the other end speaks, gRPC first.
+    /// Either protocol, with gRPC preferred.
     GrpcAndHttp1,
 }
 
@@ -64,29 +65,33 @@ impl Tls {
         Tls::load_moving(files, None)
     }
 
-    /// The same for a cluster that moves to TLS: until then, whoever speaks none is spoken with in plain text.
+    /// Like [`Tls::load`], for a cluster that is migrating to TLS. Until `plain_until`, peers without TLS may use plain
+    /// text.
     pub fn load_moving(files: Files, plain_until: Option<SystemTime>) -> Result<Tls, String> {
-        let (marks, configs) = read_at_rest(&files)?;
+        let (stamps, configs) = read_when_stable(&files)?;
         Ok(Tls {
             inner: Arc::new(Inner {
                 files,
                 plain_until,
                 configs: RwLock::new(Arc::new(configs)),
-                seen: Mutex::new(LastRead { marks, good: true }),
-                kept: Mutex::default(),
+                last_read: Mutex::new(LastRead {
+                    stamps,
+                    succeeded: true,
+                }),
+                saved_revocations: Mutex::default(),
                 open: Mutex::default(),
-                watched: AtomicBool::new(false),
+                has_reloader: AtomicBool::new(false),
             }),
         })
     }
 
-    /// The certificate that is shown at present. `None`: a token tells who this is.
+    /// Returns the certificate currently in use, or `None` for a client that uses a token.
     pub fn own(&self) -> Option<Certificate> {
         let configs = self.configs();
         configs.own.as_ref().map(|own| own.certificate.clone())
     }
 
-    /// The names of the CAs whose certificates count at present.
+    /// Returns the names of the currently trusted CAs.
     pub fn cas(&self) -> Vec<String> {
         self.configs().cas()
     }
@@ -95,20 +100,21 @@ impl Tls {
         &self.inner.files
     }
 
-    /// Until when plain text is spoken too. `None`: it is not.
+    /// Returns the time until which plain text is also allowed, or `None` if it is not allowed now.
     pub fn plain_until(&self) -> Option<SystemTime> {
         let until = self.inner.plain_until;
         until.filter(|until| SystemTime::now() < *until)
     }
 
-    /// For a server's handshakes from now on. `tokens`: who shows no certificate gets in, too, and is asked for a token.
+    /// Returns the configuration for a server's next handshakes. With `tokens`, a client may connect without a
+    /// certificate, and must then send a token.
     pub fn server(&self, speaks: Speaks, tokens: bool) -> Arc<ServerConfig> {
         let configs = self.configs();
         let servers = configs.servers.as_ref();
-        let servers = servers.expect("only who has a certificate opens a port");
+        let servers = servers.expect("a server always has a certificate");
         let server = match tokens {
-            true => &servers.of_tokens,
-            false => &servers.of_certificates,
+            true => &servers.token_allowed,
+            false => &servers.certificate_only,
         };
         match speaks {
             Speaks::Grpc => server.grpc.clone(),
@@ -117,13 +123,13 @@ impl Tls {
         }
     }
 
-    /// A connection for HTTP/1, such as to an admin port. It has no time limit.
+    /// Runs the handshake for an HTTP/1 connection, such as to an admin port. It has no timeout.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        let config = self.configs().plain_client.clone();
-        self.shake_hands(config, host, stream).await
+        let config = self.configs().http1_client.clone();
+        self.handshake(config, host, stream).await
     }
 
-    pub(super) async fn shake_hands(
+    pub(super) async fn handshake(
         &self,
         config: Arc<tokio_rustls::rustls::ClientConfig>,
         host: &str,
@@ -133,124 +139,137 @@ impl Tls {
         TlsConnector::from(config).connect(name, stream).await
     }
 
-    /// Keeps what was revoked in a file of this process, too, and takes in what an earlier process kept there. So an older `ca.crl` lets
-    /// nobody in again after a restart, either. An error is one line, after which revocations count as far as they are known.
+    /// Saves revocations in the file `path`, and loads those that an earlier process saved there. An older `ca.crl`
+    /// then cannot undo a revocation, even after a restart. An error is one line, and the known revocations still apply
+    /// after it.
     pub fn keep_revocations_in(&self, path: PathBuf) -> Result<(), String> {
-        let mut seen = lock(&self.inner.seen);
-        let taken = self.take_in(&path);
-        // What the files lack is told with the next look.
-        seen.good = false;
+        let mut last_read = lock(&self.inner.last_read);
+        let loaded = self.load_revocations(&path);
+        // Force a reload, so that the next check reports revocations that the files lack.
+        last_read.succeeded = false;
         let saved = save(&path, &self.configs().revocations());
         let saved = saved.map_err(|error| format!("{} cannot be written: {error}", path.display()));
-        *lock(&self.inner.kept) = Some(path);
-        taken.and(saved)
+        *lock(&self.inner.saved_revocations) = Some(path);
+        loaded.and(saved)
     }
 
-    fn take_in(&self, path: &Path) -> Result<(), String> {
+    fn load_revocations(&self, path: &Path) -> Result<(), String> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(format!("{} cannot be read: {error}", path.display())),
         };
-        let configs = self.configs().with_seen(&self.inner.files, &bytes);
+        let configs = self.configs().with_saved(&self.inner.files, &bytes);
         let damaged = || {
             let path = path.display();
-            format!("{path} was damaged, and is written anew: copy the newest ca.crl beside ca.crt")
+            format!(
+                "{path} was damaged, and has been rewritten: copy the newest ca.crl beside ca.crt"
+            )
         };
         self.use_configs(configs.ok_or_else(damaged)??);
         Ok(())
     }
 
-    /// Reads the files again if they changed, and ends connections that must not go on. `true`: there is another certificate.
-    /// An error: what is wrong stays as it was read before.
+    /// Reloads the files if they have changed, and closes connections that are no longer allowed. Returns true if the
+    /// own certificate has changed. On an error, the faulty part keeps its previous value.
     pub fn look_again(&self) -> Result<bool, String> {
-        let read = self.read_if_changed();
+        let result = self.read_if_changed();
         let configs = self.configs();
-        // Also those that are new: they may have shaken hands by older files.
-        let unjudged = self.open_connections().unjudged(configs.round);
-        // It takes a while, and others connect meanwhile: not under the lock.
-        for (id, other) in unjudged {
-            if let Some(why) = configs.refuses(&other) {
-                let why = format!("the certificate of {} {why}", other.whose());
-                self.open_connections().end(id, why);
+        // This includes new connections, whose handshakes may have used older files.
+        let unverified = self.open_connections().take_unverified(configs.generation);
+        // Verify outside the lock, because it is slow and would block new connections.
+        for (id, peer) in unverified {
+            if let Some(why) = configs.why_untrusted(&peer) {
+                let why = format!("the certificate of {} {why}", peer.whose());
+                self.open_connections().close(id, why);
             }
         }
-        let plain_is_over = self.plain_until().is_none();
-        self.open_connections().end_what_is_over(plain_is_over);
-        if read == Ok(true) {
-            self.open_connections().end_between_members(self.own());
+        let plain_expired = self.plain_until().is_none();
+        self.open_connections().close_expired(plain_expired);
+        if result == Ok(true) {
+            self.open_connections().close_to_members(self.own());
         }
-        read
+        result
     }
 
     fn read_if_changed(&self) -> Result<bool, String> {
-        let mut seen = lock(&self.inner.seen);
-        let marks = self.inner.files.marks();
-        if seen.good && seen.marks == marks {
+        let mut last_read = lock(&self.inner.last_read);
+        let stamps = self.inner.files.stamps();
+        if last_read.succeeded && last_read.stamps == stamps {
             return Ok(false);
         }
-        // Before reading: a change meanwhile is another change.
-        *seen = LastRead { marks, good: false };
-        let before = self.configs();
-        let (configs, read) = before.read_again(&self.inner.files);
+        // Record the stamps before reading, so that a change during the read is detected next time.
+        *last_read = LastRead {
+            stamps,
+            succeeded: false,
+        };
+        let old = self.configs();
+        let (configs, result) = old.reload(&self.inner.files);
         let mut renewed = false;
         if let Some(configs) = configs {
             let certificate = |configs: &Configs| {
                 let own = configs.own.as_ref();
                 own.map(|own| own.certificate.clone())
             };
-            renewed = certificate(&configs) != certificate(&before);
+            renewed = certificate(&configs) != certificate(&old);
             let revocations = configs.revocations();
-            if let Some(path) = lock(&self.inner.kept).as_ref()
-                && revocations != before.revocations()
+            if let Some(path) = lock(&self.inner.saved_revocations).as_ref()
+                && revocations != old.revocations()
             {
-                // The next change tries again; until a restart it counts anyway.
+                // The next change retries the save. Until a restart, the revocations apply anyway.
                 let _ = save(path, &revocations);
             }
             self.use_configs(configs);
         }
-        seen.good = read.is_ok();
-        read.map(|()| renewed)
+        last_read.succeeded = result.is_ok();
+        result.map(|()| renewed)
     }
 
     fn use_configs(&self, configs: Configs) {
-        let present = self.inner.configs.write();
-        *present.unwrap_or_else(PoisonError::into_inner) = Arc::new(configs);
+        let current = self.inner.configs.write();
+        *current.unwrap_or_else(PoisonError::into_inner) = Arc::new(configs);
     }
 
-    /// Somebody calls [`Tls::look_again`] himself for as long as this is in use, and tells what he finds. Clients that share it do not.
+    /// Declares that the caller calls [`Tls::look_again`] regularly and reports its errors. Clients that share this
+    /// handle then start no reload task of their own.
+    pub fn disable_auto_reload(&self) {
+        self.inner.has_reloader.store(true, Ordering::Relaxed);
+    }
+
+    /// An alias of [`Tls::disable_auto_reload`].
     pub fn is_looked_after(&self) {
-        self.inner.watched.store(true, Ordering::Relaxed);
+        self.disable_auto_reload();
     }
 
-    /// Looks again and again for as long as somebody has this. For clients; a server does it itself, and tells what it finds.
-    pub(crate) fn keep_looking(&self) {
-        if self.inner.watched.swap(true, Ordering::Relaxed) {
+    /// Starts a task that reloads the files for as long as this handle exists. For clients only: a server reloads the
+    /// files itself, and logs the errors.
+    pub(crate) fn spawn_reloader(&self) {
+        if self.inner.has_reloader.swap(true, Ordering::Relaxed) {
             return;
         }
-        let looking = Looking(Arc::downgrade(&self.inner));
+        let guard = ReloadGuard(Arc::downgrade(&self.inner));
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(LOOK_EVERY).await;
-                let Some(inner) = looking.0.upgrade() else {
+                let Some(inner) = guard.0.upgrade() else {
                     return;
                 };
-                // The next connection tells what is wrong with the files, if it matters.
-                let looking = move || drop(Tls { inner }.look_again());
-                let _ = tokio::task::spawn_blocking(looking).await;
+                // If a problem with the files matters, the next connection reports it.
+                let reload = move || drop(Tls { inner }.look_again());
+                let _ = tokio::task::spawn_blocking(reload).await;
             }
         });
     }
 
-    /// One's own certificate and those of everybody with whom there is a connection, if they end within that time.
+    /// Returns the own certificate and those of all connected peers, if they expire within this time.
     pub fn ending_within(&self, time: Duration) -> Vec<Certificate> {
-        let mut ending = self.open_connections().newest();
+        let mut expiring = self.open_connections().newest();
         if let Some(own) = self.own() {
-            ending.retain(|other| other.whose() != own.whose());
-            ending.insert(0, own);
+            expiring.retain(|peer| peer.whose() != own.whose());
+            expiring.insert(0, own);
         }
-        ending.retain(|certificate| certificate.ends_within(time));
-        ending
+        expiring.retain(|certificate| certificate.ends_within(time));
+        expiring
     }
 
     pub(super) fn open_connections(&self) -> MutexGuard<'_, OpenConnections> {
@@ -263,13 +282,13 @@ impl Tls {
     }
 }
 
-/// Ends with the runtime that it is in; the next client begins another.
-struct Looking(Weak<Inner>);
+/// Clears `has_reloader` when the reload task ends with its runtime, so that the next client starts another.
+struct ReloadGuard(Weak<Inner>);
 
-impl Drop for Looking {
+impl Drop for ReloadGuard {
     fn drop(&mut self) {
         if let Some(inner) = self.0.upgrade() {
-            inner.watched.store(false, Ordering::Relaxed);
+            inner.has_reloader.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -285,43 +304,43 @@ impl Eq for Tls {}
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let files = &self.inner.files;
-        let shown = match files.has_own() {
+        let path = match files.has_own() {
             true => &files.certificate,
             false => &files.ca,
         };
-        write!(f, "Tls({})", shown.display())
+        write!(f, "Tls({})", path.display())
     }
 }
 
-/// The whole file or nothing of it.
+/// Replaces the file atomically, unless it already has these bytes.
 fn save(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if fs::read(path).unwrap_or_default() == bytes {
         return Ok(());
     }
-    let beside = path.with_extension("new");
-    let mut file = File::create(&beside)?;
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
-    put_in_place(&file, &beside, path)?.sync_all()
+    replace_file(&file, &temp_path, path)?.sync_all()
 }
 
-/// What is wrong with files that are just being replaced may be over in a moment.
-fn read_at_rest(files: &Files) -> Result<([Mark; 4], Configs), String> {
+/// Reads the files, and retries after an error for as long as they are still changing.
+fn read_when_stable(files: &Files) -> Result<([FileStamp; 4], Configs), String> {
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let marks = files.marks();
+        let stamps = files.stamps();
         let why = match Configs::read(files) {
-            Ok(configs) => return Ok((marks, configs)),
+            Ok(configs) => return Ok((stamps, configs)),
             Err(why) => why,
         };
-        std::thread::sleep(COPIED_WITHIN);
-        if files.marks() == marks || attempts == ATTEMPTS {
+        std::thread::sleep(SETTLE_TIME);
+        if files.stamps() == stamps || attempts == ATTEMPTS {
             return Err(why);
         }
     }
 }
 
-/// What is behind these locks is whole between any two calls, so a panic elsewhere does not spoil it.
+/// Ignores poisoning, because each guarded value is consistent between any two calls.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

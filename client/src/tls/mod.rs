@@ -1,7 +1,8 @@
-//! TLS as clients and servers use it: one's own certificate, the cluster's CA, and what that revoked.
+//! TLS for clients and servers: the process's own certificate, the cluster's CA, and its revocation lists.
 //!
-//! Connections that are open go on when the files change; those whose other end's certificate has ended, was revoked, or lost its CA
-//! meanwhile are closed. Servers always show a certificate, clients one or a token, and only TLS 1.3 is spoken.
+//! Open connections survive a change of the files. A connection is closed if the peer's certificate has expired, was
+//! revoked, or no longer has a trusted CA. Servers always present a certificate, and clients a certificate or a token.
+//! Only TLS 1.3 is supported.
 
 mod certificate;
 mod configs;
@@ -27,6 +28,6 @@ pub use handle::{LOOK_EVERY, Speaks, Tls};
 pub use open_connection::OpenConnection;
 pub use private_key::parse_private_key;
 
-/// As an earlier version called it.
+/// The name in an earlier version.
 #[doc(hidden)]
 pub use open_connection::OpenConnection as Held;

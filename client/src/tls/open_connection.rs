@@ -1,4 +1,4 @@
-//! One connection's place among the open ones.
+//! The registration of one open connection, through which the connection is told to close.
 
 use super::certificate::Certificate;
 use super::handle::Tls;
@@ -9,38 +9,38 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
-/// Whoever has a connection keeps this with it, and asks it whether the connection must end.
+/// A connection's registration. The owner keeps it with the connection, and polls it to learn when to close.
 pub struct OpenConnection {
     tls: Tls,
     id: u64,
-    end: oneshot::Receiver<String>,
-    ended: bool,
+    close_rx: oneshot::Receiver<String>,
+    is_closed: bool,
 }
 
 impl Tls {
-    /// Counts a connection with whoever showed that certificate; `None`: in plain text. It ends when it must.
+    /// Registers a connection to the peer with this certificate, or a plain-text connection if it is `None`.
     pub fn hold(&self, certificate: Option<Arc<Certificate>>) -> OpenConnection {
         let (id, end) = self.open_connections().add(certificate);
         OpenConnection {
             tls: self.clone(),
             id,
-            end,
-            ended: false,
+            close_rx: end,
+            is_closed: false,
         }
     }
 }
 
 impl OpenConnection {
-    /// Ready once the connection must end, with the reason. Whoever reads from it asks each time.
+    /// Returns the reason once the connection must close. The owner polls this on every read.
     pub fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        let why = match self.ended {
+        let why = match self.is_closed {
             true => Ok(String::new()),
-            false => match Pin::new(&mut self.end).poll(context) {
+            false => match Pin::new(&mut self.close_rx).poll(context) {
                 Poll::Ready(why) => why,
                 Poll::Pending => return Poll::Pending,
             },
         };
-        self.ended = true;
+        self.is_closed = true;
         let why = why.unwrap_or_default();
         Poll::Ready(io::Error::new(io::ErrorKind::ConnectionAborted, why))
     }

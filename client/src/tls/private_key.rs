@@ -18,7 +18,7 @@ const P_256: &[u8] = b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
 const P_384: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x22";
 const NULL: &[u8] = b"\x05\x00";
 
-/// Keys that cannot be used, by an object identifier in them. The first match counts.
+/// Unsupported kinds of keys, each recognized by an object identifier. The first match wins.
 const UNUSABLE: [(&[u8], &str); 10] = [
     (b"\x06\x05\x2b\x81\x04\x00\x23", "a key on the curve P-521"),
     (b"\x06\x05\x2b\x81\x04\x00\x21", "a key on the curve P-224"),
@@ -44,7 +44,8 @@ const UNUSABLE: [(&[u8], &str); 10] = [
     (RSA, "an RSA key of this size"),
 ];
 
-/// The first private key of a file, as PKCS#8. The error continues a sentence that begins with the file's name.
+/// Parses the first private key of a file, and returns it as PKCS#8. The error continues a sentence that begins with
+/// the file's name.
 pub fn parse_private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     let pem = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| why_unreadable(pem))?;

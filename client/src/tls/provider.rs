@@ -1,10 +1,10 @@
-//! The cryptography with which all handshakes are made, and all signatures compared.
+//! The crypto provider for all handshakes and signature checks.
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
-/// The processors that servers have encrypt AES-128 fastest, and the client's order decides.
+/// Returns the provider with AES-128 first, because server CPUs run it fastest and the client's order decides.
 ///
-/// ring is marked as deprecated because it has no key exchange that quantum computers cannot break. The other provider is a C library
+/// ring is marked as deprecated because it has no post-quantum key exchange. The alternative provider is a C library
 /// several times as large.
 #[allow(deprecated)]
 pub(super) fn provider() -> CryptoProvider {

@@ -1,45 +1,46 @@
-//! Which certificates were revoked: of each CA the newest list that this process has ever seen.
+//! Certificate revocation lists (CRLs): for each CA, the newest list that this process has ever seen.
 //!
-//! The file can go back: a folder is restored, two people have copies of it, or one of two lists gets lost. What was revoked before stays
-//! revoked. A list belongs to the CA whose key signed it, because a CA can be renewed under the same name with another key.
+//! The CRL file can roll back, for example if a directory is restored, two operators have different copies, or one of
+//! two lists is lost. Revoked certificates then stay revoked. A list belongs to the CA whose key signed it, because a
+//! CA can be renewed under the same name with a new key.
 
-use super::der::{Parts, RevocationList, Signed, public_key, wholes};
+use super::der::{Parts, RevocationList, Signed, public_key, split_der};
 use super::provider::provider;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
-/// One list.
+/// One revocation list.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Revoked {
+pub(super) struct Crl {
     pub der: CertificateRevocationListDer<'static>,
-    /// Of the CA that signed it, as it stands in the certificate.
+    /// The public key of the signing CA, encoded as in its certificate.
     pub key: Vec<u8>,
-    /// Its number, the longer one being higher, and when it was made.
-    age: (usize, Vec<u8>, SystemTime),
+    /// The order of lists, newest last: the length of the CRL number, the number, and the time of issue.
+    order: (usize, Vec<u8>, SystemTime),
     serials: BTreeSet<String>,
 }
 
-/// At most one list of each CA.
+/// The revocation lists, at most one per CA.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Revocations {
-    lists: Vec<Revoked>,
+    lists: Vec<Crl>,
 }
 
-/// Why a list cannot be used.
+/// The reason why a list cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Unusable {
-    /// It is no list of revocations.
+    /// The data is not a revocation list.
     Damaged,
-    /// Of another CA than these.
+    /// The list is from an unknown CA.
     Foreign,
-    /// There is another one of the same CA.
-    Second,
+    /// Another list from the same CA was already added.
+    Duplicate,
 }
 
 impl Revocations {
-    /// Takes a list that one of these CAs made. One by an earlier key of a CA of the same name is about certificates that do not count
-    /// any more, and is left out.
+    /// Adds a list that one of these CAs issued. Ignores a list signed by an earlier key of a CA with the same name,
+    /// because that key's certificates are no longer trusted.
     pub fn add(
         &mut self,
         der: &CertificateRevocationListDer<'_>,
@@ -47,24 +48,25 @@ impl Revocations {
     ) -> Result<(), Unusable> {
         let list = RevocationList::parse(der).ok_or(Unusable::Damaged)?;
         let cas = cas.iter().filter_map(|ca| Parts::of_certificate(ca));
-        let mut of_name = cas.filter(|ca| ca.subject == list.issuer).peekable();
-        of_name.peek().ok_or(Unusable::Foreign)?;
-        let Some(ca) = of_name.find(|ca| is_signed_by(der, ca.key)) else {
+        let mut same_name = cas.filter(|ca| ca.subject == list.issuer).peekable();
+        same_name.peek().ok_or(Unusable::Foreign)?;
+        let Some(ca) = same_name.find(|ca| is_signed_by(der, ca.key)) else {
             return Ok(());
         };
-        if self.of(ca.key).is_some() {
-            return Err(Unusable::Second);
+        if self.list_of(ca.key).is_some() {
+            return Err(Unusable::Duplicate);
         }
-        self.lists.push(Revoked {
+        self.lists.push(Crl {
             key: ca.key.to_vec(),
-            age: (list.number.len(), list.number.to_vec(), list.made),
+            order: (list.number.len(), list.number.to_vec(), list.issued_at),
             serials: list.serials,
             der: der.as_ref().to_vec().into(),
         });
         Ok(())
     }
 
-    pub fn of(&self, key: &[u8]) -> Option<&Revoked> {
+    /// Returns the list of the CA with this public key.
+    pub fn list_of(&self, key: &[u8]) -> Option<&Crl> {
         self.lists.iter().find(|list| list.key == key)
     }
 
@@ -79,8 +81,9 @@ impl Revocations {
             .collect()
     }
 
-    /// These with what was seen before, as far as it is newer and of one of these CAs. `true`: some was.
-    pub fn with_seen(
+    /// Merges in those lists of `seen` that are newer and belong to one of these CAs. Also returns true if there were
+    /// any.
+    pub fn merge_earlier(
         mut self,
         seen: &Revocations,
         cas: &[CertificateDer<'_>],
@@ -88,23 +91,25 @@ impl Revocations {
         let keys: Vec<&[u8]> = (cas.iter().filter_map(|ca| Parts::of_certificate(ca)))
             .map(|ca| ca.key)
             .collect();
-        let mut went_back = false;
-        for before in seen
+        let mut rolled_back = false;
+        for earlier in seen
             .lists
             .iter()
             .filter(|list| keys.contains(&list.key.as_slice()))
         {
-            let is_newer = self.of(&before.key).is_none_or(|now| now.age < before.age);
+            let is_newer = self
+                .list_of(&earlier.key)
+                .is_none_or(|current| current.order < earlier.order);
             if is_newer {
-                self.lists.retain(|list| list.key != before.key);
-                self.lists.push(before.clone());
-                went_back = true;
+                self.lists.retain(|list| list.key != earlier.key);
+                self.lists.push(earlier.clone());
+                rolled_back = true;
             }
         }
-        (self, went_back)
+        (self, rolled_back)
     }
 
-    // ---- in a file of one's own
+    // ---- persistence
 
     pub fn to_bytes(&self) -> Vec<u8> {
         self.lists
@@ -113,13 +118,13 @@ impl Revocations {
             .collect()
     }
 
-    /// `None`: the bytes are damaged. Lists of CAs that do not count any more are left out.
+    /// Returns `None` if the bytes are corrupt. Ignores the lists of CAs that are no longer trusted.
     pub fn from_bytes(bytes: &[u8], cas: &[CertificateDer<'_>]) -> Option<Revocations> {
         let mut revocations = Revocations::default();
-        for list in wholes(bytes)? {
+        for list in split_der(bytes)? {
             match revocations.add(&CertificateRevocationListDer::from(list), cas) {
                 Ok(()) | Err(Unusable::Foreign) => {}
-                Err(Unusable::Damaged | Unusable::Second) => return None,
+                Err(Unusable::Damaged | Unusable::Duplicate) => return None,
             }
         }
         Some(revocations)
@@ -127,13 +132,13 @@ impl Revocations {
 }
 
 fn is_signed_by(list: &[u8], key: &[u8]) -> bool {
-    let (Some(signed), Some((of_key, key))) = (Signed::parse(list), public_key(key)) else {
+    let (Some(signed), Some((key_algorithm, key))) = (Signed::parse(list), public_key(key)) else {
         return false;
     };
-    let known = provider().signature_verification_algorithms;
-    known.all.iter().any(|algorithm| {
+    let supported = provider().signature_verification_algorithms;
+    supported.all.iter().any(|algorithm| {
         algorithm.signature_alg_id().as_ref() == signed.algorithm
-            && algorithm.public_key_alg_id().as_ref() == of_key
+            && algorithm.public_key_alg_id().as_ref() == key_algorithm
             && algorithm
                 .verify_signature(key, signed.message, signed.signature)
                 .is_ok()

@@ -1,4 +1,4 @@
-//! Certificates and lists of revocations as others make them, and files that go back.
+//! Tests certificates and revocation lists from external CAs, and rollbacks of the TLS files.
 
 use super::{Certificate, Files, Role, Tls};
 use rcgen::{
@@ -20,7 +20,7 @@ fn subject(parts: &[(DnType, &str)]) -> DistinguishedName {
     subject
 }
 
-fn of_subject(subject: DistinguishedName, others: Vec<SanType>) -> Certificate {
+fn certificate_for(subject: DistinguishedName, others: Vec<SanType>) -> Certificate {
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
     params.subject_alt_names = others;
@@ -29,21 +29,21 @@ fn of_subject(subject: DistinguishedName, others: Vec<SanType>) -> Certificate {
 }
 
 #[test]
-fn a_unit_of_an_organization_is_no_role() {
+fn an_ordinary_organizational_unit_is_not_a_role() {
     let roles = |units: &str| {
         let unit = (DnType::OrganizationalUnitName, units);
-        of_subject(subject(&[unit, (DnType::CommonName, "alice")]), Vec::new()).roles
+        certificate_for(subject(&[unit, (DnType::CommonName, "alice")]), Vec::new()).roles
     };
     assert_eq!(roles("admin"), [Role::Admin]);
     assert_eq!(roles("manager node"), [Role::Manager, Role::Node]);
-    for of_somebody in ["IT admin", "Admin", "", "node-1", "client services"] {
-        assert_eq!(roles(of_somebody), [], "{of_somebody}");
+    for unit in ["IT admin", "Admin", "", "node-1", "client services"] {
+        assert_eq!(roles(unit), [], "{unit}");
     }
 }
 
 #[test]
-fn who_has_no_common_name_is_known_by_his_only_other_name() {
-    let name = |others: &[SanType]| of_subject(subject(&[]), others.to_vec()).name;
+fn without_a_common_name_the_only_alternative_name_is_used() {
+    let name = |others: &[SanType]| certificate_for(subject(&[]), others.to_vec()).name;
     let uri = |text: &str| SanType::URI(text.try_into().unwrap());
     let mail = |text: &str| SanType::Rfc822Name(text.try_into().unwrap());
     let host = |text: &str| SanType::DnsName(text.try_into().unwrap());
@@ -54,10 +54,10 @@ fn who_has_no_common_name_is_known_by_his_only_other_name() {
     assert_eq!(name(&[host("billing"), host("billing.example")]), "");
     assert_eq!(name(&[]), "");
     let named = subject(&[(DnType::CommonName, "alice")]);
-    assert_eq!(of_subject(named, vec![uri(spiffe)]).name, "alice");
+    assert_eq!(certificate_for(named, vec![uri(spiffe)]).name, "alice");
 }
 
-/// A CA whose key and name are its own to choose.
+/// A test CA with a given name and a new key.
 struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -75,14 +75,14 @@ impl Ca {
         Ca { issuer, pem }
     }
 
-    /// Writes a certificate of that number, and its key.
-    fn issue(&self, folder: &Path, name: &str, number: u64) -> PathBuf {
+    /// Writes a certificate with this serial number, and its key.
+    fn issue(&self, dir: &Path, name: &str, number: u64) -> PathBuf {
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(&[(DnType::CommonName, name)]);
         params.serial_number = Some(SerialNumber::from(number));
         let key = KeyPair::generate().unwrap();
         let signed = params.signed_by(&key, &self.issuer).unwrap();
-        let path = folder.join(format!("{name}.crt"));
+        let path = dir.join(format!("{name}.crt"));
         fs::write(&path, signed.pem()).unwrap();
         let key_path = path.with_extension("key");
         fs::write(&key_path, key.serialize_pem()).unwrap();
@@ -90,7 +90,8 @@ impl Ca {
         path
     }
 
-    fn revokes(&self, list: u64, numbers: &[u64]) -> String {
+    /// Returns a revocation list in PEM, with the CRL number `list` and these serial numbers.
+    fn crl(&self, list: u64, numbers: &[u64]) -> String {
         let now = OffsetDateTime::now_utc();
         let revoked = numbers.iter().map(|number| RevokedCertParams {
             serial_number: SerialNumber::from(*number),
@@ -110,119 +111,124 @@ impl Ca {
     }
 }
 
-/// One who was let in with this certificate: why that counts no more.
-fn refuses(tls: &Tls, file: &Path) -> Option<&'static str> {
+/// Returns why the certificate in this file is no longer trusted, if it is not.
+fn why_untrusted(tls: &Tls, file: &Path) -> Option<&'static str> {
     let chain = super::files::certificates(file).unwrap();
     let certificate = Certificate::of_chain(&chain).unwrap();
-    tls.configs().refuses(&certificate)
+    tls.configs().why_untrusted(&certificate)
 }
 
 struct World {
-    folder: TempDir,
+    dir: TempDir,
     ca: Ca,
     bob: PathBuf,
 }
 
 impl World {
     fn new() -> World {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let ca = Ca::new("example");
-        fs::write(folder.path().join("ca.crt"), &ca.pem).unwrap();
-        ca.issue(folder.path(), "server", 1);
-        let bob = ca.issue(folder.path(), "bob", 2);
-        World { folder, ca, bob }
+        fs::write(dir.path().join("ca.crt"), &ca.pem).unwrap();
+        ca.issue(dir.path(), "server", 1);
+        let bob = ca.issue(dir.path(), "bob", 2);
+        World { dir, ca, bob }
     }
 
     fn write(&self, name: &str, text: &str) {
-        // A change within one tick of the clock is seen by the new file's number.
-        let (path, beside) = (
-            self.folder.path().join(name),
-            self.folder.path().join("new"),
-        );
-        fs::write(&beside, text).unwrap();
-        fs::rename(beside, path).unwrap();
+        // A new inode makes the change visible even within one clock tick.
+        let (path, temp_path) = (self.dir.path().join(name), self.dir.path().join("new"));
+        fs::write(&temp_path, text).unwrap();
+        fs::rename(temp_path, path).unwrap();
     }
 
     fn start(&self) -> Tls {
-        let tls = Tls::load(Files::beside(self.folder.path().join("server.crt"))).unwrap();
-        let kept = self.folder.path().join("REVOKED");
-        tls.keep_revocations_in(kept).unwrap();
+        let tls = Tls::load(Files::beside(self.dir.path().join("server.crt"))).unwrap();
+        let saved_path = self.dir.path().join("REVOKED");
+        tls.keep_revocations_in(saved_path).unwrap();
         tls
     }
 }
 
 #[test]
-fn an_older_list_lets_nobody_in_again_before_or_after_a_restart() {
+fn an_older_list_undoes_no_revocation_before_or_after_a_restart() {
     let world = World::new();
-    let (older, newer) = (world.ca.revokes(1, &[]), world.ca.revokes(300, &[2]));
+    let (older, newer) = (world.ca.crl(1, &[]), world.ca.crl(300, &[2]));
     world.write("ca.crl", &newer);
     let tls = world.start();
-    assert_eq!(refuses(&tls, &world.bob), Some("was revoked"));
+    assert_eq!(why_untrusted(&tls, &world.bob), Some("was revoked"));
     world.write("ca.crl", &older);
-    let told = tls.look_again().unwrap_err();
-    assert!(told.contains("is older than"), "{told}");
-    assert_eq!(refuses(&tls, &world.bob), Some("was revoked"));
-    let again = world.start();
-    assert_eq!(refuses(&again, &world.bob), Some("was revoked"));
-    assert!(again.look_again().unwrap_err().contains("is older than"));
-    fs::remove_file(world.folder.path().join("ca.crl")).unwrap();
-    assert!(again.look_again().unwrap_err().contains("is missing"));
-    assert_eq!(refuses(&world.start(), &world.bob), Some("was revoked"));
-    world.write("ca.crl", &world.ca.revokes(70_000, &[]));
-    assert_eq!(again.look_again(), Ok(false));
+    let error = tls.look_again().unwrap_err();
+    assert!(error.contains("is older than"), "{error}");
+    assert_eq!(why_untrusted(&tls, &world.bob), Some("was revoked"));
+    let restarted = world.start();
+    assert_eq!(why_untrusted(&restarted, &world.bob), Some("was revoked"));
+    assert!(
+        restarted
+            .look_again()
+            .unwrap_err()
+            .contains("is older than")
+    );
+    fs::remove_file(world.dir.path().join("ca.crl")).unwrap();
+    assert!(restarted.look_again().unwrap_err().contains("is missing"));
     assert_eq!(
-        refuses(&again, &world.bob),
+        why_untrusted(&world.start(), &world.bob),
+        Some("was revoked")
+    );
+    world.write("ca.crl", &world.ca.crl(70_000, &[]));
+    assert_eq!(restarted.look_again(), Ok(false));
+    assert_eq!(
+        why_untrusted(&restarted, &world.bob),
         None,
         "a newer list may take it back"
     );
 }
 
 #[test]
-fn a_ca_that_was_renewed_with_another_key_goes_by_its_own_list() {
+fn a_ca_renewed_with_a_new_key_has_its_own_list() {
     let world = World::new();
     let renewed = Ca::new("example");
-    let carol = renewed.issue(world.folder.path(), "carol", 2);
-    let dave = renewed.issue(world.folder.path(), "dave", 4);
+    let carol = renewed.issue(world.dir.path(), "carol", 2);
+    let dave = renewed.issue(world.dir.path(), "dave", 4);
     let tls = world.start();
-    // While both count, each with its list.
+    // Both CAs are trusted, each with its own list.
     world.write("ca.crt", &(world.ca.pem.clone() + &renewed.pem));
-    let of_old = world.ca.revokes(5, &[2]);
+    let of_old = world.ca.crl(5, &[2]);
     world.write("ca.crl", &of_old);
     assert_eq!(tls.look_again(), Ok(false));
-    assert_eq!(refuses(&tls, &world.bob), Some("was revoked"));
+    assert_eq!(why_untrusted(&tls, &world.bob), Some("was revoked"));
     assert_eq!(
-        refuses(&tls, &carol),
+        why_untrusted(&tls, &carol),
         None,
         "the same number of another key"
     );
-    world.write("ca.crl", &(of_old.clone() + &renewed.revokes(1, &[4])));
+    world.write("ca.crl", &(of_old.clone() + &renewed.crl(1, &[4])));
     assert_eq!(tls.look_again(), Ok(false));
-    assert_eq!(refuses(&tls, &dave), Some("was revoked"));
-    assert_eq!(refuses(&tls, &carol), None);
-    // The old one's list is left beside the new CA alone.
-    renewed.issue(world.folder.path(), "server", 5);
+    assert_eq!(why_untrusted(&tls, &dave), Some("was revoked"));
+    assert_eq!(why_untrusted(&tls, &carol), None);
+    // Only the new CA and the old CA's list remain.
+    renewed.issue(world.dir.path(), "server", 5);
     world.write("ca.crt", &renewed.pem);
     world.write("ca.crl", &of_old);
     assert!(tls.look_again().unwrap_err().contains("is older than"));
-    assert_eq!(refuses(&tls, &carol), None);
-    assert_eq!(refuses(&tls, &dave), Some("was revoked"));
-    let why = refuses(&tls, &world.bob);
+    assert_eq!(why_untrusted(&tls, &carol), None);
+    assert_eq!(why_untrusted(&tls, &dave), Some("was revoked"));
+    let why = why_untrusted(&tls, &world.bob);
     assert_eq!(why, Some("is of a CA that was taken out of ca.crt"));
 }
 
 #[test]
-fn what_a_process_kept_is_written_anew_when_it_is_damaged() {
+fn a_corrupt_file_of_saved_revocations_is_rewritten() {
     let world = World::new();
-    world.write("ca.crl", &world.ca.revokes(1, &[2]));
+    world.write("ca.crl", &world.ca.crl(1, &[2]));
     world.start();
-    let kept = world.folder.path().join("REVOKED");
-    let whole = fs::read(&kept).unwrap();
-    fs::write(&kept, &whole[..whole.len() - 1]).unwrap();
-    let tls = Tls::load(Files::beside(world.folder.path().join("server.crt"))).unwrap();
-    let why = tls.keep_revocations_in(kept.clone()).unwrap_err();
+    let saved_path = world.dir.path().join("REVOKED");
+    let intact = fs::read(&saved_path).unwrap();
+    fs::write(&saved_path, &intact[..intact.len() - 1]).unwrap();
+    let tls = Tls::load(Files::beside(world.dir.path().join("server.crt"))).unwrap();
+    let why = tls.keep_revocations_in(saved_path.clone()).unwrap_err();
     assert!(
         why.contains("was damaged") && why.lines().count() == 1,
         "{why}"
     );
-    assert_eq!(fs::read(&kept).unwrap(), whole);
+    assert_eq!(fs::read(&saved_path).unwrap(), intact);
 }

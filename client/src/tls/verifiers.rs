@@ -1,7 +1,8 @@
-//! Who says whether others' certificates count.
+//! Verifies the certificates of peers.
 //!
-//! rustls looks up the list of revocations by the CA's name alone. A CA that was renewed under its name with another key counts beside the
-//! old one for a while, so those that share a name are asked apart from one another, each with its own list.
+//! rustls looks up a revocation list by the CA's name alone. A CA that was renewed under the same name with a new key
+//! is trusted alongside the old one for a while. So CAs that share a name get separate verifiers, each with its own
+//! list.
 
 use super::certificate::Certificate;
 use super::der::Parts;
@@ -24,13 +25,13 @@ use tokio_rustls::rustls::{
 };
 
 pub(super) struct Verifiers {
-    pub of_clients: Arc<dyn ClientCertVerifier>,
-    /// The same, and no certificate will do.
-    pub of_clients_or_none: Arc<dyn ClientCertVerifier>,
-    pub of_servers: Arc<dyn ServerCertVerifier>,
+    pub client: Arc<dyn ClientCertVerifier>,
+    /// Like `client`, but also accepts a client without a certificate.
+    pub optional_client: Arc<dyn ClientCertVerifier>,
+    pub server: Arc<dyn ServerCertVerifier>,
 }
 
-/// CAs of different names, or the same one more than once, with their lists of revocations.
+/// CAs that can share a verifier because no two have the same name and different keys, with their revocation lists.
 #[derive(Default)]
 struct Group<'a> {
     cas: Vec<(Parts<'a>, CertificateDer<'a>)>,
@@ -38,23 +39,23 @@ struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    fn all(trust: &'a Trust) -> Vec<Group<'a>> {
+    fn partition(trust: &'a Trust) -> Vec<Group<'a>> {
         let mut groups: Vec<Group<'_>> = Vec::new();
         for der in &trust.cas {
             let Some(ca) = Parts::of_certificate(der) else {
                 continue;
             };
-            let takes = |group: &Group<'_>| {
+            let fits = |group: &Group<'_>| {
                 let mut others = group.cas.iter();
                 others.all(|(other, _)| other.subject != ca.subject || other.key == ca.key)
             };
-            let index = groups.iter().position(takes).unwrap_or_else(|| {
+            let index = groups.iter().position(fits).unwrap_or_else(|| {
                 groups.push(Group::default());
                 groups.len() - 1
             });
             let group = &mut groups[index];
             let is_new = group.cas.iter().all(|(other, _)| other.key != ca.key);
-            if let Some(list) = trust.revocations.of(ca.key).filter(|_| is_new) {
+            if let Some(list) = trust.revocations.list_of(ca.key).filter(|_| is_new) {
                 group.lists.push(list.der.clone());
             }
             group.cas.push((ca, der.clone()));
@@ -73,58 +74,56 @@ impl<'a> Group<'a> {
 
 impl Verifiers {
     pub fn new(provider: &Arc<CryptoProvider>, trust: &Trust) -> Result<Verifiers, Error> {
-        let failed = |error| Error::General(format!("{error}"));
-        let (mut of_clients, mut of_clients_or_none) = (Vec::new(), Vec::new());
-        let mut of_servers = Vec::new();
-        for group in Group::all(trust) {
+        let to_error = |error| Error::General(format!("{error}"));
+        let (mut required, mut optional) = (Vec::new(), Vec::new());
+        let mut for_servers = Vec::new();
+        for group in Group::partition(trust) {
             let roots = group.roots()?;
-            // Of two CAs, as while one is replaced, one may have revoked nothing yet, and has no list.
+            // While a CA is being replaced, one of the two may have no revocation list yet.
             let clients = || {
                 WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
                     .with_crls(group.lists.iter().cloned())
                     .allow_unknown_revocation_status()
             };
-            of_clients.push(clients().build().map_err(failed)?);
+            required.push(clients().build().map_err(to_error)?);
             let or_none = clients().allow_unauthenticated();
-            of_clients_or_none.push(or_none.build().map_err(failed)?);
+            optional.push(or_none.build().map_err(to_error)?);
             let servers =
                 WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                     .with_crls(group.lists.iter().cloned())
                     .allow_unknown_revocation_status();
-            of_servers.push(servers.build().map_err(failed)?);
+            for_servers.push(servers.build().map_err(to_error)?);
         }
         Ok(Verifiers {
-            of_clients: AnyOfClients::of(of_clients),
-            of_clients_or_none: AnyOfClients::of(of_clients_or_none),
-            of_servers: Arc::new(AnyOfServers(of_servers)),
+            client: AnyOfClients::combine(required),
+            optional_client: AnyOfClients::combine(optional),
+            server: Arc::new(AnyOfServers(for_servers)),
         })
     }
 
-    pub fn judge(&self, other: &Certificate) -> Result<(), Error> {
-        let Some((first, cas)) = other.chain.split_first() else {
+    pub fn verify(&self, peer: &Certificate) -> Result<(), Error> {
+        let Some((first, cas)) = peer.chain.split_first() else {
             return Ok(());
         };
         let now = UnixTime::now();
-        if !other.for_servers {
-            let judged = self.of_clients.verify_client_cert(first, cas, now);
-            return judged.map(drop);
+        if !peer.for_servers {
+            let result = self.client.verify_client_cert(first, cas, now);
+            return result.map(drop);
         }
-        // Any name will do: it is compared last, and was right when they shook hands.
+        // Any name works here. It is checked last, and was already verified in the handshake.
         let name = ServerName::from(Ipv4Addr::LOCALHOST);
-        let judged = self
-            .of_servers
-            .verify_server_cert(first, cas, &name, &[], now);
-        judged.map(drop)
+        let result = self.server.verify_server_cert(first, cas, &name, &[], now);
+        result.map(drop)
     }
 
-    /// What one's own end would refuse, others do, too. Its time and whether it was revoked are told before, with what to do, and do not
-    /// keep a process from going on with what it has.
+    /// Checks the own certificate as a peer would. Ignores expiry and revocation, which are reported earlier with
+    /// advice, and must not stop a process from using the certificate that it has.
     pub fn check_own(&self, own: &Certificate) -> Result<(), Error> {
         let (first, cas) = own.chain.split_at(1);
-        let judged = self
-            .of_clients
+        let result = self
+            .client
             .verify_client_cert(&first[0], cas, UnixTime::now());
-        match judged {
+        match result {
             Err(Error::InvalidCertificate(
                 CertificateError::Revoked
                 | CertificateError::Expired
@@ -132,40 +131,43 @@ impl Verifiers {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. },
             )) => Ok(()),
-            judged => judged.map(drop),
+            result => result.map(drop),
         }
     }
 }
 
-/// The first that accepts. Else what the one says that knows the certificate's CA.
-fn any<V, T>(verifiers: &[Arc<V>], ask: impl Fn(&V) -> Result<T, Error>) -> Result<T, Error>
+/// Returns the result of the first verifier that accepts, or else the error of the one that knows the certificate's CA.
+fn verify_any<V, T>(
+    verifiers: &[Arc<V>],
+    verify: impl Fn(&V) -> Result<T, Error>,
+) -> Result<T, Error>
 where
     V: ?Sized,
 {
-    let mut refused = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+    let mut refusal = Error::InvalidCertificate(CertificateError::UnknownIssuer);
     for verifier in verifiers {
-        match ask(verifier) {
+        match verify(verifier) {
             Ok(accepted) => return Ok(accepted),
             Err(Error::InvalidCertificate(
                 CertificateError::UnknownIssuer
                 | CertificateError::BadSignature
                 | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
             )) => {}
-            Err(error) => refused = error,
+            Err(error) => refusal = error,
         }
     }
-    Err(refused)
+    Err(refusal)
 }
 
 #[derive(Debug)]
 struct AnyOfClients {
     verifiers: Vec<Arc<dyn ClientCertVerifier>>,
-    /// Of all CAs, so that a client with several certificates finds the right one.
+    /// The subjects of all CAs, so that a client with several certificates can choose the right one.
     hints: Vec<DistinguishedName>,
 }
 
 impl AnyOfClients {
-    fn of(verifiers: Vec<Arc<dyn ClientCertVerifier>>) -> Arc<dyn ClientCertVerifier> {
+    fn combine(verifiers: Vec<Arc<dyn ClientCertVerifier>>) -> Arc<dyn ClientCertVerifier> {
         let hints = verifiers.iter().flat_map(|one| one.root_hint_subjects());
         Arc::new(AnyOfClients {
             hints: hints.cloned().collect(),
@@ -173,7 +175,7 @@ impl AnyOfClients {
         })
     }
 
-    /// For what has nothing to do with CAs.
+    /// Returns a verifier for the checks that do not depend on the CA.
     fn first(&self) -> &dyn ClientCertVerifier {
         self.verifiers[0].as_ref()
     }
@@ -198,7 +200,7 @@ impl ClientCertVerifier for AnyOfClients {
         cas: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        any(&self.verifiers, |one| {
+        verify_any(&self.verifiers, |one| {
             one.verify_client_cert(first, cas, now)
         })
     }
@@ -240,7 +242,7 @@ impl ServerCertVerifier for AnyOfServers {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        any(&self.0, |one| {
+        verify_any(&self.0, |one| {
             one.verify_server_cert(first, cas, name, ocsp, now)
         })
     }

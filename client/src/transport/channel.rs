@@ -45,7 +45,7 @@ impl Channel {
         Channel { node, ..self }
     }
 
-    /// The channel for one call, and the progress of that call.
+    /// Returns the channel for one call, and the tracker of that call's progress.
     pub fn tracked(mut self) -> (Channel, Transfer) {
         let transfer = self.monitor.track();
         (self, transfer)

@@ -1,8 +1,8 @@
-//! Runs the futures of one connection in one task.
+//! Runs all futures (*parts*) of one connection in one task.
 //!
-//! In tonic a connection is several futures: who hands requests over, who encodes a stream's messages, who writes and reads the
-//! socket. Each message wakes them one after the other. As tasks of their own they are scheduled each time, perhaps on another
-//! thread; here a message passes all of them in one go.
+//! In tonic, a connection consists of several futures that dispatch requests, encode a stream's messages, and write and
+//! read the socket. Each message wakes them in sequence. As separate tasks, each would be scheduled separately,
+//! possibly on another thread. In one task, a message passes through all of them at once.
 
 use futures::future::{BoxFuture, CatchUnwind, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -12,54 +12,55 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::mpsc;
 
 type Part = BoxFuture<'static, ()>;
-/// One that panics ends by itself, as a task does.
-type Alone = CatchUnwind<AssertUnwindSafe<Part>>;
+/// A part whose panic ends only that part, as with a task.
+type Isolated = CatchUnwind<AssertUnwindSafe<Part>>;
 
-/// Takes futures for its task. The task ends when nobody can add one any more and all are done, or with its runtime.
+/// A handle for adding futures to the task. The task ends when all handles are dropped and all futures are done, or
+/// with its runtime.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionTask {
-    added: mpsc::UnboundedSender<Part>,
+    sender: mpsc::UnboundedSender<Part>,
 }
 
 impl ConnectionTask {
     pub fn start() -> ConnectionTask {
-        let (added, adding) = mpsc::unbounded_channel();
+        let (sender, receiver) = mpsc::unbounded_channel();
         let mut parts = Parts {
-            adding,
+            receiver,
             running: FuturesUnordered::new(),
         };
         tokio::spawn(poll_fn(move |cx| parts.poll(cx)));
-        ConnectionTask { added }
+        ConnectionTask { sender }
     }
 
     /// Drops the part if the task has ended.
     pub fn run(&self, part: impl Future<Output = ()> + Send + 'static) {
-        let _ = self.added.send(Box::pin(part));
+        let _ = self.sender.send(Box::pin(part));
     }
 
-    /// The runtime that it ran in is gone.
-    pub fn ended(&self) -> bool {
-        self.added.is_closed()
+    /// Whether the task has ended because its runtime is gone.
+    pub fn has_ended(&self) -> bool {
+        self.sender.is_closed()
     }
 }
 
 impl hyper::rt::Executor<Part> for ConnectionTask {
     fn execute(&self, part: Part) {
-        let _ = self.added.send(part);
+        let _ = self.sender.send(part);
     }
 }
 
 struct Parts {
-    /// Dropped first: who hears that a part is gone finds the task ended.
-    adding: mpsc::UnboundedReceiver<Part>,
-    running: FuturesUnordered<Alone>,
+    /// Dropped first, so that the task already counts as ended when a caller notices that a part is gone.
+    receiver: mpsc::UnboundedReceiver<Part>,
+    running: FuturesUnordered<Isolated>,
 }
 
 impl Parts {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            let more = loop {
-                match self.adding.poll_recv(cx) {
+            let is_open = loop {
+                match self.receiver.poll_recv(cx) {
                     Poll::Ready(Some(part)) => {
                         self.running.push(AssertUnwindSafe(part).catch_unwind())
                     }
@@ -69,19 +70,19 @@ impl Parts {
             };
             match ready!(self.running.poll_next_unpin(cx)) {
                 Some(_) => {}
-                None if more => return Poll::Pending,
+                None if is_open => return Poll::Pending,
                 None => return Poll::Ready(()),
             }
         }
     }
 }
 
-/// For a part: lets the tasks go first that are ready now.
+/// Yields from a part to the other tasks that are ready.
 ///
-/// `FuturesUnordered` gives its task's turn away when parts woke themselves twice; after once, it would go on with other parts.
-/// `tokio::task::yield_now` is no good here. It wakes a task when its thread has nothing else to do, and no other thread can take
-/// it over: one caller that computes for long would hold up all.
-pub(crate) async fn let_others_go() {
+/// `FuturesUnordered` yields its task only after parts have woken themselves twice. After one wake it would poll other
+/// parts instead. `tokio::task::yield_now` is unsuitable, because it wakes the task only when its thread is idle, and
+/// no other thread can steal it. One caller with a long computation would then block all others.
+pub(crate) async fn yield_to_tasks() {
     let mut wakes = 2;
     poll_fn(|cx| {
         if wakes == 0 {
@@ -102,12 +103,12 @@ mod tests {
     use tokio::task::yield_now;
 
     #[tokio::test]
-    async fn a_part_that_panics_leaves_the_others_alone() {
+    async fn a_panic_in_one_part_does_not_end_the_others() {
         let connection = ConnectionTask::start();
-        let (asked, asking) = oneshot::channel::<()>();
+        let (release, released) = oneshot::channel::<()>();
         let (answer, answered) = oneshot::channel();
         connection.run(async move {
-            let _ = asking.await;
+            let _ = released.await;
             let _ = answer.send("still there");
         });
         connection.run(async { panic!("on purpose") });
@@ -116,9 +117,9 @@ mod tests {
             let _ = done.send(());
         });
         after.await.expect("a later part runs");
-        asked.send(()).expect("an earlier part waits");
+        release.send(()).expect("an earlier part waits");
         assert_eq!(answered.await, Ok("still there"));
-        assert!(!connection.ended());
+        assert!(!connection.has_ended());
     }
 
     #[tokio::test]
@@ -132,7 +133,7 @@ mod tests {
         connection.run(async move {
             let _ = begun.await;
             let other = tokio::spawn(async {});
-            let_others_go().await;
+            yield_to_tasks().await;
             let _ = done.send(other.is_finished());
         });
         // Now only this part is awake.

@@ -24,8 +24,9 @@ impl ExpectedCluster {
         self.id.get_or_init(|| id);
     }
 
-    /// `sent` is what the request named. Fails if the response has to be discarded: the request was sent before the id was known, so a
-    /// server of another cluster could not refuse it.
+    /// Learns the cluster id from a response, or compares it with the known one. `sent` holds the ids that the request
+    /// carried. Fails if the response has to be discarded: the request was sent before the id was known, so a server of
+    /// another cluster could not refuse it.
     pub fn on_response(
         &self,
         address: &str,
@@ -55,22 +56,22 @@ impl ExpectedCluster {
         }
     }
 
-    /// An error describes the last attempt only. If that attempt went to a dead endpoint, it would hide that the others belong to another
-    /// cluster.
+    /// Adds a recent cluster mismatch to an error. An error describes only the last attempt, and a dead endpoint there
+    /// would hide that the other endpoints belong to another cluster.
     pub fn explain(&self, error: Error) -> Error {
         let Some(mismatch) = self.mismatch().clone() else {
             return error;
         };
-        let extended = |why: String| match why.contains(&mismatch) {
+        let append = |why: String| match why.contains(&mismatch) {
             true => why,
             false => format!("{why}; {mismatch}"),
         };
         match error {
             Error::Unavailable(AttemptError::NotSent(why)) => {
-                Error::Unavailable(AttemptError::NotSent(extended(why)))
+                Error::Unavailable(AttemptError::NotSent(append(why)))
             }
             Error::Unavailable(AttemptError::Lost(why)) => {
-                Error::Unavailable(AttemptError::Lost(extended(why)))
+                Error::Unavailable(AttemptError::Lost(append(why)))
             }
             other => other,
         }

@@ -1,4 +1,4 @@
-//! Connections to single servers, and what goes over them: this folder knows no route and asks no second server.
+//! Connections to single servers, and the calls on them. This module knows no routes, and never tries a second server.
 
 pub(crate) mod channel;
 mod connection_task;

@@ -1,44 +1,45 @@
-//! The requests of one stream: which wait to be sent, and who waits for which answer.
+//! The pending requests of one stream: those that wait to be sent, and the callers that wait for responses.
 //!
-//! A tag names a slot and how often the slot was used, so that an answer that comes after its request was given up reaches
-//! nobody. A request stays in its slot until it is handed to the connection: one that is still there certainly did not run.
-//! Its caller takes it away when he goes, so what nobody reads takes no more room than those who wait. Once closed, nothing is
-//! taken any more.
+//! A tag consists of a slot's index and its use count, so that a late response to an abandoned request is ignored. A
+//! request stays in its slot until it is handed to the connection, so a request that is still there certainly did not
+//! run. A caller removes its request when it stops waiting, so memory use is bounded by the number of waiting callers.
+//! Once closed, the table accepts no more requests.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
-/// `R`: what is sent. `A`: what comes back.
+/// `R` is the request type, and `A` the response type.
 #[derive(Debug)]
 pub(crate) struct PendingRequests<R, A> {
     slots: Vec<Slot<R, A>>,
     free: Vec<u32>,
-    /// Tags, in the order in which they came; some may have been given up meanwhile.
+    /// The tags of unsent requests in arrival order. Some of the requests may have been abandoned.
     unsent: VecDeque<u64>,
-    /// Who sends, while there is nothing to send.
+    /// The waker of the sending task, while it has nothing to send.
     sender: Option<Waker>,
+    /// Whether the sending task is not woken for new requests, so that they accumulate into one batch.
     held: bool,
     closed: bool,
 }
 
 #[derive(Debug)]
 struct Slot<R, A> {
-    /// Raised whenever the slot is freed.
-    used: u32,
+    /// Incremented whenever the slot is freed.
+    generation: u32,
     pending: Option<Pending<R, A>>,
 }
 
-/// One request whose caller waits.
+/// One request whose caller is waiting.
 #[derive(Debug)]
 pub(crate) struct Pending<R, A> {
-    /// Until it is handed to the connection.
+    /// `None` once the request was handed to the connection.
     request: Option<R>,
     caller: Option<Waker>,
     answer: Option<A>,
 }
 
 impl<R, A> Pending<R, A> {
-    /// The request was handed to the connection; else it never will be.
+    /// Whether the request was handed to the connection. If a freed request was not, it never will be.
     pub fn was_sent(&self) -> bool {
         self.request.is_none()
     }
@@ -58,38 +59,38 @@ impl<R, A> Default for PendingRequests<R, A> {
 }
 
 impl<R, A> PendingRequests<R, A> {
-    /// A tag for a request, and who is to be woken to send it. `None`: closed.
+    /// Adds a request. Returns its tag and the waker of the sending task, or `None` if the table is closed.
     pub fn add(&mut self, request: R) -> Option<(u64, Option<Waker>)> {
         if self.closed {
             return None;
         }
-        let at = self.free.pop().unwrap_or_else(|| {
+        let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot {
-                used: 0,
+                generation: 0,
                 pending: None,
             });
             (self.slots.len() - 1) as u32
         });
-        let slot = &mut self.slots[at as usize];
+        let slot = &mut self.slots[index as usize];
         slot.pending = Some(Pending {
             request: Some(request),
             caller: None,
             answer: None,
         });
-        let tag = u64::from(slot.used) << 32 | u64::from(at);
+        let tag = u64::from(slot.generation) << 32 | u64::from(index);
         self.unsent.push_back(tag);
         if self.unsent.len() > 2 * self.slots.len() {
-            // Nothing is sent, and most of these were given up.
-            self.unsent.retain(|tag| is_open(&self.slots, *tag));
+            // The sender is blocked, and most of these requests were abandoned.
+            self.unsent.retain(|tag| is_waiting(&self.slots, *tag));
         }
         Some((tag, self.sender.take_if(|_| !self.held)))
     }
 
-    /// The request that is to be sent next.
+    /// Returns the next request to send.
     pub fn unsent(&mut self) -> Option<&mut R> {
-        // Nobody waits any more for those that were given up.
+        // Skip abandoned requests.
         while let Some(tag) = self.unsent.front()
-            && !is_open(&self.slots, *tag)
+            && !is_waiting(&self.slots, *tag)
         {
             self.unsent.pop_front();
         }
@@ -97,19 +98,19 @@ impl<R, A> PendingRequests<R, A> {
         self.pending(tag)?.request.as_mut()
     }
 
-    /// Takes that request away, to hand it to the connection.
+    /// Removes the next request, to hand it to the connection.
     pub fn take_unsent(&mut self) -> Option<(u64, R)> {
         let tag = self.unsent.pop_front()?;
         let request = self.pending(tag)?.request.take()?;
         Some((tag, request))
     }
 
-    /// That request is never sent. Its caller still waits.
+    /// Skips the next request, which is then never sent. Its caller keeps waiting.
     pub fn skip_unsent(&mut self) {
         self.unsent.pop_front();
     }
 
-    /// While there is nothing to send: who sends is woken for the next request. Ready: there will be none.
+    /// Registers the sending task to be woken for the next request. Returns `Ready` if the table is closed.
     pub fn wait_to_send(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.closed {
             return Poll::Ready(());
@@ -118,18 +119,18 @@ impl<R, A> PendingRequests<R, A> {
         Poll::Pending
     }
 
-    /// Nobody is woken to send until [`PendingRequests::release`].
+    /// Stops waking the sending task until [`PendingRequests::release`].
     pub fn hold(&mut self) {
         self.held = true;
     }
 
-    /// Gives who is to be woken to send what came meanwhile.
+    /// Ends the hold. Returns the waker of the sending task if requests are waiting.
     pub fn release(&mut self) -> Option<Waker> {
         self.held = false;
         self.sender.take_if(|_| !self.unsent.is_empty())
     }
 
-    /// Takes an answer, and gives who is to be woken for it. The first one counts.
+    /// Stores a response, and returns the caller's waker. Only the first response for a tag counts.
     pub fn answer(&mut self, tag: u64, answer: A) -> Option<Waker> {
         let pending = self.pending(tag)?;
         if pending.answer.is_none() {
@@ -138,9 +139,9 @@ impl<R, A> PendingRequests<R, A> {
         pending.caller.take()
     }
 
-    /// The answer; the caller is woken when it is there.
+    /// Returns the response, or registers the caller to be woken when it arrives.
     pub fn poll_answer(&mut self, tag: u64, cx: &Context<'_>) -> Poll<A> {
-        let pending = self.pending(tag).expect("its caller frees a slot");
+        let pending = self.pending(tag).expect("only the caller frees its slot");
         match pending.answer.take() {
             Some(answer) => Poll::Ready(answer),
             None => {
@@ -155,20 +156,19 @@ impl<R, A> PendingRequests<R, A> {
         self.pending(tag).is_some_and(|pending| pending.was_sent())
     }
 
-    /// The caller goes, answered or not, and takes all that is his. `None`: he went before.
+    /// Frees the slot of a caller that stops waiting, and returns its contents. Returns `None` if it was already freed.
     pub fn free(&mut self, tag: u64) -> Option<Pending<R, A>> {
         let slot = self.slots.get_mut(tag as u32 as usize)?;
-        if slot.used != (tag >> 32) as u32 {
+        if slot.generation != (tag >> 32) as u32 {
             return None;
         }
-        let left = slot.pending.take()?;
-        slot.used = slot.used.wrapping_add(1);
+        let freed = slot.pending.take()?;
+        slot.generation = slot.generation.wrapping_add(1);
         self.free.push(tag as u32);
-        Some(left)
+        Some(freed)
     }
 
-    /// Takes nothing any more, and answers whatever waits; `end` is told whether the request was handed to the connection.
-    /// Gives all who are to be woken.
+    /// Closes the table, and completes each waiting request with `end(was_sent)`. Returns all wakers to wake.
     pub fn close(&mut self, end: impl Fn(bool) -> A) -> Vec<Waker> {
         self.closed = true;
         self.unsent.clear();
@@ -190,16 +190,16 @@ impl<R, A> PendingRequests<R, A> {
 
     fn pending(&mut self, tag: u64) -> Option<&mut Pending<R, A>> {
         let slot = self.slots.get_mut(tag as u32 as usize)?;
-        match slot.used == (tag >> 32) as u32 {
+        match slot.generation == (tag >> 32) as u32 {
             true => slot.pending.as_mut(),
             false => None,
         }
     }
 }
 
-fn is_open<R, A>(slots: &[Slot<R, A>], tag: u64) -> bool {
+fn is_waiting<R, A>(slots: &[Slot<R, A>], tag: u64) -> bool {
     let slot = slots.get(tag as u32 as usize);
-    slot.is_some_and(|slot| slot.used == (tag >> 32) as u32 && slot.pending.is_some())
+    slot.is_some_and(|slot| slot.generation == (tag >> 32) as u32 && slot.pending.is_some())
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
 
     type Texts = PendingRequests<&'static str, &'static str>;
 
-    /// Adds it, and sends it.
+    /// Adds a request and sends it.
     fn send(pending: &mut Texts, request: &'static str) -> u64 {
         let (tag, _) = pending.add(request).expect("open");
         assert_eq!(pending.unsent(), Some(&mut { request }));
@@ -228,19 +228,19 @@ mod tests {
         tag
     }
 
-    /// The caller goes. Whether the request was sent.
+    /// Frees the slot, and returns whether the request was sent.
     fn free(pending: &mut Texts, tag: u64) -> bool {
-        pending.free(tag).expect("he waited").was_sent()
+        pending.free(tag).expect("the slot is in use").was_sent()
     }
 
     #[test]
-    fn a_late_answer_reaches_nobody() {
+    fn a_late_response_is_ignored() {
         let mut pending = Texts::default();
         let cx = Context::from_waker(Waker::noop());
         let old = send(&mut pending, "old");
         assert!(free(&mut pending, old), "it was sent");
-        assert!(pending.free(old).is_none(), "he went once");
-        // Of no request.
+        assert!(pending.free(old).is_none(), "a slot is freed only once");
+        // These tags match no request.
         assert!(pending.answer(old, "late").is_none());
         assert!(pending.answer(old + (1 << 32), "early").is_none());
         let new = send(&mut pending, "new");
@@ -253,11 +253,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_up_is_not_sent() {
+    fn an_abandoned_request_is_not_sent() {
         let mut pending = Texts::default();
         let tags = ["a", "b", "c"].map(|text| pending.add(text).expect("open").0);
-        for given_up in [tags[0], tags[2]] {
-            assert!(!free(&mut pending, given_up));
+        for abandoned in [tags[0], tags[2]] {
+            assert!(!free(&mut pending, abandoned));
         }
         assert_eq!(pending.unsent(), Some(&mut "b"));
         pending.skip_unsent();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_up_takes_no_room_while_nothing_is_sent() {
+    fn abandoned_requests_use_no_memory_while_the_sender_is_blocked() {
         let mut pending = Texts::default();
         let (first, _) = pending.add("first").expect("open");
         for _ in 0..1_000 {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_is_woken_once_and_not_while_it_is_held() {
+    fn the_sender_is_woken_once_and_not_during_a_hold() {
         let mut pending = Texts::default();
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_answers_all_and_takes_nothing_more() {
+    fn closing_completes_all_requests_and_refuses_new_ones() {
         let mut pending = Texts::default();
         let cx = Context::from_waker(Waker::noop());
         let sent = send(&mut pending, "sent");

@@ -1,11 +1,11 @@
-//! One pipelined stream to one node: requests go out in batches, answers come back by tag.
+//! A *pipe* is one pipelined stream to one node. Requests are sent in batches, and responses are matched by tag.
 //!
-//! Nobody gathers on a timer: whenever the connection can take another message, it gets all that waits (`Outgoing`), so a
-//! lone request goes at once and a crowd goes together. A request has no task and no channel of its own.
-//! A pipe that broke is never mended: its requests fail, and the next one opens a new pipe.
+//! Batching uses no timer. Whenever the connection can take another message, it gets all waiting requests (`Outgoing`).
+//! So a single request is sent at once, and concurrent requests are sent together. A request has no task or channel of
+//! its own. A broken pipe is never repaired: its requests fail, and the next request opens a new pipe.
 
 use super::channel::Channel;
-use super::connection_task::{ConnectionTask, let_others_go};
+use super::connection_task::{ConnectionTask, yield_to_tasks};
 use super::pending_requests::PendingRequests;
 use super::progress::{AttemptLimit, CallState, Transfer};
 use super::status::{attempt_error, is_wrong_server};
@@ -30,21 +30,21 @@ type Pending = Mutex<PendingRequests<Request, Answer>>;
 #[derive(Debug)]
 struct Request {
     kind: stream_item::Kind,
-    /// In a message. A thousand small operations have several times the bytes of their keys and values.
+    /// The encoded size, which for many small operations is several times the size of their keys and values.
     bytes: usize,
-    since: Instant,
+    queued_at: Instant,
 }
 
 impl Request {
-    /// What waited here has less time left at the server. False: none.
-    fn has_time_left(&mut self, now: Instant) -> bool {
-        let waited_ms = now.duration_since(self.since).as_millis() as u32;
+    /// Subtracts the time spent in the queue from the request's deadline. Returns false if no time is left.
+    fn deduct_queue_time(&mut self, now: Instant) -> bool {
+        let waited_ms = now.duration_since(self.queued_at).as_millis() as u32;
         let deadline_ms = match &mut self.kind {
             stream_item::Kind::Execute(request) => &mut request.deadline_ms,
             stream_item::Kind::Read(request) => &mut request.deadline_ms,
         };
         *deadline_ms = deadline_ms.saturating_sub(waited_ms);
-        // 0 would stand for the default.
+        // A deadline of 0 would mean the default.
         *deadline_ms > 0
     }
 }
@@ -54,9 +54,9 @@ pub(crate) struct Pipe {
     pending: Arc<Pending>,
     transfer: Transfer,
     opened: Instant,
-    /// When the newest attempt began that has its response, in microseconds after `opened`.
+    /// The start of the newest attempt that has its response, in microseconds after `opened`.
     newest_answered_us: AtomicU64,
-    /// Ends the reading with it: a server answers as long as somebody listens, and the connection would stay open.
+    /// Dropping this ends the reader. Otherwise the server would keep the stream, and thus the connection, open.
     _open: oneshot::Sender<()>,
 }
 
@@ -73,20 +73,20 @@ impl Pipe {
             pending: pending.clone(),
             batch_max: settings.batch_max,
             batch_bytes_max: settings.batch_bytes_max,
-            began: None,
+            started_at: None,
         };
         let (channel, transfer) = channel.tracked();
-        // Servers of the first release answer with all that gathered, however much that is.
+        // Servers of the first release put all waiting responses into one message, however large it gets.
         let stub = objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let reading = read_answers(stub, address.to_string(), outgoing, pending.clone());
-        let (open, left) = oneshot::channel();
-        let end = End(pending.clone());
+        let (open, dropped) = oneshot::channel();
+        let end = CloseOnDrop(pending.clone());
         connection.run(async move {
             let _end = end;
             tokio::select! {
                 () = reading => {}
-                // Nobody waits any more: whoever does holds the pipe.
-                _ = left => {}
+                // The pipe was dropped. Each waiting caller holds the pipe, so none is left.
+                _ = dropped => {}
             }
         });
         Pipe {
@@ -102,14 +102,18 @@ impl Pipe {
         lock(&self.pending).closed()
     }
 
-    /// Sends a request. `since`: when its time began to count.
+    /// Sends a request. `since` is the time from which its deadline counts.
     pub fn send(
         &self,
         kind: stream_item::Kind,
         since: Instant,
     ) -> Result<PendingAnswer<'_>, AttemptError> {
         let bytes = kind.encoded_len();
-        let added = lock(&self.pending).add(Request { kind, bytes, since });
+        let added = lock(&self.pending).add(Request {
+            kind,
+            bytes,
+            queued_at: since,
+        });
         let Some((tag, sender)) = added else {
             return Err(AttemptError::NotSent("the stream is broken".to_string()));
         };
@@ -118,13 +122,12 @@ impl Pipe {
     }
 }
 
-/// Nobody waits for answers that nobody reads any more, however the reading ended: also when it panicked, or when the runtime
-/// ended that it ran in.
-struct End(Arc<Pending>);
+/// Fails all pending requests when the reader ends for any reason, including a panic or the end of its runtime.
+struct CloseOnDrop(Arc<Pending>);
 
-impl Drop for End {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        close(&self.0, "nobody reads the stream any more");
+        close(&self.0, "the stream's reader has ended");
     }
 }
 
@@ -133,18 +136,18 @@ fn close(pending: &Pending, why: &str) {
         true => Err(AttemptError::Lost(why.to_string())),
         false => Err(AttemptError::NotSent(why.to_string())),
     };
-    let woken = lock(pending).close(end);
-    wake(woken);
+    let wakers = lock(pending).close(end);
+    wake(wakers);
 }
 
-/// A caller that waits for an answer. His slot is freed when he goes, answered or not.
+/// The future of one response. Dropping it frees the request's slot.
 pub(crate) struct PendingAnswer<'a> {
     pipe: &'a Pipe,
     tag: u64,
 }
 
 impl PendingAnswer<'_> {
-    /// The response, unless the attempt stalls or reaches its deadline.
+    /// Waits for the response, unless the attempt stalls or reaches its deadline.
     pub async fn within(mut self, limit: AttemptLimit) -> Answer {
         let answer = match timeout_at(limit.first_check(), &mut self).await {
             Ok(answer) => Some(answer),
@@ -152,7 +155,7 @@ impl PendingAnswer<'_> {
             Err(_) => Box::pin(self.while_progressing(limit)).await,
         };
         let Some(answer) = answer else {
-            return self.out_of_time(self.pipe.transfer.why_timed_out(limit));
+            return self.on_timeout(self.pipe.transfer.why_timed_out(limit));
         };
         let began_us = (limit.began() - self.pipe.opened).as_micros() as u64;
         self.pipe.newest_answered_us.fetch_max(began_us, Relaxed);
@@ -161,7 +164,8 @@ impl PendingAnswer<'_> {
 
     async fn while_progressing(&mut self, limit: AttemptLimit) -> Option<Answer> {
         let (pipe, tag) = (self.pipe, self.tag);
-        // The request is within this many chunks of the stream.
+        // The number of body chunks that the connection had taken when the request was first seen as sent. The request
+        // is in one of them.
         let mut chunks = None;
         let state = move || {
             if chunks.is_none() && lock(&pipe.pending).was_sent(tag) {
@@ -177,17 +181,17 @@ impl PendingAnswer<'_> {
         pipe.transfer.run_with(limit, self, state).await
     }
 
-    fn out_of_time(&self, why: String) -> Answer {
+    fn on_timeout(&self, why: String) -> Answer {
         let mut pending = lock(&self.pipe.pending);
-        let nobody = Context::from_waker(Waker::noop());
-        if let Poll::Ready(answer) = pending.poll_answer(self.tag, &nobody) {
-            // At the last moment.
+        let noop = Context::from_waker(Waker::noop());
+        if let Poll::Ready(answer) = pending.poll_answer(self.tag, &noop) {
+            // The response arrived at the last moment.
             return answer;
         }
-        // Freed under the same lock: what is told as not sent stays so.
-        let left = pending.free(self.tag);
+        // Free the slot under the same lock, so that a request reported as not sent is never sent.
+        let freed = pending.free(self.tag);
         drop(pending);
-        match left.is_some_and(|left| left.was_sent()) {
+        match freed.is_some_and(|freed| freed.was_sent()) {
             true => Err(AttemptError::Lost(why)),
             false => Err(AttemptError::NotSent(why)),
         }
@@ -204,22 +208,22 @@ impl Future for PendingAnswer<'_> {
 
 impl Drop for PendingAnswer<'_> {
     fn drop(&mut self) {
-        // What he leaves may be large, and goes when the lock is free again.
-        let _left = lock(&self.pipe.pending).free(self.tag);
+        // The request may be large, so drop it after the lock is released.
+        let _freed = lock(&self.pipe.pending).free(self.tag);
     }
 }
 
-/// What the connection pulls: each time, all that waits.
+/// The request stream. Each poll by the connection returns a batch of the waiting requests.
 #[derive(Debug)]
 struct Outgoing {
     pending: Arc<Pending>,
     batch_max: usize,
     batch_bytes_max: usize,
-    began: Option<Instant>,
+    started_at: Option<Instant>,
 }
 
 impl Outgoing {
-    fn gather(
+    fn take_batch(
         &self,
         pending: &mut PendingRequests<Request, Answer>,
         now: Instant,
@@ -232,8 +236,8 @@ impl Outgoing {
             if bytes > self.batch_bytes_max && !items.is_empty() {
                 break;
             }
-            if !request.has_time_left(now) {
-                // Its caller's time is over as well, and he hears that nothing was sent.
+            if !request.deduct_queue_time(now) {
+                // The caller's deadline has passed too, and it gets a "not sent" error.
                 pending.skip_unsent();
             } else if let Some((tag, request)) = pending.take_unsent() {
                 let kind = Some(request.kind);
@@ -249,10 +253,10 @@ impl Stream for Outgoing {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let now = Instant::now();
-        // The connection asks for the first message when the stream begins.
-        let began = *self.began.get_or_insert(now);
+        // The connection polls for the first message when the stream starts.
+        let began = *self.started_at.get_or_insert(now);
         let mut pending = lock(&self.pending);
-        let items = self.gather(&mut pending, now);
+        let items = self.take_batch(&mut pending, now);
         if items.is_empty() {
             ready!(pending.wait_to_send(cx));
             return Poll::Ready(None);
@@ -262,7 +266,7 @@ impl Stream for Outgoing {
     }
 }
 
-/// Reads answers until the stream ends, then fails what still waits.
+/// Reads responses until the stream ends, and then fails the remaining requests.
 async fn read_answers(
     mut stub: ObjectsClient<Channel>,
     address: String,
@@ -272,16 +276,16 @@ async fn read_answers(
     let why = match stub.execute_stream(outgoing).await {
         Ok(response) => deliver_all(response.into_inner(), &address, &pending).await,
         Err(status) if is_wrong_server(&status) => {
-            let refused = AttemptError::NotSent(why(&address, &status));
-            let woken = lock(&pending).close(|_| Err(refused.clone()));
-            return wake(woken);
+            let refused = AttemptError::NotSent(status_text(&address, &status));
+            let wakers = lock(&pending).close(|_| Err(refused.clone()));
+            return wake(wakers);
         }
-        Err(status) => why(&address, &status),
+        Err(status) => status_text(&address, &status),
     };
     close(&pending, &why);
 }
 
-/// Delivers until the stream ends; tells why it did.
+/// Delivers responses until the stream ends, and returns why it ended.
 async fn deliver_all(
     mut answers: tonic::Streaming<v1::StreamResponse>,
     address: &str,
@@ -292,30 +296,31 @@ async fn deliver_all(
         let message = match answers.message().await {
             Ok(Some(message)) => message,
             Ok(None) => return "the server ended the stream".to_string(),
-            Err(status) => return why(address, &status),
+            Err(status) => return status_text(address, &status),
         };
-        let crowd = {
+        let is_batch = {
             let mut pending = lock(pending);
             for answer in message.answers {
                 callers.extend(pending.answer(answer.tag, read_answer(answer.kind)));
             }
-            let crowd = callers.len() > 1;
-            if crowd {
+            let is_batch = callers.len() > 1;
+            if is_batch {
                 pending.hold();
             }
-            crowd
+            is_batch
         };
         wake(callers.drain(..));
-        if crowd {
-            // Whoever was answered together asks again together: what the first one asks waits until each had a turn.
-            let_others_go().await;
+        if is_batch {
+            // Callers that are woken together send their next requests together. Hold the sender until each has run, to
+            // keep them in one batch.
+            yield_to_tasks().await;
             let sender = lock(pending).release();
             wake(sender);
         }
     }
 }
 
-fn why(address: &str, status: &tonic::Status) -> String {
+fn status_text(address: &str, status: &tonic::Status) -> String {
     match attempt_error(address, status) {
         AttemptError::Failure(failure) => failure.to_string(),
         AttemptError::NotSent(why) | AttemptError::Lost(why) => why,
@@ -326,11 +331,13 @@ fn read_answer(kind: Option<stream_answer::Kind>) -> Result<stream_answer::Kind,
     match kind {
         Some(stream_answer::Kind::Failure(failure)) => Err(stream_failure(failure)),
         Some(answer) => Ok(answer),
-        None => Err(AttemptError::Lost("an answer of no kind".to_string())),
+        None => Err(AttemptError::Lost(
+            "the response has no kind set".to_string(),
+        )),
     }
 }
 
-/// A failure of one item: the same as a status with ErrorInfo. A reason that is none of ours tells nothing.
+/// Converts the failure of one stream item, like a status with ErrorInfo. An unknown reason leaves the outcome unknown.
 pub(crate) fn stream_failure(wire: v1::StreamFailure) -> AttemptError {
     let Some(reason) = Reason::parse(&wire.reason) else {
         return AttemptError::Lost(format!("{}: {}", wire.reason, wire.message));
@@ -338,11 +345,11 @@ pub(crate) fn stream_failure(wire: v1::StreamFailure) -> AttemptError {
     AttemptError::Failure(Failure::received(reason, wire.message, wire.metadata))
 }
 
-fn wake(sleepers: impl IntoIterator<Item = Waker>) {
-    sleepers.into_iter().for_each(Waker::wake);
+fn wake(wakers: impl IntoIterator<Item = Waker>) {
+    wakers.into_iter().for_each(Waker::wake);
 }
 
-/// They are whole between any two calls, so a panic elsewhere does not spoil them.
+/// Ignores poisoning, because the guarded value is consistent between any two calls.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
-//! One server that the client talks to: its channel, its pipe, and the bound on what is in flight there.
+//! The client's state for one server: its channel, its pipe (pipelined stream), and the limit on requests in flight.
 //!
-//! Channels connect when first used and again after a break; pings notice a server that is frozen. Beyond the bound
-//! callers wait their turn (back-pressure), until their deadline.
+//! Channels connect on first use and reconnect after a break. Pings detect a frozen server. At the limit, callers wait
+//! until their deadline (backpressure).
 
 use super::channel::Channel;
 use super::connection_task::ConnectionTask;
@@ -25,38 +25,39 @@ use understudy_proto::NodeId;
 use understudy_proto::failure::{Applied, Reason};
 use understudy_proto::v1::{stream_answer, stream_item};
 
-/// Servers that a client keeps a connection to; beyond it those that no request uses are dropped.
+/// The number of servers to keep connections to. Above it, the unused ones are dropped.
 const SERVERS_MAX: usize = 1_024;
 
-/// h2 counts up to 256 bytes for each waiting frame, and ends a connection when that comes to half of its window. A record's
-/// changes have 60 bytes at least: so few of them fit that it never does.
+/// The flow control window of a long-lived stream. h2 counts up to 256 bytes of overhead per queued frame, and closes a
+/// connection when that reaches half of the connection's window. A record's changes take at least 60 bytes, so too few
+/// of them fit into this window to reach that limit.
 const LONG_STREAM_WINDOW: u32 = 1024 * 1024;
 
-/// The trace in which a request stands, as the metadata `traceparent` has it.
+/// A request's trace context, as the value of the `traceparent` metadata.
 pub(crate) type TraceContext = MetadataValue<Ascii>;
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ConnectionUse {
-    /// All requests.
+    /// The shared connection for ordinary requests.
     #[default]
     Requests,
-    /// One long stream alone.
+    /// A dedicated connection for one long-lived stream.
     OneStream,
     /// A subscription. It has no keep-alive, because it notices a silent server by itself.
     #[cfg(feature = "subscriber")]
     Subscription,
-    /// All long streams that got no connection of their own.
+    /// The shared connection for long-lived streams that got no dedicated one.
     Streams,
 }
 
-/// The servers met so far, by address.
+/// The servers used so far, by address.
 #[derive(Debug)]
 pub(crate) struct Servers {
     settings: Settings,
     congestion: Congestion,
     cluster: Arc<ExpectedCluster>,
-    known: RwLock<HashMap<String, Arc<Server>>>,
+    by_address: RwLock<HashMap<String, Arc<Server>>>,
 }
 
 impl Servers {
@@ -65,7 +66,7 @@ impl Servers {
             settings,
             congestion: Congestion::default(),
             cluster: Arc::default(),
-            known: RwLock::default(),
+            by_address: RwLock::default(),
         }
     }
 
@@ -73,14 +74,20 @@ impl Servers {
         &self.cluster
     }
 
-    /// The server at host:port.
+    /// Returns the server at host:port.
     pub fn at(&self, address: &str) -> Result<Arc<Server>, AttemptError> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self
+            .by_address
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(server) = known.get(address) {
             return Ok(server.clone());
         }
         drop(known);
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self
+            .by_address
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(server) = known.get(address) {
             return Ok(server.clone());
         }
@@ -91,7 +98,7 @@ impl Servers {
             &self.cluster,
         )?);
         if known.len() >= SERVERS_MAX {
-            // Addresses of servers that moved away; one that is needed again connects again.
+            // Evict unused servers, which have probably moved. They reconnect if they are needed again.
             known.retain(|_, server| Arc::strong_count(server) > 1);
         }
         known.insert(address.to_string(), server.clone());
@@ -99,7 +106,7 @@ impl Servers {
     }
 }
 
-/// A channel and the task that runs it. Both end with the runtime in which they began.
+/// A channel and the task that runs it. Both end with the runtime that they were created in.
 #[derive(Clone, Debug)]
 struct Connection {
     channel: Channel,
@@ -107,23 +114,23 @@ struct Connection {
 }
 
 impl Connection {
-    fn to(endpoint: &Endpoint, server: &Server) -> Connection {
+    fn new(endpoint: &Endpoint, server: &Server) -> Connection {
         let task = ConnectionTask::start();
         let channel = server.open(&endpoint.clone().executor(task.clone()), true);
         Connection { channel, task }
     }
 }
 
-/// The connection that is kept there, or a new one in the caller's runtime.
-fn kept(
+/// Returns the cached connection, or creates one in the caller's runtime.
+fn get_or_connect(
     connection: &Mutex<Option<Connection>>,
     endpoint: &Endpoint,
     server: &Server,
 ) -> Connection {
     let mut connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
     match connection.as_ref() {
-        Some(running) if !running.task.ended() => running.clone(),
-        _ => connection.insert(Connection::to(endpoint, server)).clone(),
+        Some(running) if !running.task.has_ended() => running.clone(),
+        _ => connection.insert(Connection::new(endpoint, server)).clone(),
     }
 }
 
@@ -133,16 +140,17 @@ pub(crate) struct Server {
     cluster: Arc<ExpectedCluster>,
     endpoint: Endpoint,
     connection: Mutex<Option<Connection>>,
-    /// How long streams connect.
-    long: Endpoint,
-    /// For those that get no connection of their own.
+    /// The endpoint for long-lived streams.
+    long_endpoint: Endpoint,
+    /// The shared connection for long-lived streams that get no dedicated one.
     streams: Mutex<Option<Connection>>,
     settings: Settings,
     congestion: Congestion,
     pipe: Mutex<Option<Arc<Pipe>>>,
-    /// One permit for each `unit` bytes of a request, at least one for each request.
+    /// The limit on requests in flight. A request takes one permit for each `permit_bytes` of its size, and at least
+    /// one.
     in_flight: Semaphore,
-    unit: usize,
+    permit_bytes: usize,
 }
 
 impl Server {
@@ -153,13 +161,15 @@ impl Server {
         cluster: &Arc<ExpectedCluster>,
     ) -> Result<Server, AttemptError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| AttemptError::NotSent(format!("'{address}' is no address: {error}")))?
+            .map_err(|error| {
+                AttemptError::NotSent(format!("'{address}' is not a valid address: {error}"))
+            })?
             .initial_stream_window_size(4 * 1024 * 1024)
             .initial_connection_window_size(16 * 1024 * 1024);
         Ok(Server {
             address: address.to_string(),
             cluster: cluster.clone(),
-            long: endpoint
+            long_endpoint: endpoint
                 .clone()
                 .initial_stream_window_size(LONG_STREAM_WINDOW),
             streams: Mutex::default(),
@@ -169,7 +179,7 @@ impl Server {
             congestion: congestion.clone(),
             pipe: Mutex::default(),
             in_flight: Semaphore::new(settings.in_flight_max),
-            unit: (settings.in_flight_bytes_max / settings.in_flight_max).max(1),
+            permit_bytes: (settings.in_flight_bytes_max / settings.in_flight_max).max(1),
         })
     }
 
@@ -178,20 +188,22 @@ impl Server {
     }
 
     fn connection(&self) -> Connection {
-        kept(&self.connection, &self.endpoint, self)
+        get_or_connect(&self.connection, &self.endpoint, self)
     }
 
-    pub fn channel_for(&self, what: ConnectionUse) -> Channel {
-        match what {
+    pub fn channel_for(&self, purpose: ConnectionUse) -> Channel {
+        match purpose {
             ConnectionUse::Requests => self.channel(),
-            ConnectionUse::OneStream => self.open(&self.long, true),
+            ConnectionUse::OneStream => self.open(&self.long_endpoint, true),
             #[cfg(feature = "subscriber")]
-            ConnectionUse::Subscription => self.open(&self.long, false),
-            ConnectionUse::Streams => kept(&self.streams, &self.long, self).channel,
+            ConnectionUse::Subscription => self.open(&self.long_endpoint, false),
+            ConnectionUse::Streams => {
+                get_or_connect(&self.streams, &self.long_endpoint, self).channel
+            }
         }
     }
 
-    /// A channel that connects when it is first used.
+    /// Returns a channel that connects when it is first used.
     fn open(&self, endpoint: &Endpoint, with_keep_alive: bool) -> Channel {
         let settings = &self.settings;
         let keep_alive = with_keep_alive.then_some(KeepAlive {
@@ -210,13 +222,13 @@ impl Server {
         )
     }
 
-    /// Waits for room among what is in flight here, until the deadline. `bytes`: of the request's keys and values.
-    pub async fn enter(
+    /// Waits until the deadline for permits to send a request. `bytes` is the size of its keys and values.
+    pub async fn acquire(
         &self,
         bytes: usize,
         deadline: Instant,
     ) -> Result<SemaphorePermit<'_>, AttemptError> {
-        let weight = (1 + bytes / self.unit).min(self.settings.in_flight_max) as u32;
+        let weight = (1 + bytes / self.permit_bytes).min(self.settings.in_flight_max) as u32;
         if let Ok(permits) = self.in_flight.try_acquire_many(weight) {
             return Ok(permits);
         }
@@ -224,14 +236,16 @@ impl Server {
             Ok(Ok(permits)) => Ok(permits),
             _ => {
                 let why = "too many requests wait for this server".to_string();
-                Err(AttemptError::NotSent(why).at(&self.address))
+                Err(AttemptError::NotSent(why).with_address(&self.address))
             }
         }
     }
 
-    /// Sends one request, and waits for its answer within the limit. The request is made where it is needed: each future that
-    /// held it would be larger by its size. One with a trace goes alone: the metadata of a stream are those of all in it.
-    /// `node` is the node that is expected at this address.
+    /// Sends one request, and waits for its response within `limit`. `node` is the node that is expected at this
+    /// address.
+    ///
+    /// The request is built lazily, so that it does not enlarge each enclosing future. A traced request is sent alone,
+    /// because all requests on a stream share the stream's metadata.
     pub async fn send(
         &self,
         node: Option<NodeId>,
@@ -242,14 +256,15 @@ impl Server {
         let answer = match self.settings.transport {
             Transport::Stream if trace.is_none() => self.send_in_stream(node, request, limit).await,
             Transport::Stream | Transport::Unary => {
-                Box::pin(self.send_alone(node, request(), trace.cloned(), limit)).await
+                Box::pin(self.send_unary(node, request(), trace.cloned(), limit)).await
             }
         };
-        answer.map_err(|error| error.at(&self.address))
+        answer.map_err(|error| error.with_address(&self.address))
     }
 
-    /// The server counts a request's time from when it was sent, as this machine's clock tells it since the stream began. When that
-    /// clock stood still, as it does while a laptop sleeps, all that is sent from then on seems to come late: another stream is begun.
+    /// Sends a request on the pipe. The server counts a request's deadline from its send time, which the client
+    /// measures from the start of the stream. If the client's clock has stalled, as during a laptop's sleep, all later
+    /// requests appear late. The pipe is then replaced.
     async fn send_in_stream(
         &self,
         node: Option<NodeId>,
@@ -257,26 +272,26 @@ impl Server {
         limit: AttemptLimit,
     ) -> Result<stream_answer::Kind, AttemptError> {
         let (pipe, now) = (self.pipe(node), limit.began());
-        let (given, waiting) = {
+        let (timeout, pending) = {
             let request = request();
-            (time_given(&request), pipe.send(request, now)?)
+            (start_timeout(&request), pipe.send(request, now)?)
         };
-        let answer = waiting.within(limit).await;
-        if answer.as_ref().is_err_and(is_too_late) && now.elapsed() < given / 2 {
-            self.leave(&pipe);
+        let answer = pending.within(limit).await;
+        if answer.as_ref().is_err_and(is_too_late) && now.elapsed() < timeout / 2 {
+            self.retire_pipe(&pipe);
         }
         answer
     }
 
-    /// What is under way there is still answered.
-    fn leave(&self, left: &Arc<Pipe>) {
+    /// Stops using a pipe for new requests. Requests in flight still get their responses.
+    fn retire_pipe(&self, retired: &Arc<Pipe>) {
         let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
-        if pipe.as_ref().is_some_and(|open| Arc::ptr_eq(open, left)) {
+        if pipe.as_ref().is_some_and(|open| Arc::ptr_eq(open, retired)) {
             *pipe = None;
         }
     }
 
-    /// The open pipe, or a new one after a break. The server checks `node` once, when the stream opens.
+    /// Returns the open pipe, or a new one after a break. The server checks `node` once, when the stream opens.
     fn pipe(&self, node: Option<NodeId>) -> Arc<Pipe> {
         let mut pipe = self.pipe.lock().unwrap_or_else(PoisonError::into_inner);
         match pipe.as_ref() {
@@ -296,7 +311,7 @@ impl Server {
         }
     }
 
-    async fn send_alone(
+    async fn send_unary(
         &self,
         node: Option<NodeId>,
         request: stream_item::Kind,
@@ -305,7 +320,7 @@ impl Server {
     ) -> Result<stream_answer::Kind, AttemptError> {
         let (channel, transfer) = self.channel().expecting(node).tracked();
         let mut stub = objects(channel);
-        let changes = matches!(request, stream_item::Kind::Execute(_));
+        let is_write = matches!(request, stream_item::Kind::Execute(_));
         let answer = async {
             Ok(match request {
                 stream_item::Kind::Execute(request) => {
@@ -324,15 +339,15 @@ impl Server {
         };
         match transfer.run(limit, answer).await {
             Some(Ok(answer)) => Ok(answer),
-            Some(Err(status)) => Err(too_large(&status, changes)
+            Some(Err(status)) => Err(too_large(&status, is_write)
                 .unwrap_or_else(|| attempt_error(&self.address, &status))),
             None => Err(AttemptError::Lost(transfer.why_timed_out(limit))),
         }
     }
 }
 
-/// How long the server may take to begin a write; a read is never too late for it.
-fn time_given(request: &stream_item::Kind) -> Duration {
+/// Returns the time that the server has to start a write. Zero for a read, which the server never refuses as late.
+fn start_timeout(request: &stream_item::Kind) -> Duration {
     match request {
         stream_item::Kind::Execute(request) => Duration::from_millis(request.deadline_ms.into()),
         stream_item::Kind::Read(_) => Duration::ZERO,

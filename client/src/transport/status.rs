@@ -1,4 +1,4 @@
-//! What a gRPC status tells of an attempt that failed: above all, whether the request may have run.
+//! Classifies the gRPC status of a failed attempt, above all by whether the request may have run.
 
 use crate::error::AttemptError;
 use crate::identity::Mismatch;
@@ -6,17 +6,18 @@ use tonic::{Code, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::no_answer::{NoAnswer, never_connected};
 
-/// In place of an address, for a stream that somebody of several serves.
+/// The placeholder for the address of a stream, which any of several servers may be serving.
 pub(crate) const STREAMING: &str = "the server of the stream";
 
-/// What a status of that server tells. Only our own ErrorInfo, and that no connection was made, say for certain that nothing ran.
+/// Converts a status from this address. Only Understudy's own ErrorInfo, or a failure to connect, proves that nothing
+/// ran.
 pub(crate) fn attempt_error(address: &str, status: &Status) -> AttemptError {
     // The intended server was not reached, as if the address were dead.
     if Mismatch::of(status).is_some() {
         return AttemptError::NotSent(format!("{address}: {}", status.message()));
     }
     if let Some(mut failure) = Failure::from_status(status) {
-        // Of a port of another kind, which may know itself under another address.
+        // The port has another role, and its server may know itself under a different address.
         if failure.reason == Reason::Unimplemented && !failure.message.contains(address) {
             failure.message = format!("{address}: {}", failure.message);
         }
@@ -27,7 +28,7 @@ pub(crate) fn attempt_error(address: &str, status: &Status) -> AttemptError {
         return AttemptError::NotSent(why);
     }
     if foreign {
-        // Another address may be of the right kind.
+        // Another address may have the right service.
         return AttemptError::Failure(Failure::no(Reason::Unimplemented, why));
     }
     AttemptError::Lost(why)
@@ -39,13 +40,14 @@ pub(super) fn is_wrong_server(status: &Status) -> bool {
     Mismatch::of(status).is_some() || status.code() == Code::Unimplemented
 }
 
-/// So gRPC itself refuses a message. Each further answer would be as large. In a stream the node says the same.
-pub(super) fn too_large(status: &Status, changes: bool) -> Option<AttemptError> {
+/// Recognizes gRPC's own refusal of an oversized response. The error is final, because a retry would get an equally
+/// large one. On a stream, the node returns the same error.
+pub(super) fn too_large(status: &Status, is_write: bool) -> Option<AttemptError> {
     if status.code() != Code::OutOfRange || Failure::from_status(status).is_some() {
         return None;
     }
     let why = status.message();
-    Some(AttemptError::Failure(match changes {
+    Some(AttemptError::Failure(match is_write {
         false => Failure::no(Reason::TooLarge, why),
         true => Failure::unknown(Reason::NotAllowed, why),
     }))

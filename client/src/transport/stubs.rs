@@ -1,4 +1,4 @@
-//! The stubs of the services, with the bounds on their messages.
+//! Creates the gRPC stubs with their message size limits.
 
 use super::channel::Channel;
 use understudy_proto::limits::{
@@ -14,17 +14,18 @@ pub(crate) fn objects(channel: Channel) -> ObjectsClient<Channel> {
         .max_encoding_message_size(PUBLIC_MESSAGE_BYTES_MAX)
 }
 
-/// For scans and watches. One object, or the changes of one record, can be larger than a request, and cannot be split.
+/// Returns the stub for scans and watches. One object, or the changes of one record, can be larger than a request, and
+/// cannot be split.
 pub(crate) fn large_objects(channel: Channel) -> ObjectsClient<Channel> {
     objects(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX)
 }
 
-/// Its answers hold whole records, with old and new values.
+/// Returns the stub for the request log, whose responses hold complete records with old and new values.
 pub(crate) fn request_log(channel: Channel) -> RequestLogClient<Channel> {
     RequestLogClient::new(channel).max_decoding_message_size(REQUEST_LOG_RESPONSE_BYTES_MAX)
 }
 
-/// Its answers hold whole objects, which may have several large components.
+/// Returns the stub for distributions, whose responses hold complete objects that may have several large components.
 pub(crate) fn distribution(channel: Channel) -> DistributionClient<Channel> {
     DistributionClient::new(channel).max_decoding_message_size(4 * PUBLIC_MESSAGE_BYTES_MAX)
 }

@@ -1,7 +1,7 @@
-//! A server in this process that answers as a script says: Objects, Naming and RequestLog on a free port of 127.0.0.1.
+//! A scripted in-process server: the Objects, Naming and RequestLog services on a free port of 127.0.0.1.
 //!
-//! It keeps nothing but what it was asked. A script is a function from the request to a reply; replies can be held back,
-//! so that a test sees what is in flight.
+//! It stores only the requests that it receives. A script maps each request to a reply. Replies can be held back, so
+//! that a test can observe the requests in flight.
 
 #![allow(dead_code, missing_debug_implementations)]
 
@@ -19,47 +19,49 @@ use understudy_client::v1::naming_server::{Naming, NamingServer};
 use understudy_client::v1::objects_server::{Objects, ObjectsServer};
 use understudy_client::v1::request_log_server::{RequestLog, RequestLogServer};
 use understudy_client::v1::{self, stream_answer, stream_item};
+use understudy_client::{Client, Namespace, Settings};
 
-/// What a server does with one request.
+/// The server's reaction to one request.
 pub enum Reply {
     Answer(stream_answer::Kind),
     Fail(Failure),
-    /// No answer, ever.
+    /// Never responds.
     Silence,
-    /// No answer, and the stream or the call breaks.
+    /// Breaks the stream or the call without a response.
     Break,
-    /// No answer, and the stream ends as if all were well.
+    /// Ends the stream normally without a response.
     End,
-    /// The answer waits until so many do, then all of them go.
+    /// Holds the response until this many are held, then sends them all.
     HoldUntil(usize, stream_answer::Kind),
 }
 
 type Script = Box<dyn FnMut(&stream_item::Kind) -> Reply + Send>;
+type Rpc<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 type Answer<Q, A> = Box<dyn FnMut(&Q) -> Result<A, Status> + Send>;
-/// The messages of one stream; it breaks after them.
+/// A script that returns the messages of one stream. The stream breaks after them.
 type Streams<Q, A> = Answer<Q, Vec<A>>;
 
-/// What a server was asked.
+/// The requests that a server has received.
 #[derive(Default)]
 pub struct Seen {
     pub executes: Vec<v1::ExecuteRequest>,
     pub reads: Vec<v1::ReadRequest>,
     /// How many requests each message of a stream had.
     pub batches: Vec<usize>,
-    /// Streams of requests that began, and those that the client left.
+    /// The number of request streams that were opened, and that the client closed.
     pub streams: usize,
-    pub streams_left: usize,
-    /// The most requests that were unanswered at once.
-    pub most_open: usize,
+    pub streams_closed: usize,
+    /// The highest number of requests in flight at once.
+    pub in_flight_max: usize,
     pub routes: usize,
-    /// Watches of routes that began.
+    /// The number of route watches that were opened.
     pub route_watches: usize,
     pub binds: Vec<v1::BindRequest>,
     pub watches: Vec<v1::WatchRequest>,
     pub follows: Vec<v1::FollowRequest>,
     pub scans: Vec<v1::ScanRequest>,
-    open: usize,
+    in_flight: usize,
 }
 
 struct State {
@@ -67,13 +69,13 @@ struct State {
     seen: Mutex<Seen>,
     route: Mutex<Option<v1::RouteResponse>>,
     watched: watch::Sender<Option<v1::RouteResponse>>,
-    /// Whether streams of requests are read.
+    /// Whether the server reads its request streams.
     reads: watch::Sender<bool>,
     bind: Mutex<Answer<v1::BindRequest, u64>>,
     watch: Mutex<Streams<v1::WatchRequest, v1::WatchResponse>>,
     follow: Mutex<Streams<v1::FollowRequest, v1::FollowResponse>>,
     scan: Mutex<Answer<v1::ScanRequest, v1::ScanResponse>>,
-    /// The namespace of the route.
+    /// Whether the route's namespace is deleted.
     deleted: AtomicBool,
     watches_end: Arc<Notify>,
 }
@@ -85,7 +87,7 @@ pub struct Fake {
 }
 
 impl Fake {
-    /// A server that knows nothing and refuses everything, until it is told.
+    /// Starts a server that has no route and serves nothing until it is scripted.
     pub async fn start() -> Fake {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
@@ -114,11 +116,18 @@ impl Fake {
         fake
     }
 
+    /// Starts a server whose route names it as the only replica of one shard.
+    pub async fn start_alone() -> Fake {
+        let fake = Fake::start().await;
+        fake.route(route(1, &[1], &[&fake], &[]));
+        fake
+    }
+
     pub fn script(&self, script: impl FnMut(&stream_item::Kind) -> Reply + Send + 'static) {
         *self.state.script.lock().expect("script") = Box::new(script);
     }
 
-    /// Fails or answers each write; reads stay silent.
+    /// Sets the script for writes. Reads get no response.
     pub fn on_execute(
         &self,
         mut script: impl FnMut(&v1::ExecuteRequest) -> Reply + Send + 'static,
@@ -133,18 +142,18 @@ impl Fake {
         *self.state.route.lock().expect("route") = Some(route);
     }
 
-    /// Tells those who watch the routes; those who ask get what they got.
+    /// Sends a route to the route watchers. Route requests still return the old route.
     pub fn push_route(&self, route: v1::RouteResponse) {
         self.state.watched.send_replace(Some(route));
     }
 
-    /// Deletes the namespace, and ends the watches of its route; or makes it again.
+    /// Deletes the namespace and ends its route watches, or with `false` recreates it.
     pub fn delete_namespace(&self, deleted: bool) {
         self.state.deleted.store(deleted, SeqCst);
         self.state.watches_end.notify_waiters();
     }
 
-    /// Stops reading streams of requests, or goes on.
+    /// Pauses or resumes reading the request streams.
     pub fn read_streams(&self, reads: bool) {
         self.state.reads.send_replace(reads);
     }
@@ -179,16 +188,16 @@ impl Fake {
         *self.state.scan.lock().expect("scan") = Box::new(scan);
     }
 
-    pub fn seen<T>(&self, look: impl FnOnce(&Seen) -> T) -> T {
-        look(&self.state.seen.lock().expect("seen"))
+    pub fn seen<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
+        read(&self.state.seen.lock().expect("seen"))
     }
 
-    fn note<T>(&self, write: impl FnOnce(&mut Seen) -> T) -> T {
+    fn record<T>(&self, write: impl FnOnce(&mut Seen) -> T) -> T {
         write(&mut self.state.seen.lock().expect("seen"))
     }
 
-    fn ask(&self, request: &stream_item::Kind) -> Reply {
-        self.note(|seen| match request {
+    fn run_script(&self, request: &stream_item::Kind) -> Reply {
+        self.record(|seen| match request {
             stream_item::Kind::Execute(request) => seen.executes.push(request.clone()),
             stream_item::Kind::Read(request) => seen.reads.push(request.clone()),
         });
@@ -196,7 +205,7 @@ impl Fake {
     }
 }
 
-/// The route of namespace "shop": one shard for each entry of `primaries`, all of these servers hold copies.
+/// A route for namespace "shop" with one shard per entry of `primaries`. Every server has a replica of every shard.
 pub fn route(
     epoch: u64,
     primaries: &[usize],
@@ -234,7 +243,14 @@ pub fn route(
     }
 }
 
-/// The request was applied, at this version of epoch 1.
+/// Opens namespace "shop" with one shard. The first server is its primary and the client's only endpoint.
+pub async fn shop(servers: &[&Fake], settings: Settings) -> Namespace {
+    servers[0].route(route(1, &[1], servers, &[]));
+    let client = Client::connect_with([&servers[0].address], settings).await;
+    client.expect("an address").namespace("shop")
+}
+
+/// A response for a request that was applied at this version of epoch 1.
 pub fn applied(version: u64) -> stream_answer::Kind {
     let result = v1::OpResult {
         kind: Some(v1::op_result::Kind::Existed(false)),
@@ -255,11 +271,8 @@ pub fn applied(version: u64) -> stream_answer::Kind {
 
 #[tonic::async_trait]
 impl Objects for Fake {
-    async fn execute(
-        &self,
-        request: Request<v1::ExecuteRequest>,
-    ) -> Result<Response<v1::ExecuteResponse>, Status> {
-        match self.ask(&stream_item::Kind::Execute(request.into_inner())) {
+    async fn execute(&self, request: Request<v1::ExecuteRequest>) -> Rpc<v1::ExecuteResponse> {
+        match self.run_script(&stream_item::Kind::Execute(request.into_inner())) {
             Reply::Answer(stream_answer::Kind::Executed(answer)) => Ok(Response::new(answer)),
             Reply::Fail(failure) => Err(failure.into()),
             Reply::Break => Err(Status::unknown("the server died")),
@@ -272,54 +285,42 @@ impl Objects for Fake {
     async fn execute_stream(
         &self,
         request: Request<Streaming<v1::StreamRequest>>,
-    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
-        self.note(|seen| seen.streams += 1);
+    ) -> Rpc<Self::ExecuteStreamStream> {
+        self.record(|seen| seen.streams += 1);
         let (sender, receiver) = mpsc::channel(64);
         tokio::spawn(answer_stream(self.clone(), request.into_inner(), sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
-    async fn read(
-        &self,
-        request: Request<v1::ReadRequest>,
-    ) -> Result<Response<v1::ReadResponse>, Status> {
-        match self.ask(&stream_item::Kind::Read(request.into_inner())) {
+    async fn read(&self, request: Request<v1::ReadRequest>) -> Rpc<v1::ReadResponse> {
+        match self.run_script(&stream_item::Kind::Read(request.into_inner())) {
             Reply::Answer(stream_answer::Kind::Read(answer)) => Ok(Response::new(answer)),
             Reply::Fail(failure) => Err(failure.into()),
             _ => std::future::pending().await,
         }
     }
 
-    async fn scan(
-        &self,
-        request: Request<v1::ScanRequest>,
-    ) -> Result<Response<v1::ScanResponse>, Status> {
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Rpc<v1::ScanResponse> {
         let request = request.into_inner();
-        self.note(|seen| seen.scans.push(request.clone()));
+        self.record(|seen| seen.scans.push(request.clone()));
         (self.state.scan.lock().expect("scan"))(&request).map(Response::new)
     }
 
-    async fn verify(
-        &self,
-        _: Request<v1::VerifyRequest>,
-    ) -> Result<Response<v1::VerifyResponse>, Status> {
+    async fn verify(&self, _: Request<v1::VerifyRequest>) -> Rpc<v1::VerifyResponse> {
         Err(Status::unimplemented("not here"))
     }
 
     type WatchStream = Answers<v1::WatchResponse>;
 
-    async fn watch(
-        &self,
-        request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Rpc<Self::WatchStream> {
         let request = request.into_inner();
-        self.note(|seen| seen.watches.push(request.clone()));
+        self.record(|seen| seen.watches.push(request.clone()));
         let messages = (self.state.watch.lock().expect("watch"))(&request)?;
         Ok(Response::new(then_break(messages)))
     }
 }
 
-/// The messages, then a broken connection.
+/// Returns a stream that yields the messages and then breaks.
 fn then_break<T: Send + 'static>(messages: Vec<T>) -> Answers<T> {
     let broken = std::iter::once(Err(Status::unknown("the connection broke")));
     Box::pin(tokio_stream::iter(
@@ -335,15 +336,15 @@ async fn answer_stream(
     let mut held = Vec::new();
     let mut reads = fake.state.reads.subscribe();
     loop {
-        // It lives as long as the server.
+        // Cannot fail: the sender lives as long as the server.
         let _ = reads.wait_for(|reads| *reads).await;
         let Some(Ok(message)) = requests.next().await else {
             break;
         };
-        fake.note(|seen| {
+        fake.record(|seen| {
             seen.batches.push(message.items.len());
-            seen.open += message.items.len();
-            seen.most_open = seen.most_open.max(seen.open);
+            seen.in_flight += message.items.len();
+            seen.in_flight_max = seen.in_flight_max.max(seen.in_flight);
         });
         let mut ready = Vec::new();
         for item in message.items {
@@ -353,7 +354,7 @@ async fn answer_stream(
                 tag,
                 kind: Some(kind),
             };
-            match fake.ask(&request) {
+            match fake.run_script(&request) {
                 Reply::Answer(kind) => ready.push(answer(kind)),
                 Reply::Fail(failure) => ready.push(answer(stream_failure(failure))),
                 Reply::Silence => {}
@@ -370,15 +371,15 @@ async fn answer_stream(
                 }
             }
         }
-        fake.note(|seen| seen.open -= ready.len());
+        fake.record(|seen| seen.in_flight -= ready.len());
         if !ready.is_empty() {
             let message = v1::StreamResponse { answers: ready };
             let _ = answers.send(Ok(message)).await;
         }
     }
-    // Like a node, which listens to whoever listens.
+    // Like a real node, keep the response stream open until the client closes it.
     answers.closed().await;
-    fake.note(|seen| seen.streams_left += 1);
+    fake.record(|seen| seen.streams_closed += 1);
 }
 
 fn stream_failure(failure: Failure) -> stream_answer::Kind {
@@ -394,11 +395,8 @@ fn stream_failure(failure: Failure) -> stream_answer::Kind {
 
 #[tonic::async_trait]
 impl Naming for Fake {
-    async fn route(
-        &self,
-        _: Request<v1::RouteRequest>,
-    ) -> Result<Response<v1::RouteResponse>, Status> {
-        self.note(|seen| seen.routes += 1);
+    async fn route(&self, _: Request<v1::RouteRequest>) -> Rpc<v1::RouteResponse> {
+        self.record(|seen| seen.routes += 1);
         if self.state.deleted.load(SeqCst) {
             return Err(Failure::no(Reason::NamespaceUnknown, "deleted").into());
         }
@@ -410,11 +408,8 @@ impl Naming for Fake {
 
     type WatchRoutesStream = Answers<v1::RouteResponse>;
 
-    async fn watch_routes(
-        &self,
-        _: Request<v1::RouteRequest>,
-    ) -> Result<Response<Self::WatchRoutesStream>, Status> {
-        self.note(|seen| seen.route_watches += 1);
+    async fn watch_routes(&self, _: Request<v1::RouteRequest>) -> Rpc<Self::WatchRoutesStream> {
+        self.record(|seen| seen.route_watches += 1);
         if self.state.deleted.load(SeqCst) {
             return Err(Failure::no(Reason::NamespaceUnknown, "deleted").into());
         }
@@ -425,34 +420,25 @@ impl Naming for Fake {
         Ok(Response::new(Box::pin(routes)))
     }
 
-    async fn lookup(
-        &self,
-        _: Request<v1::LookupRequest>,
-    ) -> Result<Response<v1::LookupResponse>, Status> {
+    async fn lookup(&self, _: Request<v1::LookupRequest>) -> Rpc<v1::LookupResponse> {
         Err(Status::unimplemented("not here"))
     }
 
-    async fn bind(
-        &self,
-        request: Request<v1::BindRequest>,
-    ) -> Result<Response<v1::BindResponse>, Status> {
+    async fn bind(&self, request: Request<v1::BindRequest>) -> Rpc<v1::BindResponse> {
         let request = request.into_inner();
-        self.note(|seen| seen.binds.push(request.clone()));
+        self.record(|seen| seen.binds.push(request.clone()));
         let revision = (self.state.bind.lock().expect("bind"))(&request)?;
         Ok(Response::new(v1::BindResponse { revision }))
     }
 
-    async fn unbind(
-        &self,
-        _: Request<v1::UnbindRequest>,
-    ) -> Result<Response<v1::UnbindResponse>, Status> {
+    async fn unbind(&self, _: Request<v1::UnbindRequest>) -> Rpc<v1::UnbindResponse> {
         Err(Status::unimplemented("not here"))
     }
 
     async fn list_bindings(
         &self,
         _: Request<v1::ListBindingsRequest>,
-    ) -> Result<Response<v1::ListBindingsResponse>, Status> {
+    ) -> Rpc<v1::ListBindingsResponse> {
         Err(Status::unimplemented("not here"))
     }
 
@@ -461,7 +447,7 @@ impl Naming for Fake {
     async fn watch(
         &self,
         _: Request<v1::NamingWatchRequest>,
-    ) -> Result<Response<<Self as Naming>::WatchStream>, Status> {
+    ) -> Rpc<<Self as Naming>::WatchStream> {
         Err(Status::unimplemented("not here"))
     }
 }
@@ -473,38 +459,32 @@ impl RequestLog for Fake {
     async fn list_conflicts(
         &self,
         _: Request<v1::ListConflictsRequest>,
-    ) -> Result<Response<v1::ListConflictsResponse>, Status> {
+    ) -> Rpc<v1::ListConflictsResponse> {
         Err(Status::unimplemented("not here"))
     }
 
     async fn get_conflict(
         &self,
         _: Request<v1::GetConflictRequest>,
-    ) -> Result<Response<v1::GetConflictResponse>, Status> {
+    ) -> Rpc<v1::GetConflictResponse> {
         Err(Status::unimplemented("not here"))
     }
 
-    async fn follow(
-        &self,
-        request: Request<v1::FollowRequest>,
-    ) -> Result<Response<Self::FollowStream>, Status> {
+    async fn follow(&self, request: Request<v1::FollowRequest>) -> Rpc<Self::FollowStream> {
         let request = request.into_inner();
-        self.note(|seen| seen.follows.push(request.clone()));
+        self.record(|seen| seen.follows.push(request.clone()));
         let messages = (self.state.follow.lock().expect("follow"))(&request)?;
         Ok(Response::new(then_break(messages)))
     }
 
-    async fn get_outcome(
-        &self,
-        _: Request<v1::GetOutcomeRequest>,
-    ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
+    async fn get_outcome(&self, _: Request<v1::GetOutcomeRequest>) -> Rpc<v1::GetOutcomeResponse> {
         Err(Status::unimplemented("not here"))
     }
 
     async fn list_orphans(
         &self,
         _: Request<v1::ListOrphansRequest>,
-    ) -> Result<Response<v1::ListOrphansResponse>, Status> {
+    ) -> Rpc<v1::ListOrphansResponse> {
         Err(Status::unimplemented("not here"))
     }
 }

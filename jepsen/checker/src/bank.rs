@@ -1,9 +1,8 @@
-//! That transfers between accounts neither make nor destroy anything: `transfer` of `{:from :to :amount}` (or a list of the
-//! three), `read` of a map from account to balance.
+//! Checks that transfers between accounts preserve the total. The operations are `transfer` of `{:from :to :amount}`
+//! (or a list of the three), and `read`, which returns a map from account to balance.
 //!
-//! Every read must show the same accounts as the first, with the same total, and no balance below zero unless that is
-//! allowed. Whether a transfer took effect does not matter here. Source: jepsen.tests.bank,
-//! github.com/jepsen-io/jepsen.
+//! Every read must show the same accounts as the first, with the same total, and no negative balance unless that is
+//! allowed. Whether a transfer took effect does not matter. Source: jepsen.tests.bank, github.com/jepsen-io/jepsen.
 
 use super::CheckResult;
 use super::models::unknown_function;
@@ -18,12 +17,12 @@ const NEGATIVE_BALANCE: &str = "negative-balance";
 
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Rules {
-    /// What all balances come to; that of the first read where it is not given.
+    /// The expected sum of all balances. The default is the sum of the first read.
     pub total: Option<i64>,
     pub negative_allowed: bool,
 }
 
-/// What a read showed, sorted by account.
+/// The balances that one read returned, sorted by account.
 #[derive(Clone)]
 struct BalancesRead<'a> {
     index: u32,
@@ -43,47 +42,52 @@ pub fn bank(operations: &Operations, rules: Rules) -> Result<CheckResult, InputE
     let mut reads = 0;
     for (index, operation) in operations.all.iter().enumerate() {
         match operations.name(operation) {
-            "transfer" => understand_transfer(operation)?,
+            "transfer" => validate_transfer(operation)?,
             "read" if operation.outcome != Outcome::Ok || operation.answered.is_nil() => {}
             "read" => {
                 reads += 1;
                 report.count(operation);
-                let shown = shown(index as u32, operation)?;
-                let first = first.get_or_insert_with(|| shown.clone());
-                judge(operation, &shown, first, rules, &mut report);
+                let read = parse_read(index as u32, operation)?;
+                let first = first.get_or_insert_with(|| read.clone());
+                check_read(operation, &read, first, rules, &mut report);
             }
             other => return Err(unknown_function(other, operation, "transfer, read")),
         }
     }
     report.figure("reads", reads);
-    let open = (reads == 0).then(|| "no balances were read".to_string());
-    Ok(report.result_unless(open))
+    let unknown_reason = (reads == 0).then(|| "no balances were read".to_string());
+    Ok(report.result_unless(unknown_reason))
 }
 
-/// A transfer binds nothing, but one that cannot be read shows that the history is of something else.
-fn understand_transfer(operation: &Operation) -> Result<(), InputError> {
-    let asked = &operation.asked;
-    let as_map = ["from", "to", "amount"].map(|name| asked.get(name).is_some());
-    let as_list = asked.elements().is_some_and(|parts| parts.len() == 3);
+/// Validates a transfer's format. Transfers constrain nothing, but a malformed one shows that this is not a bank
+/// history.
+fn validate_transfer(operation: &Operation) -> Result<(), InputError> {
+    let input = &operation.asked;
+    let as_map = ["from", "to", "amount"].map(|name| input.get(name).is_some());
+    let as_list = input.elements().is_some_and(|parts| parts.len() == 3);
     if as_list || as_map == [true; 3] {
         return Ok(());
     }
-    let what = format!("'{asked}' has no :from, :to and :amount");
+    let what = format!("'{input}' has no :from, :to and :amount");
     Err(InputError::at(operation.line, what))
 }
 
-fn shown(index: u32, operation: &Operation) -> Result<BalancesRead<'_>, InputError> {
-    let wrong = |what| InputError::at(operation.end_line, what);
+fn parse_read(index: u32, operation: &Operation) -> Result<BalancesRead<'_>, InputError> {
+    let error_at_end = |what| InputError::at(operation.end_line, what);
     let answered = &operation.answered;
     let Value::Map(pairs) = answered else {
-        return Err(wrong(format!("'{answered}' is no map of balances")));
+        return Err(error_at_end(format!("'{answered}' is no map of balances")));
     };
     let mut total = 0;
     for (account, balance) in pairs {
         match (balance, balance.as_int()) {
             (_, Some(balance)) => total += i128::from(balance),
             (Value::Nil, None) => {}
-            _ => return Err(wrong(format!("{balance} of {account} is no whole number"))),
+            _ => {
+                return Err(error_at_end(format!(
+                    "{balance} of {account} is no whole number"
+                )));
+            }
         }
     }
     Ok(BalancesRead {
@@ -93,42 +97,42 @@ fn shown(index: u32, operation: &Operation) -> Result<BalancesRead<'_>, InputErr
     })
 }
 
-fn judge(
+fn check_read(
     operation: &Operation,
-    shown: &BalancesRead,
+    read: &BalancesRead,
     first: &BalancesRead,
     rules: Rules,
     report: &mut Report,
 ) {
     let line = operation.line;
-    let both = [first.index, shown.index];
-    let alone = [shown.index];
+    let both = [first.index, read.index];
+    let alone = [read.index];
     let total = rules.total.map_or(first.total, i128::from);
-    let of = match rules.total {
+    let involved = match rules.total {
         Some(_) => &alone[..],
         None => &both[..],
     };
-    if shown.total != total {
-        report.found(WRONG_TOTAL, of, || {
+    if read.total != total {
+        report.found(WRONG_TOTAL, involved, || {
             format!(
                 "the read of line {line} comes to {}, not to {total}",
-                shown.total
+                read.total
             )
         });
     }
-    for account in only_in(first, shown) {
+    for account in only_in(first, read) {
         report.found(MISSING_ACCOUNT, &both, || {
             format!("the read of line {line} does not show the account {account}")
         });
     }
-    for account in only_in(shown, first) {
+    for account in only_in(read, first) {
         report.found(UNEXPECTED_ACCOUNT, &both, || {
             format!(
                 "the read of line {line} shows the account {account}, which was not there at first"
             )
         });
     }
-    for (account, balance) in &shown.balances {
+    for (account, balance) in &read.balances {
         match balance.as_int() {
             None => report.found(NIL_BALANCE, &alone, || {
                 format!("the read of line {line} shows nothing for the account {account}")
@@ -143,11 +147,11 @@ fn judge(
     }
 }
 
-/// Accounts of the one that the other has not.
+/// Returns the accounts of `one` that `other` lacks.
 fn only_in<'a>(one: &'a BalancesRead, other: &'a BalancesRead) -> impl Iterator<Item = &'a Value> {
-    let has = |account: &Value| other.balances.binary_search_by(|(a, _)| (*a).cmp(account));
+    let search = |account: &Value| other.balances.binary_search_by(|(a, _)| (*a).cmp(account));
     let accounts = one.balances.iter().map(|(account, _)| *account);
-    accounts.filter(move |account| has(account).is_err())
+    accounts.filter(move |account| search(account).is_err())
 }
 
 #[cfg(test)]
@@ -169,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn money_moves_and_stays() {
+    fn transfers_must_preserve_the_total() {
         let rules = Rules::default();
         assert_eq!(then_read("{0 7, 1 8}", rules), [""; 0]);
         assert_eq!(then_read("{0 7, 1 9}", rules), ["wrong-total"]);
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_neither_come_nor_go() {
+    fn accounts_must_not_appear_or_disappear() {
         let rules = Rules::default();
         assert_eq!(then_read("{0 15}", rules), ["missing-account"]);
         let more = then_read("{0 10, 1 5, 2 0}", rules);
@@ -200,13 +204,13 @@ mod tests {
     }
 
     #[test]
-    fn without_reads_nothing_can_be_told() {
+    fn without_reads_the_verdict_is_unknown() {
         let checked = bank(&operations_of("0 invoke read nil"), Rules::default()).unwrap();
         assert!(matches!(checked.verdict, Verdict::Unknown(_)));
     }
 
     #[test]
-    fn what_is_no_bank_is_refused_with_its_line() {
+    fn malformed_input_is_rejected_with_its_line() {
         let line = |text| {
             bank(&operations_of(text), Rules::default())
                 .unwrap_err()

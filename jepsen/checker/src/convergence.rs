@@ -1,8 +1,9 @@
-//! That all copies hold the same at the end: `final-read` of each copy, a map, a list or any other value.
+//! Checks that all replicas have the same content at the end. Each replica has a `final-read`, which returns a map, a
+//! list or any other value.
 //!
-//! The copy is named by the key of the operation, by what it asks for, or else by its process; where both are told, the
-//! answer is a pair `[copy content]`. The last answer of each copy counts. What other functions did does not matter here,
-//! so they are gone past. A copy that never answered leaves the question open.
+//! The replica is named by the operation's key, else by its argument, else by its process. A result may be a pair
+//! `[copy content]`. Each replica's last result counts, and other functions are ignored. If a replica never responded,
+//! the verdict is unknown.
 
 use super::CheckResult;
 use super::report::Report;
@@ -12,17 +13,17 @@ use std::collections::BTreeMap;
 
 const DIVERGED: &str = "diverged";
 
-/// Entries of a difference that are told.
-const TOLD_MAX: usize = 5;
+/// The maximum number of differences that a finding lists.
+const LISTED_MAX: usize = 5;
 
-struct Copy<'a> {
+struct FinalRead<'a> {
     index: u32,
     content: &'a Value,
 }
 
 pub fn convergence(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[DIVERGED]);
-    let mut copies: BTreeMap<Value, Option<Copy>> = BTreeMap::new();
+    let mut copies: BTreeMap<Value, Option<FinalRead>> = BTreeMap::new();
     for (index, operation) in operations.all.iter().enumerate() {
         if operations.name(operation) != "final-read" {
             continue;
@@ -31,26 +32,26 @@ pub fn convergence(operations: &Operations) -> Result<CheckResult, InputError> {
         let copy = copies.entry(name).or_default();
         if operation.outcome == Outcome::Ok {
             report.count(operation);
-            *copy = Some(Copy {
+            *copy = Some(FinalRead {
                 index: index as u32,
                 content,
             });
         }
     }
     let silent = copies.values().filter(|copy| copy.is_none()).count();
-    let told: Vec<(&Value, &Copy)> = copies
+    let responded: Vec<(&Value, &FinalRead)> = copies
         .iter()
         .filter_map(|(name, copy)| copy.as_ref().map(|copy| (name, copy)))
         .collect();
-    let contents = compare(&told, operations, &mut report);
+    let contents = compare(&responded, operations, &mut report);
     report.figure("copies", copies.len() as u64);
     report.figure("contents", contents as u64);
-    let open = match (told.len(), silent) {
+    let unknown_reason = match (responded.len(), silent) {
         (0 | 1, _) => Some("fewer than two copies were read at the end".to_string()),
         (_, 0) => None,
         _ => Some(format!("copies that were not read at the end: {silent}")),
     };
-    Ok(report.result_unless(open))
+    Ok(report.result_unless(unknown_reason))
 }
 
 fn name_and_content(operation: &Operation) -> (Value, &Value) {
@@ -58,40 +59,44 @@ fn name_and_content(operation: &Operation) -> (Value, &Value) {
     if let Some(key) = &operation.key {
         return (key.clone(), answered);
     }
-    // A harness that has no field for the key writes a pair: first with nothing in it.
-    let (name, in_pair) = match (&operation.asked, operation.asked.pair()) {
+    // A harness without a key field writes a pair, whose second element is nil in the invocation.
+    let (name, is_paired) = match (&operation.asked, operation.asked.pair()) {
         (_, Some((name, Value::Nil))) => (name.clone(), true),
         (Value::Nil, _) => (Value::Int(operation.process), false),
         (name, _) => (name.clone(), true),
     };
     match answered.pair() {
-        Some((same, content)) if in_pair && *same == name => (name, content),
+        Some((same, content)) if is_paired && *same == name => (name, content),
         _ => (name, answered),
     }
 }
 
-/// Finds the copies that differ from what most hold. Gives how many different contents there are.
-fn compare(copies: &[(&Value, &Copy)], operations: &Operations, report: &mut Report) -> usize {
+/// Reports the replicas that differ from the most common content. Returns the number of distinct contents.
+fn compare(copies: &[(&Value, &FinalRead)], operations: &Operations, report: &mut Report) -> usize {
     let mut holders: FxHashMap<&Value, usize> = FxHashMap::default();
     for (_, copy) in copies {
         *holders.entry(copy.content).or_default() += 1;
     }
-    // Of contents that equally many hold, that of the first copy: the result must not depend on the order of a hash map.
-    let mut most: Option<&(&Value, &Copy)> = None;
+    // Ties go to the first replica, so that the result does not depend on a hash map's order.
+    let mut commonest: Option<&(&Value, &FinalRead)> = None;
     for copy in copies {
-        if most.is_none_or(|most| holders[copy.1.content] > holders[most.1.content]) {
-            most = Some(copy);
+        if commonest.is_none_or(|commonest| holders[copy.1.content] > holders[commonest.1.content])
+        {
+            commonest = Some(copy);
         }
     }
-    let Some((most_name, most)) = most else {
+    let Some((reference, commonest)) = commonest else {
         return 0;
     };
-    for (name, copy) in copies.iter().filter(|(_, c)| c.content != most.content) {
-        report.found(DIVERGED, &[most.index, copy.index], || {
+    for (name, copy) in copies
+        .iter()
+        .filter(|(_, c)| c.content != commonest.content)
+    {
+        report.found(DIVERGED, &[commonest.index, copy.index], || {
             let line = operations.all[copy.index as usize].end_line;
-            let difference = difference(most.content, copy.content);
+            let difference = difference(commonest.content, copy.content);
             format!(
-                "copy {name} (line {line}) does not hold what copy {most_name} holds: {difference}"
+                "copy {name} (line {line}) does not hold what copy {reference} holds: {difference}"
             )
         });
     }
@@ -100,45 +105,45 @@ fn compare(copies: &[(&Value, &Copy)], operations: &Operations, report: &mut Rep
 
 fn difference(one: &Value, other: &Value) -> String {
     let differences: Vec<String> = match (one, other) {
-        (Value::Map(one), Value::Map(other)) => of_maps(one, other),
-        (Value::Set(one), Value::Set(other)) => of_sets(one, other),
-        (Value::List(one), Value::List(other)) => of_lists(one, other),
+        (Value::Map(one), Value::Map(other)) => diff_maps(one, other),
+        (Value::Set(one), Value::Set(other)) => diff_sets(one, other),
+        (Value::List(one), Value::List(other)) => diff_lists(one, other),
         _ => vec![format!("{other} instead of {one}")],
     };
-    let more = differences.len().saturating_sub(TOLD_MAX);
-    let told = differences[..differences.len() - more].join("; ");
+    let more = differences.len().saturating_sub(LISTED_MAX);
+    let listed = differences[..differences.len() - more].join("; ");
     match more {
-        0 => told,
-        more => format!("{told}; and {more} more"),
+        0 => listed,
+        more => format!("{listed}; and {more} more"),
     }
 }
 
-fn of_maps(one: &[(Value, Value)], other: &[(Value, Value)]) -> Vec<String> {
+fn diff_maps(one: &[(Value, Value)], other: &[(Value, Value)]) -> Vec<String> {
     let one: BTreeMap<_, _> = one.iter().map(|(key, value)| (key, value)).collect();
     let other: BTreeMap<_, _> = other.iter().map(|(key, value)| (key, value)).collect();
-    let mut found = Vec::new();
+    let mut diffs = Vec::new();
     for (key, value) in &one {
         match other.get(key) {
-            None => found.push(format!("{key} is missing")),
+            None => diffs.push(format!("{key} is missing")),
             Some(theirs) if theirs == value => {}
-            Some(theirs) => found.push(format!("{key} is {theirs} instead of {value}")),
+            Some(theirs) => diffs.push(format!("{key} is {theirs} instead of {value}")),
         }
     }
-    let more = other.keys().filter(|key| !one.contains_key(*key));
-    found.extend(more.map(|key| format!("{key} is there in addition")));
-    found
+    let extra = other.keys().filter(|key| !one.contains_key(*key));
+    diffs.extend(extra.map(|key| format!("{key} is there in addition")));
+    diffs
 }
 
-/// Both are sorted.
-fn of_sets(one: &[Value], other: &[Value]) -> Vec<String> {
+/// Both sets must be sorted.
+fn diff_sets(one: &[Value], other: &[Value]) -> Vec<String> {
     let missing = one.iter().filter(|e| other.binary_search(e).is_err());
-    let more = other.iter().filter(|e| one.binary_search(e).is_err());
+    let extra = other.iter().filter(|e| one.binary_search(e).is_err());
     let missing = missing.map(|element| format!("{element} is missing"));
-    let more = more.map(|element| format!("{element} is there in addition"));
-    missing.chain(more).collect()
+    let extra = extra.map(|element| format!("{element} is there in addition"));
+    missing.chain(extra).collect()
 }
 
-fn of_lists(one: &[Value], other: &[Value]) -> Vec<String> {
+fn diff_lists(one: &[Value], other: &[Value]) -> Vec<String> {
     let same = one.iter().zip(other).take_while(|(a, b)| a == b).count();
     let at = |list: &[Value]| {
         list.get(same)
@@ -169,7 +174,7 @@ mod tests {
         }
     }
 
-    /// Two copies with a map, then a third.
+    /// Checks two replicas with equal maps and a third with `content`.
     fn third(content: &str) -> CheckResult {
         check(&format!(
             "0 invoke write [1 2]
@@ -190,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_differs_is_told_with_the_difference() {
+    fn a_diverged_copy_is_reported_with_the_difference() {
         let differs = third("{1 2, 3 5, 6 7}");
         assert_eq!(names(&differs), ["diverged"]);
         assert_eq!(
@@ -230,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_does_not_answer_leaves_it_open() {
+    fn a_copy_without_a_response_makes_the_verdict_unknown() {
         let one = "0 invoke final-read :a\n0 ok final-read 1\n";
         assert!(text(&check(one)).starts_with("fewer than two"));
         let two = format!("{one}0 invoke final-read :b\n0 ok final-read 1\n");

@@ -1,12 +1,13 @@
-//! Whether every `read` of a counter lies between what it must at least and may at most have been; `add` of a number, also
-//! of a negative one. The counter begins at 0.
+//! Checks that every `read` of a counter lies between its lower and upper bound. The counter starts at 0, and `add`
+//! takes a number, which may be negative.
 //!
-//! An add surely counts when it ended before the read began. It may count when it began before the read ended and did not
-//! fail. The least is what surely counts and, of the rest, all that is negative; the most likewise with all that is
-//! positive. Reads are judged one by one: that two of them contradict each other only a search for an order can tell.
+//! An add definitely counts if it completed before the read began. It may count if it began before the read completed
+//! and did not fail. The lower bound is the sum of the definite adds and the negative possible ones, and the upper
+//! bound uses the positive ones instead. Reads are checked one by one, because only a linearizability search can find
+//! two that contradict each other.
 //!
-//! Source: jepsen.checker/counter, github.com/jepsen-io/jepsen. There, an add below zero that begins during a read does not
-//! yet lower the least for it; here it does.
+//! Source: jepsen.checker/counter, github.com/jepsen-io/jepsen. Unlike there, a negative add that begins during a read
+//! lowers that read's lower bound.
 
 use super::CheckResult;
 use super::models::{argument, unknown_function};
@@ -18,12 +19,12 @@ const TOO_HIGH: &str = "too-high";
 
 struct Read {
     index: u32,
-    saw: i128,
-    least: i128,
-    most: i128,
+    value: i128,
+    lower: i128,
+    upper: i128,
 }
 
-/// What changes the sums, or is judged by them.
+/// An event that changes the sums or is checked against them.
 #[derive(Clone, Copy)]
 enum Event {
     AddBegins(i128),
@@ -32,10 +33,11 @@ enum Event {
     ReadEnds(usize),
 }
 
-/// With its place in the history.
+/// An event with its index in the history.
 type Timed = (u32, Event);
 
-/// Of adds: what surely counts now, and what may count. Those below zero apart.
+/// The sums of the completed adds (`sure_`) and of all adds that have begun (`may_`). `up` sums the positive adds, and
+/// `down` the negative ones.
 #[derive(Default)]
 struct Sums {
     sure_up: i128,
@@ -46,7 +48,7 @@ struct Sums {
 
 pub fn counter_bounds(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[TOO_LOW, TOO_HIGH]);
-    let (mut reads, events) = read_and_added(operations, &mut report)?;
+    let (mut reads, events) = reads_and_events(operations, &mut report)?;
     let mut sums = Sums::default();
     for (_, event) in events {
         match event {
@@ -55,52 +57,52 @@ pub fn counter_bounds(operations: &Operations) -> Result<CheckResult, InputError
             Event::AddEnds(by) if by < 0 => sums.sure_down += by,
             Event::AddEnds(by) => sums.sure_up += by,
             Event::ReadBegins(read) => {
-                reads[read].least = sums.sure_up;
-                reads[read].most = sums.sure_down;
+                reads[read].lower = sums.sure_up;
+                reads[read].upper = sums.sure_down;
             }
             Event::ReadEnds(read) => {
-                reads[read].least += sums.may_down;
-                reads[read].most += sums.may_up;
+                reads[read].lower += sums.may_down;
+                reads[read].upper += sums.may_up;
             }
         }
     }
     for read in &reads {
-        judge(read, &operations.all[read.index as usize], &mut report);
+        check_read(read, &operations.all[read.index as usize], &mut report);
     }
     report.figure("reads", reads.len() as u64);
-    let widest = reads.iter().map(|read| read.most - read.least).max();
+    let widest = reads.iter().map(|read| read.upper - read.lower).max();
     let widest = u64::try_from(widest.unwrap_or(0)).unwrap_or(u64::MAX);
     report.figure("widest_bounds", widest);
     Ok(report.result())
 }
 
-fn judge(read: &Read, operation: &Operation, report: &mut Report) {
+fn check_read(read: &Read, operation: &Operation, report: &mut Report) {
     let Read {
         index,
-        saw,
-        least,
-        most,
+        value,
+        lower,
+        upper,
     } = *read;
-    if saw < least {
+    if value < lower {
         report.found(TOO_LOW, &[index], || {
             format!(
-                "the read of line {} saw {saw}; it was {least} at least (and {most} at most)",
+                "the read of line {} saw {value}; it was {lower} at least (and {upper} at most)",
                 operation.line
             )
         });
     }
-    if saw > most {
+    if value > upper {
         report.found(TOO_HIGH, &[index], || {
             format!(
-                "the read of line {} saw {saw}; it was {most} at most (and {least} at least)",
+                "the read of line {} saw {value}; it was {upper} at most (and {lower} at least)",
                 operation.line
             )
         });
     }
 }
 
-/// The reads that tell something, and what happened in the order of time.
-fn read_and_added(
+/// Returns the successful reads, and all events in time order.
+fn reads_and_events(
     operations: &Operations,
     report: &mut Report,
 ) -> Result<(Vec<Read>, Vec<Timed>), InputError> {
@@ -125,9 +127,9 @@ fn read_and_added(
                 events.push((operation.ended, Event::ReadEnds(reads.len())));
                 reads.push(Read {
                     index: index as u32,
-                    saw: number(&operation.answered, operation)?,
-                    least: 0,
-                    most: 0,
+                    value: number(&operation.answered, operation)?,
+                    lower: 0,
+                    upper: 0,
                 });
             }
             other => return Err(unknown_function(other, operation, "add, read")),
@@ -138,7 +140,7 @@ fn read_and_added(
     Ok((reads, events))
 }
 
-/// Sums of these are wide enough for any history.
+/// Parses an integer as `i128`, whose sums cannot overflow in any history.
 fn number(value: &Value, operation: &Operation) -> Result<i128, InputError> {
     let number = value.as_int().map(i128::from);
     number.ok_or_else(|| InputError::at(operation.line, format!("'{value}' is no whole number")))
@@ -154,7 +156,7 @@ mod tests {
         counter_bounds(&operations_of(text)).unwrap()
     }
 
-    /// 5 surely, 2 perhaps, 100 certainly not; then a read.
+    /// Checks a read after an acknowledged add of 5, an unknown add of 2 and a failed add of 100.
     fn read_of(saw: i64) -> Vec<&'static str> {
         names(&check(&format!(
             "0 invoke add 5
@@ -169,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_sees_what_is_sure_and_perhaps_what_is_not() {
+    fn a_read_includes_acknowledged_adds_and_may_include_unknown_ones() {
         let found: Vec<_> = [4, 5, 6, 7, 8].map(read_of).to_vec();
         let none: &[&str] = &[];
         assert_eq!(found, [&["too-low"], none, none, none, &["too-high"]]);
     }
 
     #[test]
-    fn what_happens_during_the_read_may_count() {
+    fn adds_concurrent_with_a_read_may_count() {
         let read_of = |saw: i64| {
             let text = format!(
                 "0 invoke add 1
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_adds_that_ended_lower_the_most() {
+    fn completed_negative_adds_lower_the_upper_bound() {
         let text = "0 invoke add -3
                     0 ok add -3
                     1 invoke read nil
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_counter_is_refused_with_its_line() {
+    fn malformed_input_is_rejected_with_its_line() {
         let line = |text| counter_bounds(&operations_of(text)).unwrap_err().line;
         assert_eq!(line("0 invoke add 1\n1 invoke add :a"), 2);
         assert_eq!(line("0 invoke reset 1"), 1);

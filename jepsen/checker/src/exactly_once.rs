@@ -1,14 +1,15 @@
-//! That a log has every request at most once, and those that were acknowledged at least once: `request` of an id (ok:
-//! acknowledged), `seen` or `read` of the ids in the order of a log, or of a copy that follows it.
+//! Checks that a log has every request at most once, and every acknowledged one exactly once. The operations are
+//! `request` of an id, where ok means acknowledged, and `seen` or `read`, which return the ids in the order of the log
+//! or of a replica.
 //!
-//! The copy is the key of the operation, in a field of its own or as the first of a pair `[copy ids]`. A request may be
-//! sent again under its id. Findings: an id *twice* in one answer; one that is *unexpected*, since nobody had sent it yet
-//! or all who did were refused; one that is *missing* from a final read though it was acknowledged before; and ids that
-//! were *reordered*: two answers, of one copy or of two, have them in orders that do not go together. A set has no order,
-//! and its answers are only judged for the rest.
+//! The replica is the operation's key, in its own field or as the first element of a pair `[copy ids]`. A request may
+//! be retried under its id. The findings are: an id *twice* in one read; an *unexpected* id, which had not been sent
+//! yet or whose attempts all failed; an id *missing* from a final read although it was acknowledged before; and
+//! *reordered* ids, whose orders in the reads are incompatible. A set has no order, so only the other checks apply to
+//! it.
 //!
-//! A copy may lag behind until the end. Its last read is a final one when it began after the last acknowledgement; where
-//! no copy was read that late, the very last read is taken, and what was acknowledged after it began is not judged.
+//! A replica may lag until the end. Its last read is final if it began after the last acknowledgement. If no read is
+//! that late, the very last read is used, and requests acknowledged after it began are not checked.
 
 use super::CheckResult;
 use super::graph::{Edge, Graph, Paths};
@@ -22,14 +23,14 @@ const TWICE: &str = "twice";
 const UNEXPECTED: &str = "unexpected";
 const REORDERED: &str = "reordered";
 
-/// Ids are numbered by first appearance.
+/// The state of one request id. Ids are numbered in order of first appearance.
 #[derive(Default)]
 struct Request {
-    /// The first attempt that did not fail, by its invocation.
-    may_be_from: Option<u32>,
-    /// The first acknowledgement, with its place in time.
+    /// The invocation of the first attempt that did not fail.
+    first_invoked: Option<u32>,
+    /// The operation and event index of the first acknowledgement.
     acknowledged: Option<(u32, u32)>,
-    asked_for: bool,
+    was_requested: bool,
 }
 
 struct Read<'a> {
@@ -49,29 +50,29 @@ struct Log<'a> {
 
 pub fn exactly_once(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[MISSING, TWICE, UNEXPECTED, REORDERED]);
-    let log = Log::of(operations, &mut report)?;
+    let log = Log::parse(operations, &mut report)?;
     for read in &log.reads {
         log.find_impossible(read, operations, &mut report);
     }
     let finals = log.final_reads(operations);
-    let mut unjudged = 0;
+    let mut unchecked = 0;
     for read in &finals {
-        unjudged += log.find_missing(read, operations, &mut report);
+        unchecked += log.find_missing(read, operations, &mut report);
     }
     log.find_reordered(operations, &mut report);
     report.figure(
         "requests",
-        log.requests.iter().filter(|r| r.asked_for).count() as u64,
+        log.requests.iter().filter(|r| r.was_requested).count() as u64,
     );
     report.figure("reads", log.reads.len() as u64);
     report.figure("final_reads", finals.len() as u64);
-    report.figure("acknowledged_after_the_final_read", unjudged);
-    let open = log.reads.is_empty().then(|| "no log was read".to_string());
-    Ok(report.result_unless(open))
+    report.figure("acknowledged_after_the_final_read", unchecked);
+    let unknown_reason = log.reads.is_empty().then(|| "no log was read".to_string());
+    Ok(report.result_unless(unknown_reason))
 }
 
 impl<'a> Log<'a> {
-    fn of(operations: &'a Operations, report: &mut Report) -> Result<Log<'a>, InputError> {
+    fn parse(operations: &'a Operations, report: &mut Report) -> Result<Log<'a>, InputError> {
         let mut log = Log::default();
         for (index, operation) in operations.all.iter().enumerate() {
             match operations.name(operation) {
@@ -107,11 +108,11 @@ impl<'a> Log<'a> {
     fn on_request(&mut self, index: u32, id: &'a Value, operation: &Operation) {
         let number = self.number(id) as usize;
         let request = &mut self.requests[number];
-        request.asked_for = true;
+        request.was_requested = true;
         if operation.outcome == Outcome::Failed {
             return;
         }
-        request.may_be_from.get_or_insert(operation.invoked);
+        request.first_invoked.get_or_insert(operation.invoked);
         let ended = operation.ended;
         if ended != NEVER && request.acknowledged.is_none_or(|(_, at)| ended < at) {
             request.acknowledged = Some((index, ended));
@@ -122,7 +123,7 @@ impl<'a> Log<'a> {
         let answered = &operation.answered;
         let (copy, ids) = match (&operation.key, answered.pair()) {
             (Some(key), _) => (Some(key), answered),
-            // Not a list of two ids: the second is a list, and the first is none.
+            // This is a `[copy ids]` pair and not a list of two ids, because only the second element is a list.
             (None, Some((copy, ids))) if ids.elements().is_some() && copy.elements().is_none() => {
                 (Some(copy), ids)
             }
@@ -140,30 +141,30 @@ impl<'a> Log<'a> {
         Ok(())
     }
 
-    /// What no log may show, whatever others show.
+    /// Reports duplicate and unexpected ids within one read.
     fn find_impossible(&self, read: &Read, operations: &Operations, report: &mut Report) {
         let operation = &operations.all[read.index as usize];
-        let mut before = FxHashSet::default();
+        let mut seen = FxHashSet::default();
         for number in &read.ids {
             let id = self.ids[*number as usize];
-            if !before.insert(*number) {
+            if !seen.insert(*number) {
                 report.found(TWICE, &[read.index], || {
-                    format!("{} shows {id} more than once", described(read, operation))
+                    format!("{} shows {id} more than once", describe(read, operation))
                 });
                 continue;
             }
             let request = &self.requests[*number as usize];
             if request
-                .may_be_from
+                .first_invoked
                 .is_none_or(|from| operation.ended < from)
             {
-                let why = match (request.may_be_from, request.asked_for) {
+                let why = match (request.first_invoked, request.was_requested) {
                     (Some(_), _) => "was requested only later",
                     (None, true) => "was refused",
                     (None, false) => "was never requested",
                 };
                 report.found(UNEXPECTED, &[read.index], || {
-                    format!("{} shows {id}, which {why}", described(read, operation))
+                    format!("{} shows {id}, which {why}", describe(read, operation))
                 });
             }
         }
@@ -188,10 +189,10 @@ impl<'a> Log<'a> {
         finals
     }
 
-    /// Gives how many requests were acknowledged too late to be judged by this read.
+    /// Reports missing requests. Returns how many were acknowledged too late for this read to cover them.
     fn find_missing(&self, read: &Read, operations: &Operations, report: &mut Report) -> u64 {
         let operation = &operations.all[read.index as usize];
-        let there: FxHashSet<u32> = read.ids.iter().copied().collect();
+        let present: FxHashSet<u32> = read.ids.iter().copied().collect();
         let mut too_late = 0;
         for (number, request) in self.requests.iter().enumerate() {
             let Some((by, at)) = request.acknowledged else {
@@ -199,13 +200,13 @@ impl<'a> Log<'a> {
             };
             if at > operation.invoked {
                 too_late += 1;
-            } else if !there.contains(&(number as u32)) {
+            } else if !present.contains(&(number as u32)) {
                 report.found(MISSING, &[by, read.index], || {
                     format!(
                         "{} was acknowledged in line {} and is missing from {}",
                         self.ids[number],
                         operations.all[by as usize].end_line,
-                        described(read, operation)
+                        describe(read, operation)
                     )
                 });
             }
@@ -213,29 +214,29 @@ impl<'a> Log<'a> {
         too_late
     }
 
-    /// The orders of all answers go together when no ids are before each other. That is looked for over all answers at
-    /// once: three can contradict each other of which any two do not.
+    /// Reports cycles in the order of ids. All reads are checked together, because three reads can be incompatible
+    /// although any two are compatible.
     fn find_reordered(&self, operations: &Operations, report: &mut Report) {
         let mut edges = Vec::new();
         let mut known: FxHashSet<(u32, u32)> = FxHashSet::default();
-        let mut shown_in = vec![0_u32; self.ids.len()];
-        for (place, read) in self.reads.iter().enumerate().filter(|(_, r)| r.in_order) {
-            let mut before = None;
+        let mut last_read = vec![0_u32; self.ids.len()];
+        for (index, read) in self.reads.iter().enumerate().filter(|(_, r)| r.in_order) {
+            let mut previous = None;
             for number in &read.ids {
-                // An id that is there twice has the place of the first.
-                if std::mem::replace(&mut shown_in[*number as usize], place as u32 + 1)
-                    == place as u32 + 1
+                // A duplicate id keeps the position of its first occurrence.
+                if std::mem::replace(&mut last_read[*number as usize], index as u32 + 1)
+                    == index as u32 + 1
                 {
                     continue;
                 }
-                if let Some(from) = before.replace(*number)
+                if let Some(from) = previous.replace(*number)
                     && known.insert((from, *number))
                 {
                     edges.push(Edge {
                         from,
                         to: *number,
                         kind: 1,
-                        about: place as u32,
+                        about: index as u32,
                     });
                 }
             }
@@ -245,16 +246,18 @@ impl<'a> Log<'a> {
             let mut reads: Vec<u32> = cycle.iter().map(|edge| edge.about).collect();
             reads.sort_unstable();
             reads.dedup();
-            let shown: Vec<u32> = reads
+            let involved: Vec<u32> = reads
                 .iter()
                 .map(|r| self.reads[*r as usize].index)
                 .collect();
-            report.found(REORDERED, &shown, || self.told(&cycle, operations));
+            report.found(REORDERED, &involved, || {
+                self.describe_cycle(&cycle, operations)
+            });
         }
     }
 
-    /// A chain of neighbours in one answer is told by its ends.
-    fn told(&self, cycle: &[Edge], operations: &Operations) -> String {
+    /// Describes a cycle. Consecutive edges from one read are merged.
+    fn describe_cycle(&self, cycle: &[Edge], operations: &Operations) -> String {
         let mut parts: Vec<Edge> = Vec::new();
         for edge in cycle {
             match parts.last_mut() {
@@ -266,13 +269,13 @@ impl<'a> Log<'a> {
             let read = &self.reads[part.about as usize];
             let (from, to) = (self.ids[part.from as usize], self.ids[part.to as usize]);
             let operation = &operations.all[read.index as usize];
-            format!("{} shows {from} before {to}", described(read, operation))
+            format!("{} shows {from} before {to}", describe(read, operation))
         });
         parts.collect::<Vec<_>>().join("; ")
     }
 }
 
-fn described(read: &Read, operation: &Operation) -> String {
+fn describe(read: &Read, operation: &Operation) -> String {
     match read.copy {
         Some(copy) => format!("the read of {copy} in line {}", operation.end_line),
         None => format!("the read of line {}", operation.end_line),
@@ -306,14 +309,14 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_requests_are_there_once_and_open_ones_may_be() {
+    fn acknowledged_requests_appear_once_and_unknown_ones_may_appear() {
         assert_eq!(then_seen(&["[1]", "[1 4]"]), [""; 0]);
         assert_eq!(then_seen(&["[1]", "[1 2 4]"]), [""; 0]);
         assert_eq!(then_seen(&["[:a [1 2 4]]", "[:b [1 2 4]]"]), [""; 0]);
     }
 
     #[test]
-    fn what_is_missing_at_the_end_is_found() {
+    fn a_request_missing_from_a_final_read_is_found() {
         assert_eq!(then_seen(&["[1 4]", "[4]"]), ["missing"]);
         // Each copy has a final read.
         let copies = ["[:a [1]]", "[:a [1 4]]", "[:b [1]]"];
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_twice_or_from_nowhere_are_found() {
+    fn duplicate_and_unexpected_requests_are_found() {
         assert_eq!(then_seen(&["[1 4 1]"]), ["twice"]);
         let nowhere = then_seen(&["[1 4 3 9]"]);
         assert_eq!(nowhere, ["unexpected", "unexpected"]);
@@ -338,7 +341,7 @@ mod tests {
     fn answers_must_agree_on_one_order() {
         assert_eq!(then_seen(&["[:a [1 2 4]]", "[:b [4 1]]"]), ["reordered"]);
         assert_eq!(then_seen(&["[:a [1 4]]", "[:b #{4 1}]"]), [""; 0]);
-        // Any two of these go together.
+        // Any two of these reads are compatible.
         let three = history(
             "{:process 0 :type :invoke :f :request :value 1}
              {:process 1 :type :invoke :f :request :value 2}
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_acknowledged_after_the_last_read_began_is_not_judged() {
+    fn a_request_acknowledged_after_the_last_read_began_is_not_checked() {
         let text = "0 invoke read nil
                     1 invoke request 1
                     1 ok request 1
@@ -386,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_log_is_refused_with_its_line() {
+    fn malformed_input_is_rejected_with_its_line() {
         let line = |text| exactly_once(&operations_of(text)).unwrap_err().line;
         assert_eq!(line("0 invoke request nil\n0 ok request nil"), 1);
         assert_eq!(line("0 invoke read nil\n0 ok read 1"), 2);

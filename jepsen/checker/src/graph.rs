@@ -1,7 +1,7 @@
-//! Directed graphs of what must be before what: their strongly connected components, and short cycles in them.
+//! Directed dependency graphs, with strongly connected components and searches for short cycles.
 //!
-//! Nothing here recurses: a chain may be as long as a history. An edge has a kind, one bit, and every question is asked
-//! about the edges whose kinds are in a mask. Source of the components: Tarjan, "Depth-first search and linear graph
+//! Nothing here recurses, because a path can be as long as the history. An edge's kind is one bit, and every query
+//! takes a mask of the kinds to follow. Source of the components: Tarjan, "Depth-first search and linear graph
 //! algorithms" (SIAM J. Comput. 1972).
 
 use std::collections::VecDeque;
@@ -13,26 +13,26 @@ pub(super) type Mask = u8;
 pub(super) struct Edge {
     pub from: u32,
     pub to: u32,
-    /// One bit.
+    /// Exactly one bit.
     pub kind: Mask,
-    /// What the edge is about (a key, say): the graph only carries it.
+    /// A label for the caller, such as a key. The graph does not interpret it.
     pub about: u32,
 }
 
-/// The edges, by the node that they leave; those of one node by kind, so that a search prefers lower bits.
+/// The edges, sorted by source node and then by kind, so that a search prefers lower bits.
 #[derive(Debug)]
 pub(super) struct Graph {
-    /// For each node its first edge; one more at the end.
+    /// The offset of each node's first edge, plus a final end offset.
     starts: Vec<u32>,
     edges: Vec<Edge>,
 }
 
 impl Graph {
-    /// Edges from a node to itself say nothing about an order and are left out.
+    /// Builds a graph. Self-loops say nothing about an order, and are dropped.
     pub fn new(nodes: usize, edges: &[Edge]) -> Graph {
         let mut starts = vec![0_u32; nodes + 1];
-        let between = || edges.iter().filter(|edge| edge.from != edge.to);
-        for edge in between() {
+        let non_loops = || edges.iter().filter(|edge| edge.from != edge.to);
+        for edge in non_loops() {
             starts[edge.from as usize + 1] += 1;
         }
         for node in 0..nodes {
@@ -48,10 +48,10 @@ impl Graph {
             };
             starts[nodes] as usize
         ];
-        for edge in between() {
-            let place = &mut next[edge.from as usize];
-            sorted[*place as usize] = *edge;
-            *place += 1;
+        for edge in non_loops() {
+            let slot = &mut next[edge.from as usize];
+            sorted[*slot as usize] = *edge;
+            *slot += 1;
         }
         for node in 0..nodes {
             let own = starts[node] as usize..starts[node + 1] as usize;
@@ -76,25 +76,26 @@ impl Graph {
         &self.edges[self.starts[node] as usize..self.starts[node + 1] as usize]
     }
 
-    /// The graph of some nodes, numbered by their places in `nodes`. `place` is room for a number per node of this graph;
-    /// what it holds for other nodes must be no place in `nodes`, or `of` tells them apart.
-    pub fn part(&self, nodes: &[u32], of: &Components, place: &mut [u32]) -> Graph {
+    /// Returns the subgraph of one component of `sccs`, with its nodes renumbered by their index in `nodes`. `index_of`
+    /// is scratch space with one entry per node of this graph. Its stale entries are not read, because edges to other
+    /// components are skipped.
+    pub fn subgraph(&self, nodes: &[u32], sccs: &Components, index_of: &mut [u32]) -> Graph {
         for (number, node) in nodes.iter().enumerate() {
-            place[*node as usize] = number as u32;
+            index_of[*node as usize] = number as u32;
         }
         let mut edges = Vec::new();
         for node in nodes {
-            let same = |edge: &&Edge| of.number[edge.to as usize] == of.number[*node as usize];
+            let same = |edge: &&Edge| sccs.number[edge.to as usize] == sccs.number[*node as usize];
             edges.extend(self.out(*node).iter().filter(same).map(|edge| Edge {
-                from: place[edge.from as usize],
-                to: place[edge.to as usize],
+                from: index_of[edge.from as usize],
+                to: index_of[edge.to as usize],
                 ..*edge
             }));
         }
         Graph::new(nodes.len(), &edges)
     }
 
-    /// Which nodes reach each other over edges of the mask.
+    /// Computes the strongly connected components over the edges in the mask.
     pub fn components(&self, mask: Mask) -> Components {
         const UNSEEN: u32 = u32::MAX;
         let nodes = self.nodes();
@@ -102,12 +103,12 @@ impl Graph {
             number: vec![UNSEEN; nodes],
             count: 0,
         };
-        // When a node was first seen, and the earliest node on the stack that is known to be reached from it.
+        // Tarjan's index and lowlink of each node.
         let mut seen_at = vec![UNSEEN; nodes];
-        let mut earliest = vec![0_u32; nodes];
+        let mut lowlink = vec![0_u32; nodes];
         let mut seen = 0;
         let mut stack: Vec<u32> = Vec::new();
-        // Nodes whose edges are being followed, with the next edge of each.
+        // The depth-first search's stack: each node with its next edge.
         let mut path: Vec<(u32, u32)> = Vec::new();
         for root in 0..nodes as u32 {
             if seen_at[root as usize] != UNSEEN {
@@ -117,7 +118,7 @@ impl Graph {
             while let Some((node, next)) = path.last_mut() {
                 let at = *node as usize;
                 if seen_at[at] == UNSEEN {
-                    (seen_at[at], earliest[at]) = (seen, seen);
+                    (seen_at[at], lowlink[at]) = (seen, seen);
                     seen += 1;
                     stack.push(*node);
                 }
@@ -131,16 +132,16 @@ impl Graph {
                     if seen_at[to] == UNSEEN {
                         path.push((edge.to, self.starts[to]));
                     } else {
-                        earliest[at] = earliest[at].min(seen_at[to]);
+                        lowlink[at] = lowlink[at].min(seen_at[to]);
                     }
                     continue;
                 }
                 path.pop();
-                if let Some((before, _)) = path.last() {
-                    let before = *before as usize;
-                    earliest[before] = earliest[before].min(earliest[at]);
+                if let Some((parent, _)) = path.last() {
+                    let parent = *parent as usize;
+                    lowlink[parent] = lowlink[parent].min(lowlink[at]);
                 }
-                if earliest[at] == seen_at[at] {
+                if lowlink[at] == seen_at[at] {
                     while let Some(member) = stack.pop() {
                         components.number[member as usize] = components.count;
                         if member as usize == at {
@@ -155,65 +156,66 @@ impl Graph {
     }
 }
 
-/// Sets of nodes that reach each other.
+/// The strongly connected components of a graph.
 #[derive(Debug)]
 pub(super) struct Components {
-    /// Of each node. An edge leads to its own number or to a lower one.
+    /// The component of each node. An edge never leads to a higher number.
     pub number: Vec<u32>,
     pub count: u32,
 }
 
 impl Components {
-    /// Those of more than one node, each with its nodes in order.
+    /// Returns the components with more than one node, each with its nodes in ascending order.
     pub fn cyclic(&self) -> Vec<Vec<u32>> {
         let mut sizes = vec![0_u32; self.count as usize];
         for number in &self.number {
             sizes[*number as usize] += 1;
         }
-        let mut place = vec![u32::MAX; self.count as usize];
+        let mut index_of = vec![u32::MAX; self.count as usize];
         let mut sets: Vec<Vec<u32>> = Vec::new();
         for (node, number) in self.number.iter().enumerate() {
             let number = *number as usize;
             if sizes[number] < 2 {
                 continue;
             }
-            if place[number] == u32::MAX {
-                place[number] = sets.len() as u32;
+            if index_of[number] == u32::MAX {
+                index_of[number] = sets.len() as u32;
                 sets.push(Vec::with_capacity(sizes[number] as usize));
             }
-            sets[place[number] as usize].push(node as u32);
+            sets[index_of[number] as usize].push(node as u32);
         }
         sets
     }
 
+    /// Returns whether both ends of the edge are in the same component.
     pub fn together(&self, edge: &Edge) -> bool {
         self.number[edge.from as usize] == self.number[edge.to as usize]
     }
 }
 
-/// Looks for shortest paths; keeps its room from one search to the next.
+/// A shortest-path search that reuses its buffers.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
-    /// The search in which a node was last reached, its distance in that, and the edge that led to it.
+    /// For each node, the search that last reached it, its distance, and the edge that led to it.
     reached: Vec<(u32, u32, Option<Edge>)>,
     search: u32,
     queue: VecDeque<(u32, u32)>,
 }
 
-/// What a search for a path is limited to.
+/// The limits of a path search.
 pub(super) struct Limits<'a> {
     pub mask: Mask,
-    /// Nodes that it may go through.
+    /// Selects the nodes that the path may use.
     pub within: &'a dyn Fn(u32) -> bool,
-    /// Whether a node counts towards the length: nodes that only join edges do not.
+    /// Selects the nodes that count towards the length. Auxiliary nodes do not.
     pub counts: &'a dyn Fn(u32) -> bool,
-    /// Paths that are longer are of no interest.
+    /// Longer paths are ignored.
     pub length_max: u32,
 }
 
 impl Paths {
-    /// The edges of a shortest path; none when there is no path within the limits, or when `budget` is used up. That is
-    /// how many edges may be looked at.
+    /// Returns the edges of a shortest path. Returns `None` if there is none within the limits, or if `budget`, the
+    /// number of edges that may be visited, runs out.
     pub fn shortest(
         &mut self,
         graph: &Graph,
@@ -231,7 +233,7 @@ impl Paths {
             if node == to {
                 return Some(self.path(to));
             }
-            // It was reached on a shorter way after it had been put into the queue.
+            // The node was reached by a shorter route after this entry was queued.
             if self.reached[node as usize].1 < length {
                 continue;
             }
@@ -247,7 +249,7 @@ impl Paths {
                     continue;
                 }
                 self.reached[edge.to as usize] = (self.search, length, Some(*edge));
-                // What does not count is as near as the node before: first in, first out would take it too late.
+                // A node that does not count has its predecessor's distance, so it goes to the front (0-1 BFS).
                 match counts {
                     true => self.queue.push_back((edge.to, length)),
                     false => self.queue.push_front((edge.to, length)),
@@ -271,14 +273,14 @@ impl Paths {
         path
     }
 
-    /// A short cycle over edges of the mask within each component: where nodes of a component reach each other.
+    /// Returns one short cycle over the edges in the mask for each strongly connected component.
     pub fn cycles(&mut self, graph: &Graph, mask: Mask) -> Vec<Vec<Edge>> {
         let components = graph.components(mask);
         let mut cycles = Vec::new();
         for nodes in components.cyclic() {
             let number = components.number[nodes[0] as usize];
             let mut best: Option<Vec<Edge>> = None;
-            // A few places to begin suffice for a cycle that is easy to read, and one for there being one.
+            // One start node suffices to find a cycle, and a few suffice to find a readable one.
             for start in nodes.iter().take(STARTS_MAX) {
                 let first = graph.out(*start).iter();
                 for edge in first.filter(|e| e.kind & mask != 0 && components.together(e)) {
@@ -307,6 +309,7 @@ impl Paths {
     }
 }
 
+/// The maximum number of start nodes tried in each component.
 const STARTS_MAX: usize = 32;
 
 #[cfg(test)]
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_cycle_is_told() {
+    fn the_shortest_cycle_is_returned() {
         let edges = [(0, 1, 1), (1, 2, 1), (2, 0, 1), (1, 3, 1), (3, 1, 2)];
         let graph = graph(4, &edges);
         let cycles = Paths::default().cycles(&graph, 3);
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_do_not_count_are_no_detour() {
+    fn uncounted_nodes_do_not_lengthen_a_path() {
         let graph = graph(
             6,
             &[

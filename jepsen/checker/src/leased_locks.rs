@@ -1,13 +1,14 @@
-//! Locks by key that end with a lease: nobody loses one early, and none has two holders.
+//! Checks locks with leases, one per key: no holder loses a lock early, and no lock has two holders.
 //!
-//! | function | asked | answered |
+//! | function | argument | result |
 //! |---|---|---|
-//! | `acquire` | | `[holder token ms]`: a number that no other holder has, a fencing token, and the lease's time |
-//! | `renew`, `release` | the holder | whether it still had its lease |
+//! | `acquire` | | `[holder token ms]`: a unique holder id, a fencing token, and the lease's duration |
+//! | `renew`, `release` | the holder | whether the holder still had its lease |
 //! | `read` | | the holder, or nil |
 //!
-//! A lease lives at least its time from when its grant, or its last acknowledged renewal, was *asked for*. That is judged by the times of
-//! the history, so they have to be of one clock that runs as fast as the servers'. How late a lease ends is not judged.
+//! A lease lasts at least its duration from the *invocation* of its grant or of its last acknowledged renewal. The
+//! check uses the history's times, so they must come from one clock that runs as fast as the servers' clocks. How late
+//! a lease ends is not checked.
 
 use super::CheckResult;
 use super::models::unknown_function;
@@ -20,22 +21,22 @@ const ENDED_EARLY: &str = "ended-early";
 const CAME_BACK: &str = "came-back";
 const TOKEN: &str = "token-not-rising";
 
-/// An operation, and what it says.
+/// An operation with its parsed meaning and its times.
 #[derive(Clone, Copy)]
 struct Step<'a> {
     number: u32,
     operation: &'a Operation,
-    says: Says,
+    observed: Observation,
     began_ns: i64,
     ended_ns: i64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Says {
+enum Observation {
     Acquired(Grant),
     Read(Option<i64>),
     Renewed(i64),
-    /// The lease is over, though its lock may be seen a little longer.
+    /// The lease has ended, although the lock may remain visible a little longer.
     NotRenewed(i64),
     Released(i64),
     NotReleased(i64),
@@ -46,7 +47,7 @@ enum Says {
 struct Grant {
     holder: i64,
     token: i64,
-    lives_ns: i64,
+    ttl_ns: i64,
 }
 
 pub fn leased_locks(operations: &Operations) -> Result<CheckResult, InputError> {
@@ -60,28 +61,29 @@ pub fn leased_locks(operations: &Operations) -> Result<CheckResult, InputError> 
     }
     let (mut holders, mut expired) = (0, 0);
     for steps in locks.values() {
-        let mut named: BTreeMap<i64, Vec<Step>> = BTreeMap::new();
+        let mut by_holder: BTreeMap<i64, Vec<Step>> = BTreeMap::new();
         for step in steps {
-            if let Some(holder) = step.says.holder() {
-                named.entry(holder).or_default().push(*step);
+            if let Some(holder) = step.observed.holder() {
+                by_holder.entry(holder).or_default().push(*step);
             }
         }
         let mut acquired: Vec<(Grant, Step)> = steps.iter().filter_map(Step::grant).collect();
         for (grant, step) in &acquired {
-            let own = &named[&grant.holder];
+            let own = &by_holder[&grant.holder];
             holders += 1;
-            expired += u64::from(judge_holder(*grant, step, steps, own, &mut report));
+            expired += u64::from(check_holder(*grant, step, steps, own, &mut report));
         }
         acquired.sort_by_key(|(grant, _)| grant.token);
-        judge_tokens(&acquired, &mut report);
+        check_tokens(&acquired, &mut report);
     }
     report.figure("holders", holders);
     report.figure("expired", expired);
     Ok(report.result_unless((holders == 0).then(|| "nobody got a lock".to_string())))
 }
 
-/// `steps`: of its lock; `own`: those that name it. Tells whether it was seen to lose the lock without a release.
-fn judge_holder(
+/// Checks one holder. `steps` are those of its lock, and `own` those that name the holder. Returns whether the holder
+/// was seen to lose the lock without releasing it.
+fn check_holder(
     grant: Grant,
     acquired: &Step,
     steps: &[Step],
@@ -89,22 +91,26 @@ fn judge_holder(
     report: &mut Report,
 ) -> bool {
     let holder = grant.holder;
-    let all = |wanted: &[Says]| -> Vec<&Step> {
-        let found = own.iter().filter(|step| wanted.contains(&step.says));
+    let steps_of = |kinds: &[Observation]| -> Vec<&Step> {
+        let found = own.iter().filter(|step| kinds.contains(&step.observed));
         found.collect()
     };
-    let renewed = all(&[acquired.says, Says::Renewed(holder)]);
+    let renewed = steps_of(&[acquired.observed, Observation::Renewed(holder)]);
     let renewed = renewed.last().copied().unwrap_or(acquired);
-    let released = all(&[Says::Released(holder), Says::PerhapsReleased(holder)]);
+    let released = steps_of(&[
+        Observation::Released(holder),
+        Observation::PerhapsReleased(holder),
+    ]);
     let released_ns = released.first().map_or(i64::MAX, |step| step.began_ns);
-    let safe_ns = released_ns.min(renewed.began_ns.saturating_add(grant.lives_ns));
+    // The holder must keep the lock until it starts a release or its lease can have expired.
+    let safe_ns = released_ns.min(renewed.began_ns.saturating_add(grant.ttl_ns));
 
-    let gone = first_without(holder, acquired, steps);
-    let refused = all(&[Says::NotRenewed(holder)]);
+    let gone = first_loss(holder, acquired, steps);
+    let refused = steps_of(&[Observation::NotRenewed(holder)]);
     let mut ends = gone.into_iter().chain(refused);
     if let Some(end) = ends.find(|end| end.ended_ns < safe_ns) {
-        let name = match end.says {
-            Says::Acquired(_) => TWO_HOLDERS,
+        let name = match end.observed {
+            Observation::Acquired(_) => TWO_HOLDERS,
             _ => ENDED_EARLY,
         };
         report.found(name, &[acquired.number, renewed.number, end.number], || {
@@ -116,11 +122,11 @@ fn judge_holder(
         return false;
     };
     let seen = [
-        Says::Read(Some(holder)),
-        Says::Renewed(holder),
-        Says::Released(holder),
+        Observation::Read(Some(holder)),
+        Observation::Renewed(holder),
+        Observation::Released(holder),
     ];
-    let mut seen = all(&seen).into_iter();
+    let mut seen = steps_of(&seen).into_iter();
     if let Some(back) = seen.find(|step| step.operation.invoked > gone.operation.ended) {
         report.found(
             CAME_BACK,
@@ -136,8 +142,9 @@ fn judge_holder(
     released.is_empty()
 }
 
-/// Of the steps that began after the holder got the lock, and show that it has it no more, the one that ended first.
-fn first_without<'a>(holder: i64, acquired: &Step, steps: &'a [Step]) -> Option<&'a Step<'a>> {
+/// Returns the first step to complete among those that began after the acquisition and show that the holder has lost
+/// the lock.
+fn first_loss<'a>(holder: i64, acquired: &Step, steps: &'a [Step]) -> Option<&'a Step<'a>> {
     let after = steps.partition_point(|step| step.operation.invoked < acquired.operation.ended);
     let mut first: Option<&Step> = None;
     for step in &steps[after..] {
@@ -145,21 +152,25 @@ fn first_without<'a>(holder: i64, acquired: &Step, steps: &'a [Step]) -> Option<
         if step.operation.invoked > ended {
             break;
         }
-        let is_without = match step.says {
-            Says::Acquired(_) => true,
-            Says::Read(seen) => seen != Some(holder),
-            Says::Released(who) | Says::NotReleased(who) => who == holder,
-            Says::Renewed(_) | Says::NotRenewed(_) | Says::PerhapsReleased(_) => false,
+        let shows_loss = match step.observed {
+            Observation::Acquired(_) => true,
+            Observation::Read(seen) => seen != Some(holder),
+            Observation::Released(releaser) | Observation::NotReleased(releaser) => {
+                releaser == holder
+            }
+            Observation::Renewed(_)
+            | Observation::NotRenewed(_)
+            | Observation::PerhapsReleased(_) => false,
         };
-        if is_without && step.operation.ended < ended {
+        if shows_loss && step.operation.ended < ended {
             first = Some(step);
         }
     }
     first
 }
 
-/// `acquired`: by token.
-fn judge_tokens(acquired: &[(Grant, Step)], report: &mut Report) {
+/// Checks that fencing tokens increase. `acquired` must be sorted by token.
+fn check_tokens(acquired: &[(Grant, Step)], report: &mut Report) {
     for ((low, one), (high, other)) in acquired.iter().zip(acquired.iter().skip(1)) {
         if low.token == high.token || other.operation.ended < one.operation.invoked {
             report.found(TOKEN, &[other.number, one.number], || {
@@ -173,42 +184,42 @@ fn judge_tokens(acquired: &[(Grant, Step)], report: &mut Report) {
     }
 }
 
-/// `None`: it says nothing.
+/// Parses an operation. Returns `None` if it gives no information.
 fn step<'a>(
     number: u32,
     name: &str,
     operation: &'a Operation,
 ) -> Result<Option<Step<'a>>, InputError> {
-    let wrong = |what: &str| InputError::at(operation.end_line.max(operation.line), what);
+    let invalid = |what: &str| InputError::at(operation.end_line.max(operation.line), what);
     let holder = || {
         operation
             .asked
             .as_int()
-            .ok_or_else(|| wrong("no holder is named"))
+            .ok_or_else(|| invalid("no holder is named"))
     };
-    let says = match (name, operation.outcome, &operation.answered) {
-        ("release", Outcome::Unknown, _) => Says::PerhapsReleased(holder()?),
+    let observed = match (name, operation.outcome, &operation.answered) {
+        ("release", Outcome::Unknown, _) => Observation::PerhapsReleased(holder()?),
         ("acquire" | "read" | "renew" | "release", Outcome::Failed | Outcome::Unknown, _) => {
             return Ok(None);
         }
         ("acquire", _, answer) => match answer.elements() {
             Some([Value::Int(holder), Value::Int(token), Value::Int(ms)]) => {
-                Says::Acquired(Grant {
+                Observation::Acquired(Grant {
                     holder: *holder,
                     token: *token,
-                    lives_ns: ms.saturating_mul(1_000_000),
+                    ttl_ns: ms.saturating_mul(1_000_000),
                 })
             }
-            _ => return Err(wrong("an acquire is answered with [holder token ms]")),
+            _ => return Err(invalid("an acquire is answered with [holder token ms]")),
         },
-        ("read", _, Value::Nil) => Says::Read(None),
-        ("read", _, Value::Int(holder)) => Says::Read(Some(*holder)),
-        ("read", ..) => return Err(wrong("a read is answered with a holder, or nil")),
-        ("renew", _, Value::Bool(true)) => Says::Renewed(holder()?),
-        ("renew", _, Value::Bool(false)) => Says::NotRenewed(holder()?),
-        ("release", _, Value::Bool(true)) => Says::Released(holder()?),
-        ("release", _, Value::Bool(false)) => Says::NotReleased(holder()?),
-        ("renew" | "release", ..) => return Err(wrong("the answer is neither true nor false")),
+        ("read", _, Value::Nil) => Observation::Read(None),
+        ("read", _, Value::Int(holder)) => Observation::Read(Some(*holder)),
+        ("read", ..) => return Err(invalid("a read is answered with a holder, or nil")),
+        ("renew", _, Value::Bool(true)) => Observation::Renewed(holder()?),
+        ("renew", _, Value::Bool(false)) => Observation::NotRenewed(holder()?),
+        ("release", _, Value::Bool(true)) => Observation::Released(holder()?),
+        ("release", _, Value::Bool(false)) => Observation::NotReleased(holder()?),
+        ("renew" | "release", ..) => return Err(invalid("the answer is neither true nor false")),
         _ => {
             return Err(unknown_function(
                 name,
@@ -222,11 +233,11 @@ fn step<'a>(
         _ => Some(i64::MAX),
     };
     let times = operation.time_ns.zip(ended_ns);
-    let (began_ns, ended_ns) = times.ok_or_else(|| wrong("leases are judged by times"))?;
+    let (began_ns, ended_ns) = times.ok_or_else(|| invalid("leases are judged by times"))?;
     Ok(Some(Step {
         number,
         operation,
-        says,
+        observed,
         began_ns,
         ended_ns,
     }))
@@ -234,23 +245,23 @@ fn step<'a>(
 
 impl<'a> Step<'a> {
     fn grant(&self) -> Option<(Grant, Step<'a>)> {
-        match self.says {
-            Says::Acquired(grant) => Some((grant, *self)),
+        match self.observed {
+            Observation::Acquired(grant) => Some((grant, *self)),
             _ => None,
         }
     }
 }
 
-impl Says {
+impl Observation {
     fn holder(self) -> Option<i64> {
         match self {
-            Says::Read(holder) => holder,
-            Says::Acquired(Grant { holder, .. })
-            | Says::Renewed(holder)
-            | Says::NotRenewed(holder)
-            | Says::Released(holder)
-            | Says::NotReleased(holder)
-            | Says::PerhapsReleased(holder) => Some(holder),
+            Observation::Read(holder) => holder,
+            Observation::Acquired(Grant { holder, .. })
+            | Observation::Renewed(holder)
+            | Observation::NotRenewed(holder)
+            | Observation::Released(holder)
+            | Observation::NotReleased(holder)
+            | Observation::PerhapsReleased(holder) => Some(holder),
         }
     }
 }
@@ -260,7 +271,8 @@ mod tests {
     use super::super::report::testing::{history, names, operations_of};
     use super::*;
 
-    /// Holder 7 asks at 0 ms for a lease of 1,000 ms. Then each line is `ms f asked type answered`, and takes 10 ms.
+    /// Holder 7 requests a lease of 1,000 ms at time 0. Each further line is `ms f argument type result`, and takes 10
+    /// ms.
     fn found(lines: &[&str]) -> Vec<&'static str> {
         let mut text = String::new();
         for (process, line) in ["0 acquire nil ok [7 5 1000]"]
@@ -302,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_a_lock_does_not_have_it_again_and_tokens_rise() {
+    fn a_lost_lock_does_not_come_back_and_tokens_increase() {
         let seen = "1200 read nil ok 7";
         assert_eq!(found(&["1100 renew 7 ok false", seen]), [""; 0]);
         assert_eq!(found(&["1100 read nil ok nil", seen]), [CAME_BACK]);

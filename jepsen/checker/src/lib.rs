@@ -1,6 +1,7 @@
-//! Histories and all that judges them: what clients saw, against a model, against each other and against what is there in the end.
+//! Histories and their checkers. The operations that clients observed are checked against a model, against each other,
+//! and against the final state.
 //!
-//! Nothing here knows the system in which a history was made.
+//! Nothing here depends on the system that produced a history.
 
 pub mod bank;
 pub mod cli;
@@ -36,34 +37,34 @@ pub use set_full::set_full;
 pub use unique_ids::unique_ids;
 pub use watches::watches;
 
-/// What a check came to.
+/// The result of a check.
 #[derive(Clone, Debug)]
 pub struct CheckResult {
     pub verdict: Verdict,
-    /// Operations that were judged.
+    /// The number of operations checked.
     pub operations: usize,
-    /// Of these, those whose outcome is unknown.
+    /// The number of checked operations whose outcome is unknown.
     pub unknown: usize,
-    /// What else there is to tell: (name, figure).
+    /// Further statistics, as (name, value).
     pub figures: Vec<(&'static str, u64)>,
 }
 
 #[derive(Clone, Debug)]
 pub enum Verdict {
     Holds,
-    /// At least one, the gravest first.
+    /// At least one finding, the most severe first.
     Violated(Vec<Finding>),
-    /// Why it cannot be told.
+    /// The reason why no verdict is possible.
     Unknown(String),
 }
 
-/// One thing that must not be.
+/// One anomaly in a history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Its name in the field: `lost`, `G1c`, …
+    /// The anomaly's standard name, such as `lost` or `G1c`.
     pub name: &'static str,
-    /// A sentence about this case.
+    /// A sentence that describes this instance.
     pub text: String,
-    /// The operations that show it, by their numbers in the history.
+    /// The indexes of the operations that show the anomaly.
     pub operations: Vec<u32>,
 }

@@ -1,4 +1,4 @@
-//! `understudy-check`: judges a history, of whatever system, as `understudy-jepsen check` does.
+//! `understudy-check` checks a history from any system, like `understudy-jepsen check`.
 
 use clap::Parser;
 use std::process::ExitCode;

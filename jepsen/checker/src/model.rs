@@ -1,71 +1,75 @@
-//! What a model tells the search: states as numbers, and what a call does to them.
+//! The interface between a model and the linearizability search: numbered states, and the effect of a call on them.
 
 pub type State = u32;
-/// Calls that ask and answer the same are of one class.
+/// Calls with the same argument and result share a class.
 pub type Class = u32;
 
 /// A call as the search sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Call {
-    /// Its place among all events.
+    /// The event index of the invocation.
     pub invoked: u32,
-    /// [`NEVER`](crate::history::NEVER): it may take effect at any time after its invocation, or never.
+    /// The event index of the completion. With [`NEVER`](crate::history::NEVER), the call may take effect at any time
+    /// after its invocation, or never.
     pub ended: u32,
     pub class: Class,
-    /// Which operation of the history it is.
+    /// The index of the call's operation in the history.
     pub operation: u32,
 }
 
 pub trait Model {
     fn start(&self) -> State;
 
-    /// The state after the call; `None`: it cannot have this answer in this state.
+    /// Returns the state after the call, or `None` if the call cannot have its result in this state.
     fn step(&mut self, state: State, class: Class) -> Option<State>;
 
-    /// It never changes the state.
+    /// Returns whether the call never changes the state.
     fn reads(&self, class: Class) -> bool;
 
-    /// Every call is legal in one state only ([`Model::needs`]) or in all, and leaves one state ([`Model::leaves`]) or the
-    /// one that it found. If what it leaves depends on what it finds, [`Model::transitions`] says how, and it needs and leaves
-    /// nothing for certain; elsewhere it leaves a state that nobody needs.
+    /// Returns whether the model's states are plain values, as in a register. Every call is then legal in one state
+    /// ([`Model::needs`]) or in all, and either writes one state ([`Model::leaves`]) or keeps the current one. If the
+    /// new state depends on the old one, [`Model::transitions`] lists the cases, and `needs` and `leaves` return
+    /// `None`. In any other state, such a call writes a state that no call needs.
     fn plain_values(&self) -> bool {
         false
     }
 
+    /// Returns the only state in which the call is legal, if there is just one.
     fn needs(&self, _class: Class) -> Option<State> {
         None
     }
 
+    /// Returns the state that the call writes, if it always writes the same one.
     fn leaves(&self, _class: Class) -> Option<State> {
         None
     }
 
-    /// (found, left)
+    /// Returns the call's transitions as (state before, state after).
     fn transitions(&self, _class: Class) -> &[(State, State)] {
         &[]
     }
 
-    /// The state after the call whatever it was before, if the call tells.
+    /// Returns the state after the call, if the call determines it regardless of the state before.
     fn left_for_certain(&mut self, class: Class) -> Option<State> {
         self.leaves(class).or(self.needs(class))
     }
 
-    /// [`Model::leads_to`] can tell something.
+    /// Returns whether the model implements [`Model::leads_to`].
     fn looks_ahead(&self) -> bool {
         false
     }
 
-    /// Whether a read may become legal after `state` without a call that [resets](Model::resets).
+    /// Returns whether the read can become legal after `state` without a call that [resets](Model::resets).
     fn leads_to(&mut self, _state: State, _read: Class) -> bool {
         true
     }
 
-    /// After it a read may be legal that [`Model::leads_to`] ruled out.
+    /// Returns whether the call can make a read legal that [`Model::leads_to`] ruled out.
     fn resets(&self, _class: Class) -> bool {
         false
     }
 
-    /// Bytes by which its tables grew since it was asked last.
+    /// Returns the bytes by which the model's tables have grown since the last call.
     fn grown(&mut self) -> usize {
         0
     }

@@ -1,5 +1,5 @@
-//! A test over all checkers but Elle, which has its own: a store that does one thing after the other is never blamed, whoever calls it when, and
-//! whatever the callers hear of it.
+//! A property test for the checkers other than Elle, which has its own: a store that executes operations one at a time
+//! never causes a finding, whatever the schedule and the observed outcomes.
 
 use super::{CheckResult, Verdict, bank::Rules};
 use super::{bank, convergence, counter_bounds, exactly_once, sessions, set_full, unique_ids};
@@ -9,10 +9,10 @@ use proptest::prelude::*;
 
 const PROCESSES: usize = 4;
 
-/// What a client asks for; `u8` is its choice among the things that it can ask for.
-type Act = fn(&mut Store, u8, i64) -> (&'static str, Value, Value);
+/// Executes one operation. The `u8` selects which one, and the `i64` is a unique value.
+type Workload = fn(&mut Store, u8, i64) -> (&'static str, Value, Value);
 
-/// Everything that the workloads use, each its own part.
+/// The state of all workloads, each of which uses its own fields.
 #[derive(Default)]
 struct Store {
     list: Vec<Value>,
@@ -21,7 +21,7 @@ struct Store {
     balances: [i64; 3],
 }
 
-/// One who reads, one who changes something; each gives the function, what was asked and what was answered.
+/// Reads or adds. Like the workloads below, it returns the function, the argument and the result.
 fn set(store: &mut Store, choice: u8, unique: i64) -> (&'static str, Value, Value) {
     if choice.is_multiple_of(2) {
         return ("read", Value::Nil, Value::set(store.list.clone()));
@@ -53,7 +53,7 @@ fn registers(
     store: &mut Store,
     choice: u8,
     unique: i64,
-    told: bool,
+    with_version: bool,
 ) -> (&'static str, Value, Value) {
     let key = usize::from(choice) % 2;
     let pair = |value| Value::List(vec![Value::Int(key as i64), value]);
@@ -62,7 +62,7 @@ fn registers(
         store.registers[key] = (Value::Int(unique), store.registers[key].1 + 1);
     }
     let (value, version) = store.registers[key].clone();
-    let answer = match (told, &value) {
+    let answer = match (with_version, &value) {
         (true, Value::Int(_)) => Value::List(vec![value, Value::Int(version)]),
         _ => value,
     };
@@ -88,8 +88,8 @@ fn transfers(store: &mut Store, choice: u8, _: i64) -> (&'static str, Value, Val
     let (from, to) = (usize::from(choice / 2) % 3, usize::from(choice / 8) % 3);
     store.balances[from] -= 1;
     store.balances[to] += 1;
-    let asked = [from as i64, to as i64, 1].map(Value::Int).to_vec();
-    ("transfer", Value::List(asked.clone()), Value::List(asked))
+    let input = [from as i64, to as i64, 1].map(Value::Int).to_vec();
+    ("transfer", Value::List(input.clone()), Value::List(input))
 }
 
 fn ids(store: &mut Store, _: u8, _: i64) -> (&'static str, Value, Value) {
@@ -103,14 +103,15 @@ fn copies(store: &mut Store, choice: u8, _: i64) -> (&'static str, Value, Value)
     ("final-read", copy.clone(), Value::List(vec![copy, content]))
 }
 
-/// What a process is at: it has begun to do what it wants, or done it with this answer.
+/// The stage of a process's operation: invoked, or executed with this result.
 enum Stage {
     Begun(u8, i64, &'static str),
     Done(&'static str, Value),
 }
 
-/// Every turn brings a process one stage further: it asks, the store acts, it hears. One choice in eight hears nothing.
-fn run(act: Act, turns: &[(usize, u8)]) -> Operations {
+/// Builds a history. Each entry of `schedule` advances one process by one stage: invoke, execute, complete. One
+/// completion in eight has an unknown outcome.
+fn run(act: Workload, schedule: &[(usize, u8)]) -> Operations {
     let mut store = Store::default();
     let mut stages: Vec<Option<Stage>> = (0..PROCESSES).map(|_| None).collect();
     let mut names: Vec<i64> = (0..PROCESSES as i64).collect();
@@ -127,29 +128,29 @@ fn run(act: Act, turns: &[(usize, u8)]) -> Operations {
             line,
         });
     };
-    for (unique, (turn, choice)) in turns.iter().enumerate() {
-        let process = names[*turn];
-        stages[*turn] = match stages[*turn].take() {
+    for (unique, (actor, choice)) in schedule.iter().enumerate() {
+        let process = names[*actor];
+        stages[*actor] = match stages[*actor].take() {
             None => {
-                // What is asked for does not depend on what is there.
-                let (f, asked, _) = act(&mut Store::default(), *choice, unique as i64);
-                push(process, Type::Invoke, f, asked);
+                // The argument does not depend on the store's state.
+                let (f, input, _) = act(&mut Store::default(), *choice, unique as i64);
+                push(process, Type::Invoke, f, input);
                 Some(Stage::Begun(*choice, unique as i64, f))
             }
-            Some(Stage::Begun(wanted, unique, f)) => match choice % 9 {
+            Some(Stage::Begun(chosen, unique, f)) => match choice % 9 {
                 0 => {
                     push(process, Type::Fail, f, Value::Nil);
                     None
                 }
                 _ => {
-                    let (f, _, answered) = act(&mut store, wanted, unique);
+                    let (f, _, answered) = act(&mut store, chosen, unique);
                     Some(Stage::Done(f, answered))
                 }
             },
             Some(Stage::Done(f, answered)) => {
                 if choice.is_multiple_of(8) {
                     push(process, Type::Info, f, Value::Nil);
-                    names[*turn] += PROCESSES as i64;
+                    names[*actor] += PROCESSES as i64;
                 } else {
                     push(process, Type::Ok, f, answered);
                 }
@@ -162,7 +163,7 @@ fn run(act: Act, turns: &[(usize, u8)]) -> Operations {
 
 fn found(checked: Result<CheckResult, InputError>) -> Option<String> {
     match checked.unwrap().verdict {
-        // There may have been nothing to judge.
+        // The verdict is unknown if there was nothing to check.
         Verdict::Holds | Verdict::Unknown(_) => None,
         Verdict::Violated(findings) => Some(format!("{findings:?}")),
     }
@@ -172,17 +173,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn a_store_that_does_one_thing_after_the_other_is_never_blamed(
-        turns in prop::collection::vec((0..PROCESSES, any::<u8>()), 0..300)
+    fn a_sequential_store_has_no_findings(
+        schedule in prop::collection::vec((0..PROCESSES, any::<u8>()), 0..300)
     ) {
         let rules = Rules { total: Some(0), negative_allowed: true };
-        prop_assert_eq!(found(set_full(&run(set, &turns), true)), None);
-        prop_assert_eq!(found(counter_bounds(&run(counter, &turns))), None);
-        prop_assert_eq!(found(exactly_once(&run(requests, &turns))), None);
-        prop_assert_eq!(found(sessions(&run(with_versions, &turns))), None);
-        prop_assert_eq!(found(sessions(&run(without_versions, &turns))), None);
-        prop_assert_eq!(found(bank(&run(transfers, &turns), rules)), None);
-        prop_assert_eq!(found(unique_ids(&run(ids, &turns))), None);
-        prop_assert_eq!(found(convergence(&run(copies, &turns))), None);
+        prop_assert_eq!(found(set_full(&run(set, &schedule), true)), None);
+        prop_assert_eq!(found(counter_bounds(&run(counter, &schedule))), None);
+        prop_assert_eq!(found(exactly_once(&run(requests, &schedule))), None);
+        prop_assert_eq!(found(sessions(&run(with_versions, &schedule))), None);
+        prop_assert_eq!(found(sessions(&run(without_versions, &schedule))), None);
+        prop_assert_eq!(found(bank(&run(transfers, &schedule), rules)), None);
+        prop_assert_eq!(found(unique_ids(&run(ids, &schedule))), None);
+        prop_assert_eq!(found(convergence(&run(copies, &schedule))), None);
     }
 }

@@ -1,19 +1,19 @@
-//! What a checker writes down while it goes through a history, and the result that this gives.
+//! Collects a checker's findings and statistics, and builds the result.
 //!
-//! A broken system gives as many findings as it has operations. The first of each name are kept with their text, all are
-//! counted.
+//! A broken system can have as many findings as operations. All are counted, but only the first few of each name are
+//! kept with their text.
 
 use super::{CheckResult, Finding, Verdict};
 use crate::history::{InputError, Operation, Outcome, Value};
 
-/// Findings of one name that are kept: enough to see a pattern, few enough to read.
+/// The number of findings kept per name: enough to see a pattern, and few enough to read.
 pub(super) const KEPT_MAX: usize = 20;
 
 #[derive(Debug)]
 pub(super) struct Report {
-    /// What a checker can find, the gravest first.
+    /// The names of the checker's possible findings, the most severe first.
     names: &'static [&'static str],
-    /// How many of each were found.
+    /// The number of findings of each name.
     counts: Vec<u64>,
     kept: Vec<Vec<Finding>>,
     operations: usize,
@@ -33,20 +33,20 @@ impl Report {
         }
     }
 
-    /// The operation takes part in the judgement.
+    /// Counts an operation as checked.
     pub fn count(&mut self, operation: &Operation) {
         self.operations += 1;
         self.unknown += usize::from(operation.outcome == Outcome::Unknown);
     }
 
-    /// `text` is only made for a finding that is kept.
+    /// Records a finding. `text` is called only if the finding is kept.
     pub fn found(&mut self, name: &str, operations: &[u32], text: impl FnOnce() -> String) {
-        let place = self.names.iter().position(|known| *known == name);
-        let place = place.expect("a checker lists what it can find");
-        self.counts[place] += 1;
-        if self.kept[place].len() < KEPT_MAX {
-            self.kept[place].push(Finding {
-                name: self.names[place],
+        let index = self.names.iter().position(|known| *known == name);
+        let index = index.expect("a checker lists what it can find");
+        self.counts[index] += 1;
+        if self.kept[index].len() < KEPT_MAX {
+            self.kept[index].push(Finding {
+                name: self.names[index],
                 text: text(),
                 operations: operations.to_vec(),
             });
@@ -57,18 +57,18 @@ impl Report {
         self.figures.push((name, figure));
     }
 
-    /// The result of a check that can always tell.
+    /// Returns the result of a check that always reaches a verdict.
     pub fn result(self) -> CheckResult {
         self.result_unless(None)
     }
 
-    /// Where nothing was found, `open` may say why that means little.
-    pub fn result_unless(self, open: Option<String>) -> CheckResult {
+    /// Returns the result. If nothing was found and `inconclusive` gives a reason, the verdict is unknown.
+    pub fn result_unless(self, inconclusive: Option<String>) -> CheckResult {
         let findings: Vec<Finding> = self.kept.into_iter().flatten().collect();
         let counts = self.names.iter().copied().zip(self.counts);
         let mut figures: Vec<_> = counts.filter(|(_, count)| *count > 0).collect();
         figures.extend(self.figures);
-        let verdict = match open {
+        let verdict = match inconclusive {
             _ if !findings.is_empty() => Verdict::Violated(findings),
             Some(why) => Verdict::Unknown(why),
             None => Verdict::Holds,
@@ -82,7 +82,7 @@ impl Report {
     }
 }
 
-/// What an `ok` read saw; `None` where it does not tell.
+/// Returns the elements that a successful read observed, or `None` if it has no result.
 pub(super) fn seen(operation: &Operation) -> Result<Option<&[Value]>, InputError> {
     if operation.outcome != Outcome::Ok || operation.answered.is_nil() {
         return Ok(None);
@@ -100,7 +100,7 @@ pub(super) fn elements<'a>(
     })
 }
 
-/// For tests of checkers.
+/// Helpers for the checkers' tests.
 #[cfg(test)]
 pub(super) mod testing {
     use super::*;
@@ -113,7 +113,7 @@ pub(super) mod testing {
         Operations::collect(events).unwrap()
     }
 
-    /// One line for each event, `process type f value`, as the tests write them; the value is EDN.
+    /// Parses one event per line in the form `process type f value`, where the value is EDN.
     pub fn operations_of(text: &str) -> Operations {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let maps = lines.map(|line| {
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gravest_come_first_and_all_are_counted() {
+    fn severe_findings_come_first_and_all_are_counted() {
         let mut report = Report::new(&["grave", "light"]);
         for number in 0..30 {
             report.found("light", &[number], || number.to_string());
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_for_doubt_counts_only_where_nothing_was_found() {
+    fn the_verdict_is_unknown_only_if_nothing_was_found() {
         let doubt = || Some("nobody looked".to_string());
         let mut report = Report::new(&["grave"]);
         let nothing = Report::new(&["grave"]).result_unless(doubt());

@@ -1,22 +1,23 @@
-//! What the program prints. A reader that goes away, or an output that takes nothing, ends no work and changes no exit status.
+//! Prints the program's output. Write errors, such as a closed pipe, are ignored, so they neither stop the work nor
+//! change the exit status.
 
 use std::fmt::Arguments;
 use std::io::Write;
 
-/// A line for whoever reads the results.
+/// Prints a line of results to standard output.
 #[macro_export]
 macro_rules! say {
     ($($text:tt)*) => { $crate::say::line(format_args!($($text)*)) };
 }
 
-/// A line about the work itself.
+/// Prints a diagnostic line to standard error.
 #[macro_export]
 macro_rules! note {
     ($($text:tt)*) => { $crate::say::aside(format_args!($($text)*)) };
 }
 
 pub fn line(text: Arguments<'_>) {
-    // Nobody is left to be told of an error.
+    // An error in the output cannot be reported anywhere.
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 

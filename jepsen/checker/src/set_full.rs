@@ -1,12 +1,14 @@
-//! What became of every element of a set: `add` of elements that are added once, `read` of all of them (nil: unknown).
+//! Checks the fate of every element of a set. `add` adds each element once, and `read` returns all elements (nil:
+//! unknown).
 //!
-//! An element is *known* from the end of its add, or of the first read that saw it, whichever is earlier. Of the reads, those
-//! that begin last decide. It is *stable* when the last read that saw it began after the last that missed it, *lost* when
-//! it is the other way round and the one that missed it began after the element was known. It is *stale* when it is
-//! stable, and yet a read that began after it was known missed it: that is no fault of a set that may lag behind, only of a
-//! linearizable one. What is neither stable nor lost was never read.
+//! An element is *known* from the end of its add or of the first read that saw it, whichever is earlier. The last reads
+//! to begin decide its status. An element is *stable* if the last read that saw it began after the last read that
+//! missed it. An element is *lost* if the order is the reverse and the read that missed it began after the element was
+//! known. A stable element is *stale* if a read that began after it was known missed it, which is a violation only in a
+//! linearizable set. An element that is neither stable nor lost was never read.
 //!
-//! Source: jepsen.checker/set-full, github.com/jepsen-io/jepsen. Beyond it, elements that nobody can have added are found.
+//! Source: jepsen.checker/set-full, github.com/jepsen-io/jepsen. This version also finds elements that were never
+//! added.
 
 use super::CheckResult;
 use super::models::{argument, unknown_function};
@@ -21,34 +23,34 @@ const STALE: &str = "stale";
 
 #[derive(Default)]
 struct Element {
-    /// The adds of it that may have taken effect: when the first was invoked, if there is one.
-    may_be_from: Option<u32>,
+    /// The invocation time of the first add that may have taken effect, if there is one.
+    first_add_at: Option<u32>,
     /// Whether there was an add at all, perhaps one that failed.
-    asked_for: bool,
-    /// The operation that made it known, and when.
+    add_attempted: bool,
+    /// The operation that made the element known, and that operation's end.
     known: Option<(u32, u32)>,
-    /// Places of the reads that saw it, in the order in which these were invoked.
+    /// Indexes into `Set::reads` of the reads that saw the element, in invocation order.
     in_reads: Vec<u32>,
-    /// The first read that saw it more than once.
+    /// The first read that contained the element more than once.
     twice_in: Option<u32>,
 }
 
 struct Set<'a> {
     operations: &'a Operations,
     elements: Vec<(&'a Value, Element)>,
-    /// The reads that tell something, by invocation.
+    /// The reads that returned a result, in invocation order.
     reads: Vec<u32>,
 }
 
-/// `linearizable`: stale elements are findings, too.
+/// Checks a set history. If `linearizable` is set, stale elements are findings too.
 pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[LOST, UNEXPECTED, DUPLICATED, STALE]);
-    let set = Set::of(operations, &mut report)?;
+    let set = Set::from_history(operations, &mut report)?;
     let (mut stable, mut stale, mut never_read, mut stale_ns_max) = (0, 0, 0, 0);
     for (value, element) in &set.elements {
         set.find_impossible(value, element, &mut report);
         match set.status(element) {
-            ElementStatus::NeverRead => never_read += u64::from(element.may_be_from.is_some()),
+            ElementStatus::NeverRead => never_read += u64::from(element.first_add_at.is_some()),
             ElementStatus::Stable => stable += 1,
             ElementStatus::Stale {
                 known_by,
@@ -61,8 +63,8 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
                         format!(
                             "{value} was known from the end of {} on; {} began later and missed it, and it was there again \
                              after that",
-                            set.line(known_by),
-                            set.line(missed_by)
+                            set.describe(known_by),
+                            set.describe(missed_by)
                         )
                     });
                 }
@@ -75,8 +77,8 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
                     format!(
                         "{value} was known from the end of {} on; {} began later and missed it, and no read that began \
                          after that saw it",
-                        set.line(known_by),
-                        set.line(missed_by)
+                        set.describe(known_by),
+                        set.describe(missed_by)
                     )
                 });
             }
@@ -88,8 +90,8 @@ pub fn set_full(operations: &Operations, linearizable: bool) -> Result<CheckResu
     }
     report.figure("stale_ms_max", stale_ns_max / 1_000_000);
     report.figure("never_read", never_read);
-    let open = (stable == 0).then(|| "no element was read".to_string());
-    Ok(report.result_unless(open))
+    let inconclusive = (stable == 0).then(|| "no element was read".to_string());
+    Ok(report.result_unless(inconclusive))
 }
 
 enum ElementStatus {
@@ -100,20 +102,23 @@ enum ElementStatus {
 }
 
 impl<'a> Set<'a> {
-    fn of(operations: &'a Operations, report: &mut Report) -> Result<Set<'a>, InputError> {
+    fn from_history(
+        operations: &'a Operations,
+        report: &mut Report,
+    ) -> Result<Set<'a>, InputError> {
         let mut set = Set {
             operations,
             elements: Vec::new(),
             reads: Vec::new(),
         };
-        let mut places: FxHashMap<&Value, usize> = FxHashMap::default();
+        let mut indexes: FxHashMap<&Value, usize> = FxHashMap::default();
         for (index, operation) in operations.all.iter().enumerate() {
             let index = index as u32;
             match operations.name(operation) {
-                "add" => set.on_add(index, argument(operation)?, &mut places),
+                "add" => set.on_add(index, argument(operation)?, &mut indexes),
                 "read" => {
                     if let Some(seen) = seen(operation)? {
-                        set.on_read(index, seen, &mut places);
+                        set.on_read(index, seen, &mut indexes);
                     }
                 }
                 other => return Err(unknown_function(other, operation, "add, read")),
@@ -130,34 +135,39 @@ impl<'a> Set<'a> {
     fn element(
         &mut self,
         value: &'a Value,
-        places: &mut FxHashMap<&'a Value, usize>,
+        indexes: &mut FxHashMap<&'a Value, usize>,
     ) -> &mut Element {
         let next = self.elements.len();
-        let place = *places.entry(value).or_insert(next);
-        if place == next {
+        let index = *indexes.entry(value).or_insert(next);
+        if index == next {
             self.elements.push((value, Element::default()));
         }
-        &mut self.elements[place].1
+        &mut self.elements[index].1
     }
 
-    fn on_add(&mut self, index: u32, value: &'a Value, places: &mut FxHashMap<&'a Value, usize>) {
+    fn on_add(&mut self, index: u32, value: &'a Value, indexes: &mut FxHashMap<&'a Value, usize>) {
         let operation = &self.operations.all[index as usize];
-        let element = self.element(value, places);
-        element.asked_for = true;
+        let element = self.element(value, indexes);
+        element.add_attempted = true;
         if operation.outcome == Outcome::Failed {
             return;
         }
-        element.may_be_from.get_or_insert(operation.invoked);
-        element.note_known(index, operation);
+        element.first_add_at.get_or_insert(operation.invoked);
+        element.mark_known(index, operation);
     }
 
-    fn on_read(&mut self, index: u32, seen: &'a [Value], places: &mut FxHashMap<&'a Value, usize>) {
+    fn on_read(
+        &mut self,
+        index: u32,
+        seen: &'a [Value],
+        indexes: &mut FxHashMap<&'a Value, usize>,
+    ) {
         let operation = &self.operations.all[index as usize];
         let read = self.reads.len() as u32;
         self.reads.push(index);
         for value in seen {
-            let element = self.element(value, places);
-            element.note_known(index, operation);
+            let element = self.element(value, indexes);
+            element.mark_known(index, operation);
             if element.in_reads.last() == Some(&read) {
                 element.twice_in.get_or_insert(index);
             } else {
@@ -166,11 +176,11 @@ impl<'a> Set<'a> {
         }
     }
 
-    /// What must not be, whatever other reads saw.
+    /// Reports duplicated and unexpected elements, which are violations regardless of other reads.
     fn find_impossible(&self, value: &Value, element: &Element, report: &mut Report) {
         if let Some(read) = element.twice_in {
             report.found(DUPLICATED, &[read], || {
-                format!("{} saw {value} more than once", self.line(read))
+                format!("{} saw {value} more than once", self.describe(read))
             });
         }
         // A read that ended before the first add began saw it too early.
@@ -180,16 +190,16 @@ impl<'a> Set<'a> {
             .map(|read| self.reads[*read as usize]);
         let too_early = reads.find(|read| {
             let ended = self.operations.all[*read as usize].ended;
-            element.may_be_from.is_none_or(|from| ended < from)
+            element.first_add_at.is_none_or(|from| ended < from)
         });
         if let Some(read) = too_early {
             report.found(UNEXPECTED, &[read], || {
-                let why = match (element.may_be_from, element.asked_for) {
+                let why = match (element.first_add_at, element.add_attempted) {
                     (Some(_), _) => "was added only later",
                     (None, true) => "was never added: its add failed",
                     (None, false) => "was never added",
                 };
-                format!("{} saw {value}, which {why}", self.line(read))
+                format!("{} saw {value}, which {why}", self.describe(read))
             });
         }
     }
@@ -205,7 +215,7 @@ impl<'a> Set<'a> {
             }
             _ => None,
         };
-        // Reads are numbered by invocation. Nothing is less than any of them.
+        // Reads are numbered by invocation, and `None` is less than any of them.
         match (present > absent, missed_late) {
             (true, None) => ElementStatus::Stable,
             (true, Some((known_by, missed_by))) => ElementStatus::Stale {
@@ -220,7 +230,7 @@ impl<'a> Set<'a> {
         }
     }
 
-    /// The read without it that began last: where the reads with it, from the last on, leave the first gap.
+    /// Returns the last read that missed the element: the first gap in `in_reads`, searching backwards.
     fn last_absent(&self, element: &Element) -> Option<u32> {
         let mut read = self.reads.len() as u32;
         let mut present = element.in_reads.iter().rev();
@@ -233,7 +243,7 @@ impl<'a> Set<'a> {
         None
     }
 
-    fn line(&self, index: u32) -> String {
+    fn describe(&self, index: u32) -> String {
         let operation = &self.operations.all[index as usize];
         let name = self.operations.name(operation);
         format!("the {name} of line {}", operation.line)
@@ -248,7 +258,7 @@ impl<'a> Set<'a> {
 }
 
 impl Element {
-    fn note_known(&mut self, index: u32, by: &Operation) {
+    fn mark_known(&mut self, index: u32, by: &Operation) {
         if by.ended != NEVER && self.known.is_none_or(|(_, at)| by.ended < at) {
             self.known = Some((index, by.ended));
         }
@@ -284,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missed_to_the_end_is_lost() {
+    fn element_missing_from_the_last_reads_is_lost() {
         assert_eq!(names(&check(&with_reads(&["[2]", "[2]"]), false)), ["lost"]);
         // An add of unknown outcome, once seen, must stay as well.
         let seen_once = with_reads(&["[1 2]", "[1]"]);
@@ -315,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_from_nowhere_and_twice_are_found() {
+    fn unexpected_and_duplicated_elements_are_found() {
         let text = with_reads(&["[1 1]", "[1 7]"])
             + "3 invoke add 8
                3 fail add 8
@@ -329,14 +339,14 @@ mod tests {
     }
 
     #[test]
-    fn without_reads_nothing_can_be_told() {
+    fn without_reads_the_verdict_is_unknown() {
         let checked = check(ADDED, false);
         assert!(matches!(checked.verdict, Verdict::Unknown(_)));
         assert_eq!(figure(&checked, "never_read"), 2);
     }
 
     #[test]
-    fn what_is_no_set_is_refused_with_its_line() {
+    fn invalid_history_is_rejected_with_its_line() {
         let line = |text| set_full(&operations_of(text), false).unwrap_err().line;
         assert_eq!(line("0 invoke remove 1"), 1);
         assert_eq!(line("0 invoke read nil\n0 ok read 5"), 2);

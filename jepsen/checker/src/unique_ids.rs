@@ -1,7 +1,7 @@
-//! That no id is given out twice: `generate`, answered with an id.
+//! Checks that no id is issued twice. The only operation is `generate`, which returns an id.
 //!
-//! Only answers count: an id that went to nobody may be given to somebody else. Source: jepsen.checker/unique-ids,
-//! github.com/jepsen-io/jepsen.
+//! Only successful responses count: an id that reached no client may be issued again. Source:
+//! jepsen.checker/unique-ids, github.com/jepsen-io/jepsen.
 
 use super::CheckResult;
 use super::models::unknown_function;
@@ -14,7 +14,7 @@ const DUPLICATED: &str = "duplicated";
 
 pub fn unique_ids(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(&[DUPLICATED]);
-    let mut given: FxHashMap<&Value, u32> = FxHashMap::default();
+    let mut issued: FxHashMap<&Value, u32> = FxHashMap::default();
     let mut attempts = 0;
     for (index, operation) in operations.all.iter().enumerate() {
         let name = operations.name(operation);
@@ -28,27 +28,24 @@ pub fn unique_ids(operations: &Operations) -> Result<CheckResult, InputError> {
         report.count(operation);
         let id = &operation.answered;
         if id.is_nil() {
-            return Err(InputError::at(
-                operation.end_line,
-                "an answer without an id",
-            ));
+            return Err(InputError::at(operation.end_line, "the response has no id"));
         }
-        match given.entry(id) {
+        match issued.entry(id) {
             Entry::Vacant(first) => {
                 first.insert(index as u32);
             }
             Entry::Occupied(first) => {
                 let first = *first.get();
                 report.found(DUPLICATED, &[first, index as u32], || {
-                    let before = operations.all[first as usize].end_line;
-                    let again = operation.end_line;
-                    format!("{id} was given out in line {before} and again in line {again}")
+                    let first_line = operations.all[first as usize].end_line;
+                    let line = operation.end_line;
+                    format!("{id} was given out in line {first_line} and again in line {line}")
                 });
             }
         }
     }
     report.figure("attempts", attempts);
-    report.figure("ids", given.len() as u64);
+    report.figure("ids", issued.len() as u64);
     Ok(report.result())
 }
 
@@ -75,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_an_id_is_refused_with_its_line() {
+    fn response_without_an_id_is_rejected_with_its_line() {
         let line = |text| unique_ids(&operations_of(text)).unwrap_err().line;
         assert_eq!(line("0 invoke generate nil\n0 ok generate nil"), 2);
         assert_eq!(line("0 invoke read nil"), 1);

@@ -1,12 +1,14 @@
-//! That a watch tells every change of its revisions, once and in their order. Each change has a revision of its own.
+//! Checks that a watch delivers every change in its revision range, exactly once and in order. Each change has its own
+//! revision.
 //!
-//! | function | asked | answered |
+//! | function | argument | response |
 //! |---|---|---|
-//! | `write` of a key | a number that nobody else writes | its revision |
-//! | `delete` of a key | | its revision, or nil if there was nothing |
-//! | `watch`, `follow` | | `[from to changes]`: all changes of these revisions as they came, each `[revision key value]`, of a deletion with nil |
+//! | `write` of a key | a unique number | its revision |
+//! | `delete` of a key | | its revision, or nil if the key did not exist |
+//! | `watch`, `follow` | | `[from to changes]`: the changes in this range in delivery order, each `[revision key value]`, with nil for a deletion |
 //!
-//! A change is known from its answer, or from any watch that told it: so watches also have to agree on writes whose outcome is unknown.
+//! A change is known from its response or from any watch that delivered it. So watches must also agree on writes with
+//! unknown outcomes.
 
 use super::CheckResult;
 use super::models::unknown_function;
@@ -21,10 +23,10 @@ const DIFFERENT: &str = "different";
 const INVENTED: &str = "invented";
 const RAN_TWICE: &str = "ran-twice";
 
-/// The key, and the value or nil.
+/// A key and its new value, or nil for a deletion.
 type Change<'a> = (&'a Value, &'a Value);
 
-struct Watched<'a> {
+struct WatchResult<'a> {
     number: u32,
     line: u64,
     from: i64,
@@ -32,29 +34,29 @@ struct Watched<'a> {
     changes: Vec<(i64, Change<'a>)>,
 }
 
-struct WatchedChanges<'a> {
+struct KnownChanges<'a> {
     report: Report,
-    /// What may have been written or deleted.
-    asked: BTreeSet<Change<'a>>,
-    /// By revision, each with the operation that told it first.
+    /// The writes and deletes that may have taken effect.
+    attempted: BTreeSet<Change<'a>>,
+    /// The changes by revision, each with the first operation that reported it.
     changes: BTreeMap<i64, (Change<'a>, u32)>,
-    /// Of writes.
+    /// The revision of each write, with the first operation that reported it.
     revisions: BTreeMap<Change<'a>, (i64, u32)>,
 }
 
 pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
-    let mut known = WatchedChanges {
+    let mut known = KnownChanges {
         report: Report::new(&[MISSED, REPEATED, REORDERED, DIFFERENT, INVENTED, RAN_TWICE]),
-        asked: BTreeSet::new(),
+        attempted: BTreeSet::new(),
         changes: BTreeMap::new(),
         revisions: BTreeMap::new(),
     };
-    let mut all = Vec::new();
+    let mut results = Vec::new();
     for (number, operation) in (0..).zip(&operations.all) {
         match (operations.name(operation), operation.outcome) {
             ("write" | "delete", Outcome::Failed) => continue,
-            ("write" | "delete", _) => known.on_asked(number, operation),
-            ("watch" | "follow", Outcome::Ok) => all.push(watched(number, operation)?),
+            ("write" | "delete", _) => known.on_attempt(number, operation),
+            ("watch" | "follow", Outcome::Ok) => results.push(parse_watch(number, operation)?),
             ("watch" | "follow", _) => continue,
             (name, _) => {
                 return Err(unknown_function(
@@ -66,41 +68,43 @@ pub fn watches(operations: &Operations) -> Result<CheckResult, InputError> {
         }
         known.report.count(operation);
     }
-    for watched in &all {
+    for watched in &results {
         for (revision, change) in &watched.changes {
-            known.on_told(*revision, *change, watched.number);
+            known.on_reported(*revision, *change, watched.number);
         }
     }
-    all.iter().for_each(|watched| known.judge(watched));
-    let told: usize = all.iter().map(|watched| watched.changes.len()).sum();
+    results
+        .iter()
+        .for_each(|watched| known.check_watch(watched));
+    let delivered: usize = results.iter().map(|watched| watched.changes.len()).sum();
     let mut report = known.report;
     report.figure("changes", known.changes.len() as u64);
-    report.figure("watches", all.len() as u64);
-    report.figure("told", told as u64);
-    Ok(report.result_unless((told == 0).then(|| "no watch told anything".to_string())))
+    report.figure("watches", results.len() as u64);
+    report.figure("told", delivered as u64);
+    Ok(report.result_unless((delivered == 0).then(|| "no watch delivered a change".to_string())))
 }
 
-impl<'a> WatchedChanges<'a> {
-    fn on_asked(&mut self, number: u32, operation: &'a Operation) {
+impl<'a> KnownChanges<'a> {
+    fn on_attempt(&mut self, number: u32, operation: &'a Operation) {
         let key = operation.key.as_ref().unwrap_or(&Value::Nil);
-        self.asked.insert((key, &operation.asked));
+        self.attempted.insert((key, &operation.asked));
         if let Some(revision) = operation.answered.as_int() {
-            self.on_told(revision, (key, &operation.asked), number);
+            self.on_reported(revision, (key, &operation.asked), number);
         }
     }
 
-    fn on_told(&mut self, revision: i64, change: Change<'a>, number: u32) {
+    fn on_reported(&mut self, revision: i64, change: Change<'a>, number: u32) {
         let (key, value) = change;
-        if !self.asked.contains(&change) {
+        if !self.attempted.contains(&change) {
             self.report.found(INVENTED, &[number], || {
-                format!("revision {revision} makes key {key} {value}, which nobody did")
+                format!("revision {revision} sets key {key} to {value}, which no client wrote")
             });
         }
         let (first, by) = *self.changes.entry(revision).or_insert((change, number));
         if first != change {
             self.report.found(DIFFERENT, &[by, number], || {
                 let (first_key, first) = first;
-                format!("revision {revision} makes key {first_key} {first}, and key {key} {value}")
+                format!("revision {revision} sets both key {first_key} to {first} and key {key} to {value}")
             });
         }
         if value.is_nil() {
@@ -114,19 +118,19 @@ impl<'a> WatchedChanges<'a> {
         }
     }
 
-    fn judge(&mut self, watched: &Watched) {
+    fn check_watch(&mut self, watched: &WatchResult) {
         let (number, line) = (watched.number, watched.line);
         let mut seen = BTreeSet::new();
         for &(revision, _) in &watched.changes {
             let newest = seen.last().copied().unwrap_or(i64::MIN);
-            // What is before its beginning, its client had already.
+            // The client already had the revisions before the start of the watch.
             if !seen.insert(revision) || revision < watched.from {
                 self.report.found(REPEATED, &[number], || {
-                    format!("the watch of line {line} tells revision {revision} again")
+                    format!("the watch of line {line} delivers revision {revision} again")
                 });
             } else if revision < newest {
                 self.report.found(REORDERED, &[number], || {
-                    format!("the watch of line {line} tells revision {revision} after {newest}")
+                    format!("the watch of line {line} delivers revision {revision} after {newest}")
                 });
             }
         }
@@ -142,18 +146,23 @@ impl<'a> WatchedChanges<'a> {
     }
 }
 
-fn watched(number: u32, operation: &Operation) -> Result<Watched<'_>, InputError> {
+fn parse_watch(number: u32, operation: &Operation) -> Result<WatchResult<'_>, InputError> {
     let line = operation.end_line;
-    let wrong = || InputError::at(line, "a watch tells [from to [[revision key value] ...]]");
-    let Some([Value::Int(from), Value::Int(to), changes]) = operation.answered.elements() else {
-        return Err(wrong());
+    let malformed = || {
+        InputError::at(
+            line,
+            "a watch must return [from to [[revision key value] ...]]",
+        )
     };
-    let changes = changes.elements().ok_or_else(wrong)?.iter();
+    let Some([Value::Int(from), Value::Int(to), changes]) = operation.answered.elements() else {
+        return Err(malformed());
+    };
+    let changes = changes.elements().ok_or_else(malformed)?.iter();
     let changes = changes.map(|change| match change.elements() {
         Some([Value::Int(revision), key, value]) => Ok((*revision, (key, value))),
-        _ => Err(wrong()),
+        _ => Err(malformed()),
     });
-    Ok(Watched {
+    Ok(WatchResult {
         number,
         line,
         from: *from,
@@ -171,11 +180,11 @@ mod tests {
     const CHANGES: &str = "0 invoke write 10\n0 ok write 2\n1 invoke write 11\n1 info write 11
                            0 invoke write 12\n0 fail write 12\n0 invoke delete nil\n0 ok delete 5\n";
 
-    fn found(told: &[&str]) -> Vec<&'static str> {
-        let told = told
+    fn found(results: &[&str]) -> Vec<&'static str> {
+        let results = results
             .iter()
-            .map(|told| format!("0 invoke watch nil\n0 ok watch {told}\n"));
-        let text = CHANGES.to_string() + &told.collect::<String>();
+            .map(|watch| format!("0 invoke watch nil\n0 ok watch {watch}\n"));
+        let text = CHANGES.to_string() + &results.collect::<String>();
         names(&watches(&operations_of(&text)).unwrap())
     }
 
@@ -183,15 +192,15 @@ mod tests {
     const WITH: &str = "[1 5 [[2 nil 10] [3 nil 11] [5 nil nil]]]";
 
     #[test]
-    fn a_write_of_unknown_outcome_is_told_by_all_or_by_none() {
+    fn write_with_unknown_outcome_is_delivered_by_all_watches_or_none() {
         assert_eq!(found(&[WITHOUT, "[3 5 [[5 nil nil]]]"]), [""; 0]);
         assert_eq!(found(&[WITH, "[1 2 [[2 nil 10]]]"]), [""; 0]);
         assert_eq!(found(&[WITHOUT, WITH]), [MISSED]);
     }
 
     #[test]
-    fn each_way_to_tell_it_wrong_has_its_name() {
-        for (told, name) in [
+    fn each_kind_of_violation_has_its_finding() {
+        for (watch, name) in [
             ("[1 5 [[2 nil 10]]]", MISSED),
             ("[1 1 [[5 nil nil]]]", MISSED),
             ("[1 2 [[2 nil 10] [2 nil 10]]]", REPEATED),
@@ -201,12 +210,12 @@ mod tests {
             ("[3 3 [[3 nil 12]]]", INVENTED),
             ("[3 3 [[3 nil 10]]]", RAN_TWICE),
         ] {
-            assert_eq!(found(&[told]), [name], "{told}");
+            assert_eq!(found(&[watch]), [name], "{watch}");
         }
     }
 
     #[test]
-    fn an_answer_of_another_form_is_refused_with_its_line() {
+    fn malformed_response_is_rejected_with_its_line() {
         let history = operations_of("0 invoke watch nil\n0 ok watch [1 2 [3]]");
         assert_eq!(watches(&history).unwrap_err().line, 2);
     }

@@ -1,8 +1,8 @@
-//! The search against a judge that simply tries every order, on small random histories of every model, both ways round:
-//! what the one finds linearizable the other does too. And what is told of a violation is true.
+//! Compares the linearizability search with a brute-force checker that tries every order, on small random histories of
+//! every model. The two verdicts must agree, and the explanation of a violation must be correct.
 
 use proptest::prelude::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_checker::history::event::Type;
 use understudy_checker::history::{Event, NEVER, Operations, Value};
 use understudy_checker::linearizable::{self, Linearizability, ModelKind, Settings, Violation};
@@ -14,22 +14,22 @@ const SETTINGS: Settings = Settings {
 };
 const OPERATIONS_MAX: usize = 7;
 
-/// What the brute-force judge thinks a model is: it shares nothing with the models of the search.
-fn apply(kind: ModelKind, state: &mut BTreeMap<i64, Vec<i64>>, operation: &Told) -> bool {
-    let known = operation.told;
+/// Applies an operation and returns whether it is legal. Shares no code with the models of the search.
+fn apply(kind: ModelKind, state: &mut BTreeMap<i64, Vec<i64>>, operation: &Op) -> bool {
+    let known = operation.has_result;
     match kind {
         ModelKind::Register | ModelKind::CasRegister | ModelKind::CasRegisterKv => {
             let register = state.entry(operation.key).or_insert_with(|| initial(kind));
             match operation.f {
-                "read" => !known || register[0] == operation.answered[0],
+                "read" => !known || register[0] == operation.result[0],
                 "write" => {
-                    register[0] = operation.asked[0];
+                    register[0] = operation.args[0];
                     true
                 }
                 _ => {
-                    let held = register[0] == operation.asked[0];
+                    let held = register[0] == operation.args[0];
                     if held {
-                        register[0] = operation.asked[1];
+                        register[0] = operation.args[1];
                     }
                     held
                 }
@@ -47,40 +47,38 @@ fn apply(kind: ModelKind, state: &mut BTreeMap<i64, Vec<i64>>, operation: &Told)
         ModelKind::Set | ModelKind::Counter => {
             let now = state.entry(0).or_default();
             if operation.f == "add" {
-                now.push(operation.asked[0]);
+                now.push(operation.args[0]);
                 return true;
             }
             if !known {
                 return true;
             }
             if kind == ModelKind::Counter {
-                return now.iter().sum::<i64>() == operation.answered[0];
+                return now.iter().sum::<i64>() == operation.result[0];
             }
-            let (mut now, mut seen) = (now.clone(), operation.answered.clone());
-            now.sort_unstable();
-            now.dedup();
+            let mut seen = operation.result.clone();
             seen.sort_unstable();
-            now == seen
+            sorted_distinct(now) == seen
         }
         ModelKind::Queue => {
             let now = state.entry(0).or_default();
             if operation.f == "enqueue" {
-                now.push(operation.asked[0]);
+                now.push(operation.args[0]);
                 return true;
             }
             let first = if now.is_empty() { -1 } else { now.remove(0) };
-            !known || first == operation.answered[0]
+            !known || first == operation.result[0]
         }
         ModelKind::Kv => {
             let now = state.entry(operation.key).or_default();
             match operation.f {
-                "get" => !known || *now == operation.answered,
+                "get" => !known || *now == operation.result,
                 "put" => {
-                    *now = operation.asked.clone();
+                    *now = operation.args.clone();
                     true
                 }
                 _ => {
-                    now.extend(&operation.asked);
+                    now.extend(&operation.args);
                     true
                 }
             }
@@ -89,23 +87,27 @@ fn apply(kind: ModelKind, state: &mut BTreeMap<i64, Vec<i64>>, operation: &Told)
             let first = state.entry(0).or_insert_with(|| initial(kind))[0];
             let second = state.entry(1).or_insert_with(|| initial(kind))[0];
             match operation.f {
-                "read" => !known || [first, second] == operation.answered[..],
+                "read" => !known || [first, second] == operation.result[..],
                 "write" => {
-                    state.insert(operation.key, vec![operation.asked[0]]);
+                    state.insert(operation.key, vec![operation.args[0]]);
                     true
                 }
                 // A swap: reads both, writes both.
                 _ => {
-                    state.insert(0, vec![operation.asked[0]]);
-                    state.insert(1, vec![operation.asked[1]]);
-                    !known || [first, second] == operation.answered[..]
+                    state.insert(0, vec![operation.args[0]]);
+                    state.insert(1, vec![operation.args[1]]);
+                    !known || [first, second] == operation.result[..]
                 }
             }
         }
     }
 }
 
-/// What a register is at first; -1 is nil.
+fn sorted_distinct(numbers: &[i64]) -> Vec<i64> {
+    BTreeSet::from_iter(numbers).into_iter().copied().collect()
+}
+
+/// The initial value of a register; -1 is nil.
 fn initial(kind: ModelKind) -> Vec<i64> {
     match kind {
         ModelKind::Register
@@ -117,42 +119,42 @@ fn initial(kind: ModelKind) -> Vec<i64> {
     }
 }
 
-/// An operation as the brute-force judge sees it.
+/// An operation as the brute-force checker sees it.
 #[derive(Clone, Debug)]
-struct Told {
+struct Op {
     f: &'static str,
     key: i64,
-    asked: Vec<i64>,
-    answered: Vec<i64>,
-    /// It took effect.
+    args: Vec<i64>,
+    result: Vec<i64>,
+    /// The operation is known to have taken effect.
     known: bool,
-    /// If it did, that is what it answered.
-    told: bool,
+    /// The operation's `result` must match the model.
+    has_result: bool,
     invoked: u32,
     ended: u32,
 }
 
 fn has_order(
     kind: ModelKind,
-    told: &[Told],
+    ops: &[Op],
     placed: &mut Vec<bool>,
     state: &BTreeMap<i64, Vec<i64>>,
 ) -> bool {
     let open = |i: usize| !placed[i];
-    let must = (0..told.len()).filter(|i| open(*i) && told[*i].known);
-    let Some(first_end) = must.map(|i| told[i].ended).min() else {
+    let must = (0..ops.len()).filter(|i| open(*i) && ops[*i].known);
+    let Some(first_end) = must.map(|i| ops[i].ended).min() else {
         return true;
     };
-    for next in 0..told.len() {
-        if placed[next] || told[next].invoked > first_end {
+    for next in 0..ops.len() {
+        if placed[next] || ops[next].invoked > first_end {
             continue;
         }
         let mut after = state.clone();
-        if !apply(kind, &mut after, &told[next]) {
+        if !apply(kind, &mut after, &ops[next]) {
             continue;
         }
         placed[next] = true;
-        let found = has_order(kind, told, placed, &after);
+        let found = has_order(kind, ops, placed, &after);
         placed[next] = false;
         if found {
             return true;
@@ -161,7 +163,7 @@ fn has_order(
     false
 }
 
-/// The functions of a model, and whether each is asked with a value.
+/// The functions of a model.
 fn functions(kind: ModelKind) -> &'static [&'static str] {
     match kind {
         ModelKind::Register => &["read", "write"],
@@ -187,28 +189,27 @@ const KINDS: [ModelKind; 10] = [
     ModelKind::Transactions,
 ];
 
-/// One operation as it is drawn: function, key, two numbers asked, numbers answered, outcome, and how much of its
-/// invocation and end move in time.
-type Drawn = (usize, i64, [i64; 2], Vec<i64>, u8, u16, u16);
+/// A randomly generated operation: function, key, two arguments, result, outcome, start time and duration.
+type RandomOp = (usize, i64, [i64; 2], Vec<i64>, u8, u16, u16);
 
-fn told(kind: ModelKind, drawn: &[Drawn]) -> Vec<Told> {
+fn build_ops(kind: ModelKind, random: &[RandomOp]) -> Vec<Op> {
     let mut times: Vec<(u16, usize, bool)> = Vec::new();
-    for (index, (.., begin, length)) in drawn.iter().enumerate() {
+    for (index, (.., begin, length)) in random.iter().enumerate() {
         times.push((*begin, index, false));
         times.push((begin.saturating_add(*length), index, true));
     }
     times.sort();
-    let place = |index: usize, end: bool| {
+    let event_index = |index: usize, end: bool| {
         times
             .iter()
             .position(|t| t.1 == index && t.2 == end)
             .unwrap() as u32
     };
     // Half of the histories of strings write each text once.
-    let distinct = drawn[0].5.is_multiple_of(2);
+    let distinct = random[0].5.is_multiple_of(2);
     let names = functions(kind);
-    let one = |(index, d): (usize, &Drawn)| {
-        let (f, key, asked, answered, outcome, ..) = d;
+    let build_op = |(index, d): (usize, &RandomOp)| {
+        let (f, key, args, result, outcome, ..) = d;
         let mut f = names[f % names.len()];
         let key = if matches!(
             kind,
@@ -222,49 +223,48 @@ fn told(kind: ModelKind, drawn: &[Drawn]) -> Vec<Told> {
             0
         };
         let known = *outcome > 0;
-        let answered = match (kind, f) {
-            (ModelKind::Kv, _) => answered.clone(),
-            (ModelKind::Set, _) => {
-                let mut seen = answered.clone();
-                seen.sort_unstable();
-                seen.dedup();
-                seen
-            }
+        let result = match (kind, f) {
+            (ModelKind::Kv, _) => result.clone(),
+            (ModelKind::Set, _) => sorted_distinct(result),
             (ModelKind::MultiRegister | ModelKind::Transactions, _) => {
-                let least = initial(kind)[0];
+                let min = initial(kind)[0];
                 vec![
-                    asked[1].max(least),
-                    answered.first().map_or(least, |n| n - 1).max(least),
+                    args[1].max(min),
+                    result.first().map_or(min, |n| n - 1).max(min),
                 ]
             }
-            (ModelKind::Counter, _) => vec![answered.iter().sum::<i64>() - 1],
-            _ => vec![answered.first().copied().unwrap_or(-1)],
+            (ModelKind::Counter, _) => vec![result.iter().sum::<i64>() - 1],
+            _ => vec![result.first().copied().unwrap_or(-1)],
         };
-        if f == "cas" && asked[0] < 0 {
+        if f == "cas" && args[0] < 0 {
             f = "write";
         }
-        let least = if kind == ModelKind::Counter { -1 } else { 0 };
-        let asked = asked.map(|v| v.max(least)).to_vec();
-        let asked = match kind {
+        let min = if kind == ModelKind::Counter { -1 } else { 0 };
+        let args = args.map(|v| v.max(min)).to_vec();
+        let args = match kind {
             ModelKind::Kv if distinct => vec![index as i64],
-            // Texts of which one begins with another cannot be taken apart.
-            ModelKind::Kv if asked[0] == 2 && drawn[0].5 % 4 == 1 => vec![0, 1],
-            ModelKind::Kv if drawn[0].5 % 8 == 3 && asked[1] == 0 => vec![],
-            ModelKind::Kv => asked[..1].to_vec(),
-            _ => asked,
+            // If one text is a prefix of another, a concatenation cannot be split unambiguously.
+            ModelKind::Kv if args[0] == 2 && random[0].5 % 4 == 1 => vec![0, 1],
+            ModelKind::Kv if random[0].5 % 8 == 3 && args[1] == 0 => vec![],
+            ModelKind::Kv => args[..1].to_vec(),
+            _ => args,
         };
-        Told {
+        Op {
             f,
             key,
-            asked,
-            answered,
+            args,
+            result,
             known,
-            told: known,
-            invoked: place(index, false),
-            ended: if known { place(index, true) } else { NEVER },
+            has_result: known,
+            invoked: event_index(index, false),
+            ended: if known {
+                event_index(index, true)
+            } else {
+                NEVER
+            },
         }
     };
-    drawn.iter().enumerate().map(one).collect()
+    random.iter().enumerate().map(build_op).collect()
 }
 
 fn value(number: i64) -> Value {
@@ -291,22 +291,22 @@ fn step(name: &str, key: i64, number: Value) -> Value {
     Value::List(vec![Value::Keyword(name.into()), Value::Int(key), number])
 }
 
-/// As the history says it: (function, asked, answered).
-fn said(kind: ModelKind, told: &Told) -> (&'static str, Value, Value) {
+/// Returns the operation as it appears in a history: (function, argument, response).
+fn to_history_values(kind: ModelKind, op: &Op) -> (&'static str, Value, Value) {
     let both = |name, numbers: &[i64]| {
         vec![
             step(name, 0, value(numbers[0])),
             step(name, 1, value(numbers[1])),
         ]
     };
-    let (asked, answered) = match (kind, told.f) {
-        (ModelKind::Kv, "get") => (Value::Nil, letters(&told.answered)),
-        (ModelKind::Kv, _) => (letters(&told.asked), letters(&told.asked)),
+    let (argument, response) = match (kind, op.f) {
+        (ModelKind::Kv, "get") => (Value::Nil, letters(&op.result)),
+        (ModelKind::Kv, _) => (letters(&op.args), letters(&op.args)),
         (ModelKind::MultiRegister | ModelKind::Transactions, f) => {
             let steps = match f {
-                "read" => both("read", &told.answered),
-                "write" => vec![step("write", told.key, value(told.asked[0]))],
-                _ => [both("read", &told.answered), both("write", &told.asked)].concat(),
+                "read" => both("read", &op.result),
+                "write" => vec![step("write", op.key, value(op.args[0]))],
+                _ => [both("read", &op.result), both("write", &op.args)].concat(),
             };
             let blank = |step: &Value| match step.elements() {
                 Some([name, key, _]) if name.name() == Some("read") => {
@@ -314,30 +314,30 @@ fn said(kind: ModelKind, told: &Told) -> (&'static str, Value, Value) {
                 }
                 _ => step.clone(),
             };
-            let asked = steps.iter().map(blank).collect();
-            return ("txn", Value::List(asked), Value::List(steps));
+            let argument = steps.iter().map(blank).collect();
+            return ("txn", Value::List(argument), Value::List(steps));
         }
-        (ModelKind::Counter, "add") => (Value::Int(told.asked[0]), Value::Nil),
-        (ModelKind::Counter, _) => (Value::Nil, Value::Int(told.answered[0])),
-        (_, "cas") => (list(&told.asked), list(&told.asked)),
-        (_, "write" | "add" | "enqueue") => (value(told.asked[0]), value(told.asked[0])),
-        (ModelKind::Set, _) => (Value::Nil, list(&told.answered)),
+        (ModelKind::Counter, "add") => (Value::Int(op.args[0]), Value::Nil),
+        (ModelKind::Counter, _) => (Value::Nil, Value::Int(op.result[0])),
+        (_, "cas") => (list(&op.args), list(&op.args)),
+        (_, "write" | "add" | "enqueue") => (value(op.args[0]), value(op.args[0])),
+        (ModelKind::Set, _) => (Value::Nil, list(&op.result)),
         (ModelKind::Mutex, _) => (Value::Nil, Value::Nil),
-        _ => (Value::Nil, value(told.answered[0])),
+        _ => (Value::Nil, value(op.result[0])),
     };
     match kind {
         ModelKind::CasRegisterKv => {
-            let with_key = |v| Value::List(vec![Value::Int(told.key), v]);
-            (told.f, with_key(asked), with_key(answered))
+            let with_key = |v| Value::List(vec![Value::Int(op.key), v]);
+            (op.f, with_key(argument), with_key(response))
         }
-        _ => (told.f, asked, answered),
+        _ => (op.f, argument, response),
     }
 }
 
-fn operations(kind_of: ModelKind, told: &[Told]) -> Operations {
+fn operations(kind_of: ModelKind, ops: &[Op]) -> Operations {
     let mut events: Vec<(u32, Event)> = Vec::new();
-    for (index, one) in told.iter().enumerate() {
-        let (f, asked, answered) = said(kind_of, one);
+    for (index, one) in ops.iter().enumerate() {
+        let (f, argument, response) = to_history_values(kind_of, one);
         let event = |kind, value| Event {
             process: index as i64,
             kind,
@@ -347,16 +347,16 @@ fn operations(kind_of: ModelKind, told: &[Told]) -> Operations {
             time_ns: None,
             line: 0,
         };
-        events.push((one.invoked, event(Type::Invoke, asked)));
+        events.push((one.invoked, event(Type::Invoke, argument)));
         if one.known {
-            events.push((one.ended, event(Type::Ok, answered)));
+            events.push((one.ended, event(Type::Ok, response)));
         }
     }
     events.sort_by_key(|(at, _)| *at);
     Operations::collect(events.into_iter().map(|(_, event)| Ok(event))).unwrap()
 }
 
-fn drawn() -> impl Strategy<Value = Vec<Drawn>> {
+fn random_ops() -> impl Strategy<Value = Vec<RandomOp>> {
     let one = (
         0usize..6,
         0i64..2,
@@ -369,116 +369,114 @@ fn drawn() -> impl Strategy<Value = Vec<Drawn>> {
     proptest::collection::vec(one, 1..=OPERATIONS_MAX)
 }
 
-/// A history that some store gave: each operation is applied at a moment within it, and so it is linearizable; now and
-/// then one answer is changed afterwards.
-fn made_true(kind: ModelKind, told: &mut [Told], spoil: Option<usize>) {
-    let spoiled = spoil.map(|index| told[index % told.len()].answered.clone());
-    let mut by_moment: Vec<usize> = (0..told.len()).collect();
-    by_moment.sort_by_key(|i| {
-        told[*i].invoked + (told[*i].ended.min(200) - told[*i].invoked.min(200)) / 2
-    });
+/// Makes the history linearizable by executing each operation at a point within its interval. If `spoil` is given, then
+/// replaces that operation's result.
+fn make_linearizable(kind: ModelKind, ops: &mut [Op], spoil: Option<usize>) {
+    let spoiled = spoil.map(|index| ops[index % ops.len()].result.clone());
+    let mut by_moment: Vec<usize> = (0..ops.len()).collect();
+    by_moment
+        .sort_by_key(|i| ops[*i].invoked + (ops[*i].ended.min(200) - ops[*i].invoked.min(200)) / 2);
     let mut state: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     for index in by_moment {
         let key = if kind == ModelKind::Kv || kind == ModelKind::CasRegisterKv {
-            told[index].key
+            ops[index].key
         } else {
             0
         };
         let now = state.entry(key).or_insert(initial(kind)).clone();
         let other = state.entry(1).or_insert(initial(kind)).clone();
-        told[index].answered = match kind {
+        ops[index].result = match kind {
             ModelKind::Counter => vec![now.iter().sum()],
             ModelKind::Queue => vec![now.first().copied().unwrap_or(-1)],
             ModelKind::MultiRegister | ModelKind::Transactions => vec![now[0], other[0]],
-            ModelKind::Set => {
-                let mut seen = now.clone();
-                seen.sort_unstable();
-                seen.dedup();
-                seen
-            }
+            ModelKind::Set => sorted_distinct(&now),
             _ => now,
         };
         let mut after = state.clone();
-        if apply(kind, &mut after, &told[index]) {
+        if apply(kind, &mut after, &ops[index]) {
             state = after;
         } else {
-            // It cannot take effect here (a cas, an acquire): then nobody knows whether it did.
-            (told[index].known, told[index].told) = (false, false);
-            told[index].ended = NEVER;
+            // The operation (a cas or an acquire) cannot take effect here, so give it an unknown outcome.
+            (ops[index].known, ops[index].has_result) = (false, false);
+            ops[index].ended = NEVER;
         }
     }
     if let (Some(index), Some(answered)) = (spoil, spoiled) {
-        let index = index % told.len();
-        if answered.len() == told[index].answered.len()
+        let index = index % ops.len();
+        if answered.len() == ops[index].result.len()
             || matches!(kind, ModelKind::Kv | ModelKind::Set)
         {
-            told[index].answered = answered;
+            ops[index].result = answered;
         }
     }
 }
 
-fn agree(kind: ModelKind, told: &[Told]) {
-    let brute = has_order(kind, told, &mut vec![false; told.len()], &BTreeMap::new());
-    let operations = operations(kind, told);
+fn assert_checkers_agree(kind: ModelKind, ops: &[Op]) {
+    let brute = has_order(kind, ops, &mut vec![false; ops.len()], &BTreeMap::new());
+    let operations = operations(kind, ops);
     let judgement = linearizable::judge(&operations, kind, SETTINGS).unwrap();
     match judgement.verdict {
-        Linearizability::Linearizable => assert!(brute, "{kind:?}: {told:#?}"),
+        Linearizability::Linearizable => assert!(brute, "{kind:?}: {ops:#?}"),
         Linearizability::Violation(violation) => {
-            assert!(!brute, "{kind:?}: {told:#?}");
-            what_is_told_is_true(kind, told, &operations, &violation);
+            assert!(!brute, "{kind:?}: {ops:#?}");
+            assert_explanation_is_correct(kind, ops, &operations, &violation);
         }
         Linearizability::Unknown(why) => panic!("{why}"),
     }
 }
 
-/// The longest beginning has an order and one event more has none; the core shows the violation whatever the others did.
-fn what_is_told_is_true(
+/// Asserts that the reported prefix is linearizable, that one more event breaks it, and that the core operations
+/// violate linearizability regardless of the outcomes of the others.
+fn assert_explanation_is_correct(
     kind: ModelKind,
-    told: &[Told],
+    ops: &[Op],
     operations: &Operations,
     violation: &Violation,
 ) {
-    let order =
-        |told: &[Told]| has_order(kind, told, &mut vec![false; told.len()], &BTreeMap::new());
-    // Of the broken part, what had begun before a place; what had not ended then is open.
-    let until = |place: u32| -> Vec<(u32, Told)> {
+    let order = |ops: &[Op]| has_order(kind, ops, &mut vec![false; ops.len()], &BTreeMap::new());
+    // The operations of the violating part that began before event `end`. Those still running then get an unknown
+    // outcome.
+    let prefix = |end: u32| -> Vec<(u32, Op)> {
         let of_part = violation.part.iter().copied();
-        let begun = of_part.filter(|n| operations.all[*n as usize].invoked < place);
+        let begun = of_part.filter(|n| operations.all[*n as usize].invoked < end);
         let one = |number: u32| {
             let operation = &operations.all[number as usize];
-            let mut one = told[operation.process as usize].clone();
+            let mut one = ops[operation.process as usize].clone();
             (one.invoked, one.ended) = (operation.invoked, operation.ended);
-            if operation.ended >= place {
-                (one.known, one.told, one.ended) = (false, false, NEVER);
+            if operation.ended >= end {
+                (one.known, one.has_result, one.ended) = (false, false, NEVER);
             }
             (number, one)
         };
         begun.map(one).collect()
     };
-    let only =
-        |told: Vec<(u32, Told)>| -> Vec<Told> { told.into_iter().map(|(_, one)| one).collect() };
+    let ops_of = |ops: Vec<(u32, Op)>| -> Vec<Op> { ops.into_iter().map(|(_, one)| one).collect() };
     assert!(violation.prefix_exact);
     assert!(
-        order(&only(until(violation.prefix))),
-        "the beginning has an order: {told:#?}"
+        order(&ops_of(prefix(violation.prefix))),
+        "the beginning has an order: {ops:#?}"
     );
-    let mut weakened = until(violation.prefix + 1);
+    let mut weakened = prefix(violation.prefix + 1);
     assert!(
-        !order(&only(weakened.clone())),
-        "with one event more it has none: {told:#?}"
+        !order(&ops_of(weakened.clone())),
+        "with one event more it has none: {ops:#?}"
     );
     for (number, one) in &mut weakened {
         if !violation.core.contains(number) {
-            (one.known, one.told, one.ended) = (false, false, NEVER);
+            (one.known, one.has_result, one.ended) = (false, false, NEVER);
         }
     }
-    assert!(!order(&only(weakened)), "{:?} of {told:#?}", violation.core);
+    assert!(
+        !order(&ops_of(weakened)),
+        "{:?} of {ops:#?}",
+        violation.core
+    );
 }
 
-/// Histories for each property; `UNDERSTUDY_CASES=1000000` tries more.
+/// The number of histories per property; `UNDERSTUDY_CASES=1000000` tries more.
 fn cases() -> u32 {
-    let asked = std::env::var("UNDERSTUDY_CASES").ok();
-    asked.map_or(20_000, |text| {
+    let configured = std::env::var("UNDERSTUDY_CASES").ok();
+    configured.map_or(20_000, |text| {
         text.parse().expect("UNDERSTUDY_CASES is a number")
     })
 }
@@ -487,23 +485,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
     #[test]
-    fn both_judges_agree_on_what_is_drawn(kind in proptest::sample::select(&KINDS[..]), drawn in drawn()) {
-        agree(kind, &told(kind, &drawn));
+    fn checkers_agree_on_random_histories(kind in proptest::sample::select(&KINDS[..]), drawn in random_ops()) {
+        assert_checkers_agree(kind, &build_ops(kind, &drawn));
     }
 
     #[test]
-    fn both_judges_agree_on_what_is_true_or_nearly(
+    fn checkers_agree_on_linearizable_and_nearly_linearizable_histories(
         kind in proptest::sample::select(&KINDS[..]),
-        drawn in drawn(),
+        drawn in random_ops(),
         spoil in proptest::option::of(0usize..8),
     ) {
-        let mut told = told(kind, &drawn);
-        made_true(kind, &mut told, spoil);
+        let mut ops = build_ops(kind, &drawn);
+        make_linearizable(kind, &mut ops, spoil);
         if spoil.is_none() {
-            let operations = operations(kind, &told);
+            let operations = operations(kind, &ops);
             let judgement = linearizable::judge(&operations, kind, SETTINGS).unwrap();
-            prop_assert!(matches!(judgement.verdict, Linearizability::Linearizable), "{:#?}", told);
+            prop_assert!(matches!(judgement.verdict, Linearizability::Linearizable), "{:#?}", ops);
         }
-        agree(kind, &told);
+        assert_checkers_agree(kind, &ops);
     }
 }

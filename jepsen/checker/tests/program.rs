@@ -1,4 +1,4 @@
-//! `understudy-check` is `understudy-jepsen check` without the rest: the same verdicts and exit statuses.
+//! Tests `understudy-check`, the standalone form of `understudy-jepsen check`: same verdicts and exit statuses.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -24,7 +24,7 @@ fn check(history: &str) -> Output {
 }
 
 #[test]
-fn a_history_is_judged_without_the_store() {
+fn standalone_program_checks_a_history() {
     let good = check(READ);
     assert_eq!(good.status.code(), Some(0));
     assert!(good.stdout.starts_with(b"linearizable\n"));

@@ -1,5 +1,5 @@
-//! Real histories whose verdicts are known must all come out right. They are not part of the project: the test says that
-//! it skips where they are absent.
+//! Checks real histories whose verdicts are known. The histories are not part of the project, so the test prints a
+//! notice and skips if they are absent.
 
 use std::path::{Path, PathBuf};
 use understudy_checker::elle::{Consistency, list_append};
@@ -12,20 +12,20 @@ const SETTINGS: Settings = Settings {
     explain: true,
 };
 
-fn folder() -> Option<PathBuf> {
+fn histories_dir() -> Option<PathBuf> {
     let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let mut folders = above.map(|folder| folder.join("shared/histories"));
-    folders.find(|folder| folder.join("verdicts.tsv").exists())
+    let mut dirs = above.map(|dir| dir.join("shared/histories"));
+    dirs.find(|dir| dir.join("verdicts.tsv").exists())
 }
 
 #[test]
 fn every_known_verdict_is_right() {
-    let Some(folder) = folder() else {
-        println!("skipped: there is no folder shared/histories beside the project");
+    let Some(dir) = histories_dir() else {
+        println!("skipped: there is no directory shared/histories beside the project");
         return;
     };
-    let table = std::fs::read_to_string(folder.join("verdicts.tsv")).unwrap();
-    let mut judged = 0;
+    let table = std::fs::read_to_string(dir.join("verdicts.tsv")).unwrap();
+    let mut checked = 0;
     for row in table.lines().skip(1) {
         let fields: Vec<&str> = row.split('\t').collect();
         let [file, model, format, ops, unknown, expected, ..] = fields[..] else {
@@ -38,14 +38,14 @@ fn every_known_verdict_is_right() {
             "mutex" => ModelKind::Mutex,
             "multi-register" => ModelKind::MultiRegister,
             "list-append-txn" => {
-                assert_eq!(by_cycles(&folder.join(file)), expected, "{file}");
-                judged += 1;
+                assert_eq!(elle_verdict(&dir.join(file)), expected, "{file}");
+                checked += 1;
                 continue;
             }
             other => panic!("{file}: there is no model {other}"),
         };
-        let (found, events) = read(&folder.join(file), None).unwrap();
-        assert_eq!(found.name(), format, "{file}");
+        let (detected, events) = read(&dir.join(file), None).unwrap();
+        assert_eq!(detected.name(), format, "{file}");
         let operations = Operations::collect(events).unwrap();
         let analysis = linearizable::judge(&operations, kind, SETTINGS).unwrap();
         let verdict = match &analysis.verdict {
@@ -54,17 +54,17 @@ fn every_known_verdict_is_right() {
             Linearizability::Unknown(why) => why,
         };
         assert_eq!(verdict, expected, "{file}");
-        // The table counts transactions that only read as well when their outcome is unknown; they bind nothing.
+        // The table also counts read-only transactions with unknown outcomes, which the checker drops.
         if kind != ModelKind::MultiRegister {
             assert_eq!(analysis.operations.to_string(), ops, "{file}: operations");
             assert_eq!(analysis.unknown.to_string(), unknown, "{file}: unknown");
         }
-        judged += 1;
+        checked += 1;
     }
-    assert!(judged >= 79, "only {judged} histories were judged");
+    assert!(checked >= 79, "only {checked} histories were judged");
 }
 
-fn by_cycles(file: &Path) -> &'static str {
+fn elle_verdict(file: &Path) -> &'static str {
     let operations = Operations::collect(read(file, None).unwrap().1).unwrap();
     match list_append(&operations, Consistency::default())
         .unwrap()

@@ -1,10 +1,10 @@
-//! Tests etcd: `jepsen/examples/etcd/run.sh` gets it and runs this twice, with reads that must be linearizable and with reads that
-//! must be seen not to be.
+//! Tests etcd with the fault harness. `jepsen/examples/etcd/run.sh` downloads etcd and runs this example twice: with
+//! reads that must be linearizable, and with reads in which the checker must find a violation.
 //!
 //!     cargo run --profile ci -p understudy-jepsen --example etcd -- --nemesis kill,partition --time 60s --seed 1
 //!
-//! `system` says what the harness has to know of a cluster of etcd. The clients are those with which Understudy is tested, too
-//! (`live::etcd`), and everything else is the harness's.
+//! `system` describes an etcd cluster to the harness. The clients (`live::etcd`) are the same that test Understudy's
+//! etcd API. The harness does everything else.
 
 mod system;
 
@@ -18,22 +18,22 @@ use understudy_jepsen::live::etcd::INTERFACES;
 use understudy_jepsen::live::harness::{self, Options, Subject};
 use understudy_jepsen::live::system::{Durability, Guarantees, ReadGuarantee};
 
-/// Break a cluster of etcd, and judge what its clients saw
+/// Inject faults into an etcd cluster, and check the history of its clients
 ///
-/// Exit status: 0 as promised (also: what must break was seen to), 1 a violation, 2 wrong usage, 3 it cannot be told, 4 an invalid
-/// run.
+/// Exit status: 0 as promised (including expected violations that were found), 1 a violation, 2 wrong usage, 3
+/// inconclusive, 4 an invalid run.
 #[derive(Parser)]
 #[command(name = "etcd")]
 struct Arguments {
     #[command(flatten)]
     run: Options,
-    /// Whom a read asks: the majority, or only the member that the client speaks to
+    /// Whether a read consults the majority, or only the member that the client is connected to
     #[arg(long, value_enum, default_value = "linearizable")]
     reads: Level,
-    /// How many
+    /// The number of members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     members: u8,
-    /// The program etcd, of version 3.4 or later
+    /// The etcd program, version 3.4 or later
     #[arg(long, default_value = "etcd")]
     binary: PathBuf,
 }
@@ -88,14 +88,14 @@ impl Arguments {
                 members: usize::from(members),
                 interface: chosen.interface(),
                 serializable,
-                reached: OnceLock::new(),
+                connections: OnceLock::new(),
             }),
         };
         chosen.test(subject)
     }
 }
 
-/// `etcd 3.4.23`
+/// Returns the version of the binary, such as `etcd 3.4.23`.
 fn version_of(binary: &Path) -> anyhow::Result<String> {
     let output = Command::new(binary).arg("--version").output();
     let output = output.with_context(|| {

@@ -1,4 +1,4 @@
-//! A cluster of etcd as a system under test: how its members are started, whether they are one, who leads.
+//! An etcd cluster as a system under test: how to start its members, check its health, and find its leader.
 
 use anyhow::{Context, bail};
 use futures::future::{BoxFuture, join_all};
@@ -18,49 +18,51 @@ use understudy_jepsen::live::system::{
 };
 use understudy_jepsen::live::workload::Interface;
 
-/// How long members may take until they are a cluster.
-const START_LIMIT: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How long a fault waits for somebody to lead: a member that was cut off and comes back makes etcd 3.4 elect again.
-const ELECTION_LIMIT: Duration = Duration::from_secs(5);
-/// Of the harness's own questions.
-const QUESTION_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout for the members to form a cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time that a fault waits for a leader. In etcd 3.4, a partitioned member that rejoins causes a new election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for the harness's own requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Etcd {
     pub binary: PathBuf,
     pub members: usize,
     pub interface: Interface,
-    /// Reads are answered by one member, without asking the others.
+    /// One member serves a read without consulting the others.
     pub serializable: bool,
-    /// Once the harness has told where members run.
-    pub reached: OnceLock<Members>,
+    /// The connections to the members. Set by `prepare`, when their addresses are known.
+    pub connections: OnceLock<Members>,
 }
 
 impl Etcd {
-    fn reached(&self) -> anyhow::Result<&Members> {
-        self.reached.get().context("the cluster was not prepared")
+    fn connections(&self) -> anyhow::Result<&Members> {
+        self.connections
+            .get()
+            .context("the cluster was not prepared")
     }
 
     fn channels(&self) -> anyhow::Result<&[Channel]> {
-        Ok(self.reached()?.channels())
+        Ok(self.connections()?.channels())
     }
 
-    /// What each member says of itself.
+    /// Requests the status of each member.
     async fn statuses(&self) -> anyhow::Result<Vec<Result<StatusResponse, String>>> {
-        let asked = self.channels()?.iter().map(|channel| async {
+        let requests = self.channels()?.iter().map(|channel| async {
             let mut member = MaintenanceClient::new(channel.clone());
-            let asked = timeout(QUESTION_LIMIT, member.status(StatusRequest {})).await;
-            match asked {
+            let response = timeout(REQUEST_TIMEOUT, member.status(StatusRequest {})).await;
+            match response {
                 Ok(Ok(status)) => Ok(status.into_inner()),
                 Ok(Err(status)) => Err(status.message().to_string()),
                 Err(_) => Err("no answer".to_string()),
             }
         });
-        Ok(join_all(asked).await)
+        Ok(join_all(requests).await)
     }
 
-    /// Who leads, in which term, when all follow it and none lags behind.
-    async fn is_healthy(&self) -> Result<String, String> {
+    /// Returns the leader and its term if all members follow it and none lags. Otherwise returns the problem.
+    async fn check_health(&self) -> Result<String, String> {
         let statuses = self.statuses().await.map_err(|error| error.to_string())?;
         let mut first: Option<StatusResponse> = None;
         for (number, status) in (1..).zip(statuses) {
@@ -94,7 +96,8 @@ impl Etcd {
         ))
     }
 
-    /// The one that says so of itself in the highest term: an old leader that was cut off does not know yet.
+    /// Returns the leader's index and all member ids. The highest term wins: a partitioned old leader still claims to
+    /// lead.
     async fn leader(&self) -> anyhow::Result<(usize, Vec<Option<u64>>)> {
         let statuses = self.statuses().await?;
         let id = |status: &StatusResponse| status.header.as_ref().map(|header| header.member_id);
@@ -107,13 +110,13 @@ impl Etcd {
             (id(&status) == Some(status.leader)).then_some((status.raft_term, number))
         };
         let leader = statuses.into_iter().enumerate().filter_map(leads).max();
-        let (_, leader) = leader.context("nobody says that it leads")?;
+        let (_, leader) = leader.context("no member reports itself as leader")?;
         Ok((leader, ids))
     }
 
     async fn transfer(&self, pick: u64) -> Result<String, ChangeError> {
-        let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let (leader, ids) = self.leader().await.map_err(no)?;
+        let refused = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
+        let (leader, ids) = self.leader().await.map_err(refused)?;
         let others = ids
             .iter()
             .enumerate()
@@ -125,27 +128,27 @@ impl Etcd {
             return Err(ChangeError::Refused("no other member answers".to_string()));
         }
         let (member, to) = others[pick as usize % others.len()];
-        let channel = &self.channels().map_err(no)?[leader];
+        let channel = &self.channels().map_err(refused)?[leader];
         let mut leader = MaintenanceClient::new(channel.clone());
-        let asked = leader.move_leader(MoveLeaderRequest { target_id: to });
-        match timeout(QUESTION_LIMIT, asked).await {
+        let request = leader.move_leader(MoveLeaderRequest { target_id: to });
+        match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Ok(format!("etcd-{} leads", member + 1)),
             Ok(Err(status)) => Err(ChangeError::Unknown(status.message().to_string())),
             Err(_) => Err(ChangeError::Unknown("no answer".to_string())),
         }
     }
 
-    /// The hashes of all that the members have, as of the same revision.
-    async fn copies_agree(&self) -> anyhow::Result<Vec<String>> {
+    /// Compares the members' data hashes at the same revision, and returns the differences.
+    async fn compare_hashes(&self) -> anyhow::Result<Vec<String>> {
         let revisions = self.statuses().await?.into_iter();
         let revision = |status: Result<StatusResponse, String>| Some(status.ok()?.header?.revision);
         let revision = revisions.filter_map(revision).min();
-        let revision = revision.context("no member says how far it is")?;
+        let revision = revision.context("no member reports its revision")?;
         let mut hashes = Vec::new();
         for channel in self.channels()? {
             let mut member = MaintenanceClient::new(channel.clone());
-            let asked = member.hash_kv(HashKvRequest { revision });
-            hashes.push(timeout(QUESTION_LIMIT, asked).await??.get_ref().hash);
+            let request = member.hash_kv(HashKvRequest { revision });
+            hashes.push(timeout(REQUEST_TIMEOUT, request).await??.get_ref().hash);
         }
         match hashes.windows(2).all(|two| two[0] == two[1]) {
             true => Ok(Vec::new()),
@@ -156,7 +159,9 @@ impl Etcd {
     }
 
     fn client_of(&self, number: usize, serializable: bool) -> anyhow::Result<Box<dyn Client>> {
-        Ok(self.reached()?.client(number, self.interface, serializable))
+        Ok(self
+            .connections()?
+            .client(number, self.interface, serializable))
     }
 }
 
@@ -164,12 +169,12 @@ fn name(member: usize) -> String {
     format!("etcd-{}", member + 1)
 }
 
-/// Of what others, clients and members, ask it; the harness gives every member ten ports of its own.
-fn for_clients(host: &Host) -> String {
+/// The member's URL for clients. The harness gives every member ten ports, starting at `host.port`.
+fn client_url(host: &Host) -> String {
     format!("http://{}:{}", host.address, host.port)
 }
 
-fn for_members(host: &Host) -> String {
+fn peer_url(host: &Host) -> String {
     format!("http://{}:{}", host.address, host.port + 1)
 }
 
@@ -194,18 +199,18 @@ impl System for Etcd {
 
     fn start_of(&self, member: usize, hosts: &[Host]) -> Start {
         let host = &hosts[member];
-        let all = hosts.iter().enumerate();
-        let all: Vec<String> = all
-            .map(|(member, host)| format!("{}={}", name(member), for_members(host)))
+        let peers = hosts.iter().enumerate();
+        let peers: Vec<String> = peers
+            .map(|(member, host)| format!("{}={}", name(member), peer_url(host)))
             .collect();
         let arguments = [
             format!("--name={}", name(member)),
             format!("--data-dir={}", host.folder.display()),
-            format!("--listen-client-urls={}", for_clients(host)),
-            format!("--advertise-client-urls={}", for_clients(host)),
-            format!("--listen-peer-urls={}", for_members(host)),
-            format!("--initial-advertise-peer-urls={}", for_members(host)),
-            format!("--initial-cluster={}", all.join(",")),
+            format!("--listen-client-urls={}", client_url(host)),
+            format!("--advertise-client-urls={}", client_url(host)),
+            format!("--listen-peer-urls={}", peer_url(host)),
+            format!("--initial-advertise-peer-urls={}", peer_url(host)),
+            format!("--initial-cluster={}", peers.join(",")),
             "--logger=zap".to_string(),
             "--log-outputs=stderr".to_string(),
         ];
@@ -219,22 +224,22 @@ impl System for Etcd {
 
     fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
-            if self.reached.set(Members::at(&hosts)?).is_err() {
+            if self.connections.set(Members::at(&hosts)?).is_err() {
                 bail!("prepared twice");
             }
-            let until = Instant::now() + START_LIMIT;
-            while let Err(waits) = self.is_healthy().await {
-                if Instant::now() >= until {
-                    bail!("the cluster does not get ready: {waits}");
+            let deadline = Instant::now() + START_TIMEOUT;
+            while let Err(problem) = self.check_health().await {
+                if Instant::now() >= deadline {
+                    bail!("the cluster did not become ready: {problem}");
                 }
-                sleep(ASK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(())
         })
     }
 
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(self.is_healthy())
+        Box::pin(self.check_health())
     }
 
     fn client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
@@ -245,15 +250,15 @@ impl System for Etcd {
         Box::pin(async move { self.client_of(number, false) })
     }
 
-    /// Its leader decides and serves, so it is both.
+    /// etcd's leader both coordinates and serves data, so it holds every role.
     fn holders(&self, _role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
         Box::pin(async move {
-            let until = Instant::now() + ELECTION_LIMIT;
+            let deadline = Instant::now() + ELECTION_TIMEOUT;
             loop {
                 match self.leader().await {
                     Ok((leader, _)) => return Ok(vec![leader]),
-                    Err(nobody) if Instant::now() >= until => return Err(nobody),
-                    Err(_) => sleep(ASK_EVERY).await,
+                    Err(error) if Instant::now() >= deadline => return Err(error),
+                    Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         })
@@ -264,13 +269,13 @@ impl System for Etcd {
             Change::Transfer { pick } => Box::pin(self.transfer(pick)),
             other => Box::pin(async move {
                 Err(ChangeError::Refused(format!(
-                    "etcd has no such thing: {other:?}"
+                    "etcd does not support this change: {other:?}"
                 )))
             }),
         }
     }
 
     fn inspect(&self) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
-        Box::pin(self.copies_agree())
+        Box::pin(self.compare_hashes())
     }
 }

@@ -1,6 +1,7 @@
 //! `peers at-rest`: measures idle resource usage, and how many idle objects, shards or clients affect a write load.
 //!
-//! Each part starts a new cluster. A load of 64 clients is measured before and after the idle objects, shards or clients are added.
+//! The benchmark has one part each for idle shards, clients and objects, and each part starts a new cluster. A load of
+//! 64 clients is measured before and after the idle objects, shards or clients are added.
 
 use crate::load::{Dataset, Timing, key};
 use crate::loaded;
@@ -18,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::proto::limits::SHARDS_PER_NAMESPACE_MAX;
 use understudy_client::{Client, Settings};
+use understudy_devcluster::measure::procfs;
 use understudy_jepsen::say;
-use understudy_tools::measure::procfs;
 
 /// The namespace of the baseline load. It has the default number of shards.
 const FEW: &str = "few";
@@ -276,7 +277,7 @@ fn each_cpu(groups: &[(&str, Vec<u32>)]) -> anyhow::Result<Vec<Vec<Duration>>> {
 async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Client>> {
     let admin = understudy.client(Settings::default()).await?;
     let route = admin.namespace(FEW).route().await?;
-    let one = |number: u32| {
+    let connect_one = |number: u32| {
         let route = route.clone();
         async move {
             let key = key(number as usize);
@@ -293,7 +294,9 @@ async fn connect(understudy: &Understudy, count: u32) -> anyhow::Result<Vec<Clie
             anyhow::Ok(client)
         }
     };
-    let connected = iter(0..count).map(one).buffer_unordered(CONCURRENCY);
+    let connected = iter(0..count)
+        .map(connect_one)
+        .buffer_unordered(CONCURRENCY);
     connected.try_collect().await
 }
 

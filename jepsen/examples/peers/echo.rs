@@ -1,4 +1,5 @@
-//! The client of the echo server, which shows the least that a tonic server can spend on a put.
+//! The client of the echo server, a gRPC server that responds to puts without storing them. The echo shows the minimum
+//! cost of a put in a tonic server.
 
 use crate::etcd_clients::connect;
 use crate::load::Caller;
@@ -6,7 +7,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use tonic::transport::Channel;
 use understudy_client::v1::objects_client::ObjectsClient;
-use understudy_tools::measure::echo::{EchoProcess, Puts};
+use understudy_devcluster::measure::echo::{EchoProcess, Puts};
 
 pub struct EchoCaller {
     stub: ObjectsClient<Channel>,

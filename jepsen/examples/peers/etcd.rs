@@ -4,8 +4,8 @@ use crate::etcd_clients::Members;
 use crate::servers::{START_TIMEOUT, Servers};
 use crate::usage::Usage;
 use std::path::Path;
-use understudy_tools::local_cluster::free_ports;
-use understudy_tools::measure::metrics::scrape;
+use understudy_devcluster::local_cluster::free_ports;
+use understudy_devcluster::measure::metrics::scrape;
 
 const MEMBERS: usize = 3;
 
@@ -23,9 +23,9 @@ impl Etcd {
             .collect();
         let name = |number: usize| format!("etcd-{}", number + 1);
         let peer_url = |port: u16| format!("http://127.0.0.1:{}", port + 1);
-        let all = ports.iter().enumerate();
-        let all = all.map(|(number, port)| format!("{}={}", name(number), peer_url(*port)));
-        let all = all.collect::<Vec<_>>().join(",");
+        let peers = ports.iter().enumerate();
+        let peers = peers.map(|(number, port)| format!("{}={}", name(number), peer_url(*port)));
+        let peers = peers.collect::<Vec<_>>().join(",");
         for (number, port) in ports.iter().enumerate() {
             let dir = servers.create_dir(&name(number))?;
             let (client_url, peer_url) = (format!("http://127.0.0.1:{port}"), peer_url(*port));
@@ -36,7 +36,7 @@ impl Etcd {
                 format!("--advertise-client-urls={client_url}"),
                 format!("--listen-peer-urls={peer_url}"),
                 format!("--initial-advertise-peer-urls={peer_url}"),
-                format!("--initial-cluster={all}"),
+                format!("--initial-cluster={peers}"),
                 "--logger=zap".to_string(),
                 "--log-outputs=stderr".to_string(),
             ];
@@ -53,7 +53,7 @@ impl Etcd {
         let [sent] = scrape(&self.members.ports, ["etcd_network_peer_sent_bytes_total"]).await?;
         Ok(Usage {
             sent_bytes: Some(sent / (MEMBERS - 1) as f64),
-            ..Usage::by(&self.servers.pids())?
+            ..Usage::read(&self.servers.pids())?
         })
     }
 }

@@ -38,7 +38,7 @@ impl Members {
     /// Finds the leader. Fails unless all members agree on it.
     pub async fn discover(ports: &[u16]) -> anyhow::Result<Members> {
         let mut leaders = Vec::new();
-        let mut found = None;
+        let mut leader = None;
         for (index, port) in ports.iter().enumerate() {
             let mut member = MaintenanceClient::new(connect(url(*port)).await?);
             let status = member.status(StatusRequest {}).await?.into_inner();
@@ -49,7 +49,7 @@ impl Members {
                 .member_id
                 == status.leader
             {
-                found = Some(index);
+                leader = Some(index);
             }
             leaders.push(status.leader);
         }
@@ -60,7 +60,7 @@ impl Members {
         );
         Ok(Members {
             ports: ports.to_vec(),
-            leader: found.context("no member is the leader")?,
+            leader: leader.context("no member is the leader")?,
         })
     }
 

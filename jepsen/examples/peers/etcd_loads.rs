@@ -88,7 +88,7 @@ impl Target<'_> {
         workers: Vec<Worker>,
         window: Window,
     ) -> anyhow::Result<Measured> {
-        let measured = load::measure(workers, window, || async { Usage::by(&self.pids) }).await?;
+        let measured = load::measure(workers, window, || async { Usage::read(&self.pids) }).await?;
         ensure!(
             measured.per_second > 0.0,
             "nothing completed during the measurement"
@@ -116,7 +116,7 @@ impl Target<'_> {
         }
         let callers = self.members.callers(CLIENTS, op).await?;
         run(callers, &data, self.timing, || async {
-            Usage::by(&self.pids)
+            Usage::read(&self.pids)
         })
         .await
     }

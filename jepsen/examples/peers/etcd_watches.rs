@@ -18,14 +18,14 @@ use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 /// The origin of the timestamps in values.
-static ZERO: LazyLock<Instant> = LazyLock::new(Instant::now);
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// A caller that writes the send time into each value.
 struct Stamping(EtcdCaller);
 
 impl Caller for Stamping {
     async fn call(&mut self, key: &Bytes, value: &Bytes) -> anyhow::Result<()> {
-        let now = (ZERO.elapsed().as_nanos() as u64).to_be_bytes();
+        let now = (ORIGIN.elapsed().as_nanos() as u64).to_be_bytes();
         let value = [&now[..], &value[now.len()..]].concat().into();
         self.0.call(key, &value).await
     }
@@ -111,7 +111,7 @@ async fn listen(
                 .first_chunk()
                 .context("a value without a time")?;
             latencies.on_response(
-                *ZERO + Duration::from_nanos(u64::from_be_bytes(*sent)),
+                *ORIGIN + Duration::from_nanos(u64::from_be_bytes(*sent)),
                 window,
             );
         }

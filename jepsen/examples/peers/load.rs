@@ -1,4 +1,4 @@
-//! The closed-loop workload that every system gets, built on `understudy_tools::measure::load`.
+//! The closed-loop workload that every system gets, built on `understudy_devcluster::measure::load`.
 //!
 //! All systems get the same keys and values, the same timing code and the same runtime. Resource usage is read at the start and the end of
 //! the measurement window.
@@ -12,9 +12,9 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
-use understudy_tools::measure::load::{VALUES, drive, micros_each, random_value};
+use understudy_devcluster::measure::load::{VALUES, drive, micros_each, random_value};
 
-pub use understudy_tools::measure::load::{Latencies, Timing, Window};
+pub use understudy_devcluster::measure::load::{Latencies, Timing, Window};
 
 /// The number of keys: few enough to load in seconds on every system, and far more than there are requests in flight.
 pub const KEYS: usize = 10_000;

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::Settings;
 
-/// The number of objects per transaction. They share a tag, which keeps them in one shard.
+/// The number of objects per transaction. Their keys share a shard tag (the part in braces), which keeps them in one
+/// shard.
 const BATCH: u64 = 250;
 /// The number of transactions in flight.
 const CONCURRENCY: usize = 32;

@@ -115,7 +115,7 @@ struct Common {
     redis: PathBuf,
     #[arg(long, default_value = "etcd", value_name = "PROGRAM")]
     etcd: PathBuf,
-    /// Folders for data are made in this one, on the disk that is to be measured, and removed [default: for temporary files]
+    /// Directories for data are made in this one, on the disk that is to be measured, and removed [default: for temporary files]
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
 }
@@ -221,13 +221,13 @@ impl Compare {
                 }
                 results.push(measured);
             }
-            runner.clear();
+            runner.stop();
         }
-        let of = |subject: Subject| {
+        let results_of = |subject: Subject| {
             let at = subjects.iter().position(|one| *one == subject);
             at.map_or(&[][..], |at| results[at].as_slice())
         };
-        let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(of)).collect();
+        let rows: Vec<RowResult> = rows.iter().map(|row| row.fill(results_of)).collect();
         match self.common.json {
             true => self.common.print_json(programs, Rows { rows }),
             false => {
@@ -249,9 +249,9 @@ async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measur
         Err(error) => error,
     };
     note!("{subject:?} failed, retrying on a new cluster: {error:#}");
-    runner.clear();
-    let again = runner.measure(subject).await;
-    again.with_context(|| format!("{subject:?}"))
+    runner.stop();
+    let retry = runner.measure(subject).await;
+    retry.with_context(|| format!("{subject:?}"))
 }
 
 impl AtRest {
@@ -261,8 +261,8 @@ impl AtRest {
         if !common.json {
             say!("{}\n", programs.join("\n"));
         }
-        let rest = IdleBench::new(paths, common.timing(), common.rounds, !common.json);
-        let facts = rest.run(&self.sizes).await?;
+        let bench = IdleBench::new(paths, common.timing(), common.rounds, !common.json);
+        let facts = bench.run(&self.sizes).await?;
         match common.json {
             true => common.print_json(programs, Facts { facts }),
             false => Ok(()),

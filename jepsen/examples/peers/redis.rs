@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
-use understudy_tools::local_cluster::free_ports;
+use understudy_devcluster::local_cluster::free_ports;
 
 const REPLICAS: u16 = 2;
 /// The free buffer space reserved for one read.
@@ -92,7 +92,7 @@ impl Redis {
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
         Ok(Usage {
             sent_bytes: offset,
-            ..Usage::by(&self.servers.pids())?
+            ..Usage::read(&self.servers.pids())?
         })
     }
 }
@@ -116,8 +116,8 @@ async fn check_ready(ports: &[u16]) -> anyhow::Result<()> {
             ("aof_rewrite_scheduled", "0"),
             ("loading", "0"),
         ] {
-            let found = field(&info, name);
-            ensure!(found == Some(expected), "{name} is {found:?}");
+            let actual = field(&info, name);
+            ensure!(actual == Some(expected), "{name} is {actual:?}");
         }
     }
     Ok(())
@@ -263,9 +263,9 @@ impl Connection {
         let Some((reply, used)) = resp::reply(&self.input)? else {
             return Ok(None);
         };
-        let taken = read(reply)?;
+        let parsed = read(reply)?;
         self.input.advance(used);
-        Ok(Some(taken))
+        Ok(Some(parsed))
     }
 
     async fn next<T>(
@@ -273,8 +273,8 @@ impl Connection {
         read: impl Fn(Reply<'_>) -> anyhow::Result<T> + Send,
     ) -> anyhow::Result<T> {
         loop {
-            if let Some(taken) = self.take(&read)? {
-                return Ok(taken);
+            if let Some(parsed) = self.take(&read)? {
+                return Ok(parsed);
             }
             self.fill().await?;
         }

@@ -1,4 +1,5 @@
-//! The rows of the result table: which subjects are compared, and by which figures.
+//! The rows of the result table. A row compares several subjects by several figures. A subject is one system under one
+//! load, and a figure is a metric such as throughput. A round measures every subject once.
 //!
 //! A figure is the median over the rounds. A ratio is computed within each round, from figures measured a minute or two apart, and the
 //! median of these ratios is reported.
@@ -160,7 +161,7 @@ pub const ROWS: &[Row] = &[
             ("understudy", ours(Load::Failover)),
             ("etcd", theirs(Load::Failover)),
         ],
-        figures: &[Figure::Took],
+        figures: &[Figure::Elapsed],
     },
     Row {
         number: 14,
@@ -188,7 +189,7 @@ pub const ROWS: &[Row] = &[
             ("etcd", theirs(Load::List)),
         ],
         figures: &[
-            Figure::Took,
+            Figure::Elapsed,
             Figure::P50,
             Figure::P99,
             Figure::ServerShare,
@@ -212,7 +213,7 @@ enum Figure {
     /// Server CPU usage as a percentage of one core.
     ServerShare,
     Memory,
-    Took,
+    Elapsed,
 }
 
 impl Figure {
@@ -231,11 +232,11 @@ impl Figure {
             Figure::ValueRate => ("MB/s of values", "value_mb_per_second"),
             Figure::ServerShare => ("server CPU %", "server_cpu_percent"),
             Figure::Memory => ("MB in memory", "resident_mb"),
-            Figure::Took => ("ms in all", "took_ms"),
+            Figure::Elapsed => ("ms in all", "took_ms"),
         }
     }
 
-    fn of(self, measured: &Measured) -> Option<f64> {
+    fn extract(self, measured: &Measured) -> Option<f64> {
         let megabytes = |bytes: f64| bytes * measured.per_second / 1e6;
         match self {
             Figure::PerSecond => Some(measured.per_second),
@@ -252,7 +253,7 @@ impl Figure {
                 .server_cpu_us
                 .map(|us| us * measured.per_second / 1e4),
             Figure::Memory => measured.resident_bytes.map(|bytes| bytes / 1e6),
-            Figure::Took => measured.took_ms,
+            Figure::Elapsed => measured.took_ms,
         }
     }
 }
@@ -283,12 +284,12 @@ struct Cell {
 }
 
 impl Row {
-    /// Computes the row's cells. `found` returns a subject's results, one per round.
-    pub fn fill<'a>(&self, found: impl Fn(Subject) -> &'a [Measured]) -> RowResult {
-        let first = found(self.lines[0].1);
+    /// Computes the row's cells. `results_of` returns a subject's results, one per round.
+    pub fn fill<'a>(&self, results_of: impl Fn(Subject) -> &'a [Measured]) -> RowResult {
+        let first = results_of(self.lines[0].1);
         let line = |(at, line): (usize, &(&'static str, Subject))| {
             let (name, subject) = *line;
-            let own = found(subject);
+            let own = results_of(subject);
             let cells = self.figures.iter().map(|figure| {
                 let ratio = ratio(*figure, first, own).filter(|_| at > 0);
                 cell(*figure, own, ratio)
@@ -308,7 +309,7 @@ impl Row {
 
 fn cell(figure: Figure, measured: &[Measured], ratio: Option<f64>) -> Cell {
     let (heading, name) = figure.names();
-    let rounds: Vec<Option<f64>> = measured.iter().map(|one| figure.of(one)).collect();
+    let rounds: Vec<Option<f64>> = measured.iter().map(|one| figure.extract(one)).collect();
     Cell {
         figure: name,
         heading,
@@ -322,8 +323,8 @@ fn cell(figure: Figure, measured: &[Measured], ratio: Option<f64>) -> Cell {
 fn ratio(figure: Figure, first: &[Measured], own: &[Measured]) -> Option<f64> {
     let rounds = first.iter().zip(own);
     let ratios = rounds.filter_map(|(first, own)| {
-        let own = figure.of(own).filter(|own| *own > 0.0)?;
-        Some(figure.of(first)? / own)
+        let own = figure.extract(own).filter(|own| *own > 0.0)?;
+        Some(figure.extract(first)? / own)
     });
     median(ratios)
 }
@@ -425,9 +426,9 @@ mod tests {
     #[test]
     fn disk_rate_covers_all_replicas_and_disk_bytes_cover_one() {
         let measured = measured(2.0);
-        assert_eq!(Figure::DiskRate.of(&measured), Some(12.0));
-        assert_eq!(Figure::OnDisk.of(&measured), Some(2e6));
-        assert_eq!(Figure::ValueRate.of(&measured), None);
+        assert_eq!(Figure::DiskRate.extract(&measured), Some(12.0));
+        assert_eq!(Figure::OnDisk.extract(&measured), Some(2e6));
+        assert_eq!(Figure::ValueRate.extract(&measured), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::usage::Usage;
 use crate::writer;
 use std::path::PathBuf;
 use std::sync::Arc;
-use understudy_tools::measure::echo::EchoProcess;
+use understudy_devcluster::measure::echo::EchoProcess;
 
 pub const VALUE_BYTES: usize = 256;
 const KIB: usize = 1024;
@@ -58,7 +58,7 @@ impl Runner {
     }
 
     /// Stops the running system.
-    pub fn clear(&mut self) {
+    pub fn stop(&mut self) {
         self.running = Running::default();
     }
 
@@ -87,7 +87,7 @@ impl Runner {
         op: understudy::Op,
     ) -> anyhow::Result<Measured> {
         let (timing, data) = (self.timing, self.data.clone());
-        let understudy = self.only_understudy().await?;
+        let understudy = self.use_understudy().await?;
         let mode = match op {
             understudy::Op::PutEverywhere => Mode::InSync,
             _ => Mode::Lazy,
@@ -106,8 +106,8 @@ impl Runner {
     async fn large(&mut self, value_bytes: usize) -> anyhow::Result<Measured> {
         let timing = self.timing;
         let data = Dataset::new(value_bytes);
-        self.clear();
-        let understudy = self.only_understudy().await?;
+        self.stop();
+        let understudy = self.use_understudy().await?;
         let name = Mode::Lazy.name();
         understudy.create_namespace(name, Mode::Lazy, 0).await?;
         let put = understudy::Op::Put;
@@ -121,7 +121,7 @@ impl Runner {
 
     async fn redis(&mut self, clients: usize, op: redis::Op) -> anyhow::Result<Measured> {
         let (timing, data) = (self.timing, self.data.clone());
-        let redis = self.only_redis().await?;
+        let redis = self.use_redis().await?;
         if op == redis::Op::Get {
             fill(redis.callers(CLIENTS, redis::Op::Set).await?, &data).await?;
         }
@@ -131,7 +131,7 @@ impl Runner {
 
     async fn redis_pipeline(&mut self, in_flight: usize) -> anyhow::Result<Measured> {
         let (timing, data) = (self.timing, self.data.clone());
-        let redis = self.only_redis().await?;
+        let redis = self.use_redis().await?;
         let window = Window::open(timing);
         let workers = redis.pipeline(in_flight, data, window).await?;
         measure(workers, window, || redis.usage()).await
@@ -139,7 +139,7 @@ impl Runner {
 
     async fn etcd(&mut self, clients: usize, op: Op) -> anyhow::Result<Measured> {
         let (timing, data) = (self.timing, self.data.clone());
-        let etcd = self.only_etcd().await?;
+        let etcd = self.use_etcd().await?;
         if op == Op::Get {
             fill(etcd.members.callers(CLIENTS, Op::Put).await?, &data).await?;
         }
@@ -150,15 +150,15 @@ impl Runner {
     async fn etcd_api(&mut self, server: Server, load: Load) -> anyhow::Result<Measured> {
         let (timing, many, program) = (self.timing, self.many, self.paths.understudy.clone());
         if load.needs_new_cluster() {
-            self.clear();
+            self.stop();
         }
         let (members, pids) = match server {
             Server::Etcd => {
-                let etcd = self.only_etcd().await?;
+                let etcd = self.use_etcd().await?;
                 (etcd.members.clone(), etcd.servers.pids())
             }
             Server::Understudy => {
-                let understudy = self.only_understudy().await?;
+                let understudy = self.use_understudy().await?;
                 (understudy.enable_etcd(&program).await?, understudy.pids())
             }
         };
@@ -171,7 +171,7 @@ impl Runner {
         };
         let measured = target.measure(load).await;
         if load == Load::Failover {
-            self.clear();
+            self.stop();
         }
         measured
     }
@@ -182,7 +182,7 @@ impl Runner {
             self.data.clone(),
             self.paths.understudy.clone(),
         );
-        let understudy = self.only_understudy().await?;
+        let understudy = self.use_understudy().await?;
         understudy.enable_etcd(&program).await?;
         let put = understudy::Op::PutEverywhere;
         let callers = understudy.callers(CLIENTS, 1, "etcd", put).await?;
@@ -190,42 +190,42 @@ impl Runner {
     }
 
     async fn echo(&mut self) -> anyhow::Result<Measured> {
-        self.clear();
+        self.stop();
         let echo = EchoProcess::start(&self.paths.understudy)?;
         let callers = echo::callers(&echo, CLIENTS).await?;
         run(callers, &self.data, self.timing, || async {
-            Usage::by(&[echo.pid()])
+            Usage::read(&[echo.pid()])
         })
         .await
     }
 
     /// Measures the disk alone. Between two syncs the writer appends as many bytes as the clients have in flight.
     async fn writer(&mut self, value_bytes: usize) -> anyhow::Result<Measured> {
-        self.clear();
+        self.stop();
         writer::measure(&self.paths.data, CLIENTS * value_bytes, self.timing).await
     }
 
     /// Returns the Understudy cluster, after starting it in place of the running system if necessary.
-    async fn only_understudy(&mut self) -> anyhow::Result<&Understudy> {
+    async fn use_understudy(&mut self) -> anyhow::Result<&Understudy> {
         if self.running.understudy.is_none() {
-            self.clear();
+            self.stop();
             let understudy = Understudy::start(&self.paths.understudy, &self.paths.data).await?;
             self.running.understudy = Some(understudy);
         }
         Ok(self.running.understudy.as_ref().expect("started above"))
     }
 
-    async fn only_redis(&mut self) -> anyhow::Result<&Redis> {
+    async fn use_redis(&mut self) -> anyhow::Result<&Redis> {
         if self.running.redis.is_none() {
-            self.clear();
+            self.stop();
             self.running.redis = Some(Redis::start(&self.paths.redis, &self.paths.data).await?);
         }
         Ok(self.running.redis.as_ref().expect("started above"))
     }
 
-    async fn only_etcd(&mut self) -> anyhow::Result<&Etcd> {
+    async fn use_etcd(&mut self) -> anyhow::Result<&Etcd> {
         if self.running.etcd.is_none() {
-            self.clear();
+            self.stop();
             self.running.etcd = Some(Etcd::start(&self.paths.etcd, &self.paths.data).await?);
         }
         Ok(self.running.etcd.as_ref().expect("started above"))

@@ -7,9 +7,9 @@ use anyhow::bail;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use understudy_devcluster::measure::temp_dir;
 use understudy_jepsen::live::process::{Process, Start};
 use understudy_jepsen::live::sandbox::Sandbox;
-use understudy_tools::measure::temp_dir;
 
 /// The time that servers get to become ready.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ impl Servers {
         let exited = || {
             self.processes
                 .iter()
-                .find_map(|(name, process)| Some((name.clone(), process.ended()?)))
+                .find_map(|(name, process)| Some((name.clone(), process.take_exit_status()?)))
         };
         poll(self.dir(), timeout, exited, check).await
     }

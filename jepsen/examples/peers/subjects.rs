@@ -31,6 +31,7 @@ pub enum Subject {
     EtcdApi(Server, Load),
     /// Puts by Understudy's own client into the namespace that backs the etcd API.
     Native,
+    /// A gRPC echo call, as a baseline for the cost of the transport.
     Echo,
     /// Sequential writes and syncs to a file, without a server.
     Writer {
@@ -64,10 +65,12 @@ const fn etcd(clients: usize, op: etcd::Op) -> Subject {
     Subject::Etcd { clients, op }
 }
 
+/// Returns the subject that runs `load` against Understudy's etcd API.
 pub const fn ours(load: Load) -> Subject {
     Subject::EtcdApi(Server::Understudy, load)
 }
 
+/// Returns the subject that runs `load` against etcd.
 pub const fn theirs(load: Load) -> Subject {
     Subject::EtcdApi(Server::Etcd, load)
 }

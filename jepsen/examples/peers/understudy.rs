@@ -13,8 +13,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
 use understudy_client::{Client, Cluster, Level, Namespace, Settings};
-use understudy_tools::local_cluster::{LocalCluster, Member, Shape};
-use understudy_tools::measure::{metrics::scrape, temp_dir};
+use understudy_devcluster::local_cluster::{LocalCluster, Member, Shape};
+use understudy_devcluster::measure::{metrics::scrape, temp_dir};
 
 const MANAGERS: u16 = 3;
 pub const NODES: usize = 3;
@@ -131,7 +131,11 @@ impl Understudy {
             "{name} is not running"
         );
         processes.signal(name, Signal::KILL)?;
-        while !processes.ended().iter().any(|(ended, _)| ended == name) {
+        while !processes
+            .take_exited()
+            .iter()
+            .any(|(exited, _)| exited == name)
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -147,7 +151,7 @@ impl Understudy {
         timeout: Duration,
         check: impl AsyncFnMut() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let exited = || self.processes.borrow_mut().ended().pop();
+        let exited = || self.processes.borrow_mut().take_exited().pop();
         poll(self.dir(), timeout, exited, check).await
     }
 
@@ -180,9 +184,9 @@ impl Understudy {
     pub async fn enable_etcd(&self, program: &Path) -> anyhow::Result<Members> {
         let mut command = tokio::process::Command::new(program);
         command.args(["etcd", "enable", "--endpoints", &self.endpoints.join(",")]);
-        let ended = command.kill_on_drop(true).output().await?;
-        let stderr = String::from_utf8_lossy(&ended.stderr);
-        ensure!(ended.status.success(), "etcd enable: {}", stderr.trim());
+        let output = command.kill_on_drop(true).output().await?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "etcd enable: {}", stderr.trim());
         self.wait_until(TIMEOUT, || self.check_healthy()).await?;
         let ports = self.members("node", |node| Some(node.ports.public));
         self.wait_until(START_TIMEOUT, || Members::discover(&ports))
@@ -241,7 +245,7 @@ impl Understudy {
         Ok(Usage {
             sent_bytes: Some(sent / (NODES - 1) as f64),
             stored_bytes: Some(stored / NODES as f64),
-            ..Usage::by(&self.pids())?
+            ..Usage::read(&self.pids())?
         })
     }
 }

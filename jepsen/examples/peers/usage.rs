@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::time::Duration;
-use understudy_tools::measure::procfs;
+use understudy_devcluster::measure::procfs;
 
 /// Cumulative usage since the servers started. The difference of two readings is the usage in between.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -21,7 +21,7 @@ pub struct Usage {
 
 impl Usage {
     /// Reads the usage that the kernel accounts for the server processes `pids` and for this process.
-    pub fn by(pids: &[u32]) -> anyhow::Result<Usage> {
+    pub fn read(pids: &[u32]) -> anyhow::Result<Usage> {
         Ok(Usage {
             server_cpu: procfs::cpu_time_with_children(pids)?,
             client_cpu: procfs::cpu_time_with_children(&[std::process::id()])?,
@@ -33,14 +33,14 @@ impl Usage {
     }
 
     pub fn since(&self, before: &Usage) -> Usage {
-        let less = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
+        let diff = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
         Usage {
             server_cpu: self.server_cpu.saturating_sub(before.server_cpu),
             client_cpu: self.client_cpu.saturating_sub(before.client_cpu),
             disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
             resident_bytes: self.resident_bytes,
-            sent_bytes: less(self.sent_bytes, before.sent_bytes),
-            stored_bytes: less(self.stored_bytes, before.stored_bytes),
+            sent_bytes: diff(self.sent_bytes, before.sent_bytes),
+            stored_bytes: diff(self.stored_bytes, before.stored_bytes),
         }
     }
 }
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn a_counter_that_a_system_does_not_report_stays_none() {
-        let own = Usage::by(&[std::process::id()]).unwrap();
+        let own = Usage::read(&[std::process::id()]).unwrap();
         let later = Usage {
             disk_bytes: own.disk_bytes + 5,
             sent_bytes: Some(3.0),

@@ -24,14 +24,14 @@ pub async fn measure(parent: &Path, bytes: usize, timing: Timing) -> anyhow::Res
         }
     }
     times_ms.sort_by(f64::total_cmp);
-    let at = |quantile: f64| {
+    let quantile_ms = |quantile: f64| {
         let index = (times_ms.len() as f64 * quantile) as usize;
         times_ms.get(index).copied().unwrap_or_default()
     };
     Ok(Measured {
         per_second: times_ms.len() as f64 / from.elapsed().as_secs_f64(),
-        p50_ms: at(0.5),
-        p99_ms: at(0.99),
+        p50_ms: quantile_ms(0.5),
+        p99_ms: quantile_ms(0.99),
         disk_bytes: bytes as f64,
         value_bytes: Some(bytes as f64),
         ..Measured::default()

@@ -1,4 +1,4 @@
-//! The verb `test`: runs of Understudy, as the command line asks for them.
+//! The `test` command: turns the command line into a live run of Understudy.
 
 use super::etcd;
 use super::harness::{self, Options, Subject};
@@ -13,15 +13,15 @@ use understudy_client::ReadLevel;
 
 const SHARDS: u32 = 6;
 
-/// Run a cluster of real processes, break it, and judge what its clients saw.
+/// Run a cluster of real processes, inject faults, and check the history of its clients.
 ///
-/// With root each process gets a network of its own, and packets can be lost, kept back, repeated and turned round. Without,
-/// or with --plain, the processes are on loopback and can only be killed and paused.
+/// With root, each process gets its own network, and packets can be dropped, delayed, duplicated and reordered. Without
+/// root, or with --plain, the processes use loopback and can only be killed and paused.
 ///
-/// Exit status: 0 as promised (also: what has to break was seen to break). 1 a violation in the history; or a process ended by itself,
-/// the cluster did not get whole again or took no write, or copies differ. 2 wrong usage. 3 unknown: a checker ran out of memory.
-/// 4 the run shows nothing: a fault that was asked for by name was never seen to hold for longer than a lease, hardly anything
-/// succeeded, what has to break was not seen to break, or the harness broke.
+/// Exit status: 0 as promised (including expected violations that were found). 1 a violation in the history; or a
+/// process exited by itself, the cluster did not recover or accepted no write, or copies differ. 2 wrong usage. 3
+/// unknown: a checker ran out of memory. 4 an invalid run: a fault requested by name was never confirmed to last longer
+/// than a lease, almost no operation succeeded, an expected violation was not found, or the harness failed.
 #[derive(clap::Args, Debug)]
 pub struct Test {
     #[command(flatten)]
@@ -32,25 +32,25 @@ pub struct Test {
     /// Data nodes
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// What the namespace promises
+    /// The durability policy of the namespace
     #[arg(long, value_enum, default_value = "in_sync")]
     namespace_policy: Mode,
     /// The level of reads [default: session for the workload sessions, else primary]
     #[arg(long, value_enum)]
     reads: Option<Level>,
-    /// The product [default: `understudy` beside this program, or in PATH]
+    /// The program under test [default: `understudy` beside this program, or in PATH]
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// A mistake that the processes make on purpose; for a product built with the feature `mutants`
+    /// A deliberate bug to switch on in the processes; needs a binary built with the feature `mutants`
     #[arg(long, value_name = "NAME")]
     mutant: Option<String>,
-    /// An older version of the product, with which the processes begin; the fault `upgrade` starts them with the other one
+    /// An older binary with which the processes start; the fault `upgrade` restarts them with the new one
     #[arg(long, value_name = "BINARY")]
     upgrade_from: Option<PathBuf>,
     /// How long the fault `upgrade` keeps both versions running among the managers, and then among the nodes
     #[arg(long, value_name = "TIME", requires = "upgrade_from", value_parser = crate::duration::parse)]
     mixed_for: Option<Duration>,
-    /// Judge a lazy namespace like an in_sync one. For faults that must cut off no write, such as `upgrade` and `transfer`
+    /// Check a lazy namespace like an in_sync one. For faults that must lose no write, such as `upgrade` and `transfer`
     #[arg(long)]
     strict: bool,
     /// Over TLS: every process and every client has a certificate
@@ -94,10 +94,10 @@ impl Level {
 
 impl Test {
     pub fn run(self) -> anyhow::Result<u8> {
-        // The processes would not hear of it, and the sound product would pass for the broken one.
+        // The variable is not passed to the processes, so the correct program would be mistaken for the mutant.
         anyhow::ensure!(
             std::env::var_os("UNDERSTUDY_MUTANT").is_none(),
-            "UNDERSTUDY_MUTANT is for the simulator; real processes make the mistake that --mutant names"
+            "UNDERSTUDY_MUTANT is for the simulator; for real processes use --mutant"
         );
         if self.run.list {
             list();
@@ -113,7 +113,7 @@ impl Test {
 
     fn subject(&self, interface: Interface) -> anyhow::Result<Subject> {
         if !matches!(self.managers, 1 | 3 | 5 | 7) || !(1..=50).contains(&self.nodes) {
-            bail!("take 1, 3, 5 or 7 managers, and 1 to 50 nodes");
+            bail!("use 1, 3, 5 or 7 managers, and 1 to 50 nodes");
         }
         if interface == Interface::Rollout && self.namespace_policy != Mode::InSync {
             bail!("a distribution is an in_sync namespace; leave --namespace-policy out");
@@ -130,48 +130,48 @@ impl Test {
             .split(',')
             .any(|name| name.trim() == "upgrade");
         if upgrades && self.upgrade_from.is_none() {
-            bail!("the fault upgrade takes --upgrade-from, with an older version of the product");
+            bail!("the fault upgrade needs --upgrade-from, with an older version of the product");
         }
         let older = self.upgrade_from.as_deref();
-        let older = older.map(|path| binary(Some(path))).transpose()?;
-        let binary = binary(self.binary.as_deref())?;
+        let older = older.map(|path| find_binary(Some(path))).transpose()?;
+        let binary = find_binary(self.binary.as_deref())?;
         let (policy, level) = (self.namespace_policy.name(), self.level().name());
         let (managers, nodes) = (self.managers, self.nodes);
-        let (mut mistaken, mut mistakes) = (String::new(), String::new());
+        let (mut description, mut flags) = (String::new(), String::new());
         if let Some(mutant) = &self.mutant {
-            mistaken = format!("with the mistake {mutant}, ");
-            mistakes = format!(" --mutant {mutant}");
+            description = format!("with the mutant {mutant}, ");
+            flags = format!(" --mutant {mutant}");
         }
         if let Some(older) = &older {
-            mistakes += &format!(" --upgrade-from {}", older.display());
+            flags += &format!(" --upgrade-from {}", older.display());
         }
         if let Some(time) = self.mixed_for {
-            mistakes += &format!(" --mixed-for {}s", time.as_secs_f64());
+            flags += &format!(" --mixed-for {}s", time.as_secs_f64());
         }
         if self.strict {
-            mistaken += "judged strictly, ";
-            mistakes += " --strict";
+            description += "judged strictly, ";
+            flags += " --strict";
         }
         if self.tls {
-            mistaken += "over TLS, ";
-            mistakes += " --tls";
+            description += "over TLS, ";
+            flags += " --tls";
         }
         if self.grants {
-            mistaken += "with grants, ";
-            mistakes += " --grants";
+            description += "with grants, ";
+            flags += " --grants";
         }
-        let mut spoken = format!("--namespace-policy {policy}");
+        let mut protocol_flag = format!("--namespace-policy {policy}");
         if self.etcd {
-            mistaken += "by etcd's protocol, ";
-            spoken = "--etcd".to_string();
+            description += "by etcd's protocol, ";
+            protocol_flag = "--etcd".to_string();
         }
         Ok(Subject {
             name: policy.to_string(),
             setting: format!(
-                "{mistaken}{policy}, reads of level {level}, {managers} managers, {nodes} nodes"
+                "{description}{policy}, reads of level {level}, {managers} managers, {nodes} nodes"
             ),
             command: format!(
-                "understudy-jepsen test --managers {managers} --nodes {nodes} {spoken} --reads {level} --binary {}{mistakes}",
+                "understudy-jepsen test --managers {managers} --nodes {nodes} {protocol_flag} --reads {level} --binary {}{flags}",
                 binary.display()
             ),
             system: Arc::new(Understudy::new(understudy::ClusterPlan {
@@ -197,28 +197,29 @@ impl Test {
     }
 
     fn level(&self) -> Level {
-        let usual = match self.run.workload.as_str() {
+        let default = match self.run.workload.as_str() {
             "sessions" => Level::Session,
             _ => Level::Primary,
         };
-        self.reads.unwrap_or(usual)
+        self.reads.unwrap_or(default)
     }
 }
 
-pub(super) fn binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
+pub(super) fn find_binary(named: Option<&Path>) -> anyhow::Result<PathBuf> {
     let name = "understudy";
     let candidates: Vec<PathBuf> = match named {
         Some(path) => vec![path.to_path_buf()],
         None => {
             let beside = std::env::current_exe()?.with_file_name(name);
             let path = std::env::var_os("PATH").unwrap_or_default();
-            let in_path = std::env::split_paths(&path).map(|folder| folder.join(name));
+            let in_path = std::env::split_paths(&path).map(|dir| dir.join(name));
             std::iter::once(beside).chain(in_path).collect()
         }
     };
-    let found = candidates.into_iter().find(|candidate| candidate.is_file());
-    let found = found.context("the product's binary is not there; name it with --binary")?;
-    Ok(std::path::absolute(found)?)
+    let binary = candidates.into_iter().find(|candidate| candidate.is_file());
+    let binary =
+        binary.context("cannot find the understudy binary; give its path with --binary")?;
+    Ok(std::path::absolute(binary)?)
 }
 
 fn list() {

@@ -1,7 +1,7 @@
-//! A time of day of its own for a process: libfaketime adds what stands in a file, which changes while the process runs.
+//! A separate wall clock for one process. libfaketime adds an offset from a file, which can change while the process
+//! runs.
 //!
-//! Only the time of day is changed. Clocks that count from the machine's start are not: leases are counted on them, and no clock
-//! of a machine jumps there.
+//! Only the wall clock is shifted. Monotonic clocks, on which leases are measured, do not jump on real machines either.
 
 use anyhow::{Context, bail};
 use std::io::{BufRead, BufReader, Write};
@@ -9,43 +9,44 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Debian's package puts it there, below the folder of the machine's architecture.
-const FOLDERS: [&str; 3] = ["/usr/lib", "/usr/lib64", "/usr/local/lib"];
+/// The directories to search for the library. Debian installs it in a subdirectory named after the architecture.
+const DIRS: [&str; 3] = ["/usr/lib", "/usr/lib64", "/usr/local/lib"];
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
 #[derive(Debug)]
 pub struct Clock {
     library: PathBuf,
     file: PathBuf,
-    keeper: Keeper,
+    shm_owner: ShmOwner,
 }
 
-/// The library makes shared memory for each process, which a process that is killed leaves behind, and which stops a later one that
-/// happens to have its process id. So all use that of this one, which ends well: when its input is closed, with the run.
+/// A helper process that owns libfaketime's shared memory. A killed process would leak its own segment, which would
+/// block a later process with the same pid. So all processes use this helper's segment, and the helper exits cleanly
+/// when its stdin closes at the end of the run.
 #[derive(Debug)]
-struct Keeper(Child);
+struct ShmOwner(Child);
 
 impl Clock {
-    /// `file`: where what is added stands.
+    /// Creates a clock whose offset is stored in `file`.
     pub fn new(file: PathBuf) -> anyhow::Result<Clock> {
         let library =
-            library().context("libfaketime is not installed (Debian's package faketime)")?;
-        let keeper = Keeper::start(&library)?;
+            find_library().context("libfaketime is not installed (Debian's package faketime)")?;
+        let shm_owner = ShmOwner::start(&library)?;
         let clock = Clock {
             library,
             file,
-            keeper,
+            shm_owner,
         };
         clock.shift(0)?;
         Ok(clock)
     }
 
-    /// What a process has to be started with.
+    /// The environment variables that make a process use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         let text = |path: &Path| path.display().to_string();
         let variables = [
             ("LD_PRELOAD", text(&self.library)),
-            ("FAKETIME_SHARED", self.keeper.shared()),
+            ("FAKETIME_SHARED", self.shm_owner.shm_names()),
             ("FAKETIME_TIMESTAMP_FILE", text(&self.file)),
             // Seconds until a change is seen.
             ("FAKETIME_CACHE_DURATION", "1".to_string()),
@@ -58,72 +59,72 @@ impl Clock {
             .collect()
     }
 
+    /// Sets the clock's offset from the real time.
     pub fn shift(&self, seconds: i64) -> anyhow::Result<()> {
-        // Renamed, so that nobody reads half of it.
+        // Write and rename, so that the process never reads a partial file.
         let new = self.file.with_extension("new");
         std::fs::write(&new, format!("{seconds:+}\n"))?;
-        std::fs::rename(&new, &self.file).context("a clock's file")
+        std::fs::rename(&new, &self.file).context("cannot replace the clock offset file")
     }
 }
 
-impl Keeper {
-    fn start(library: &Path) -> anyhow::Result<Keeper> {
+impl ShmOwner {
+    fn start(library: &Path) -> anyhow::Result<ShmOwner> {
         let child = Command::new("cat")
             .env("LD_PRELOAD", library)
             .env_remove("FAKETIME_SHARED")
-            // Ctrl-C is for us.
+            // A separate process group, so that Ctrl-C reaches only the harness.
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        let mut keeper = Keeper(child.context("the command `cat` cannot be run")?);
-        // When it answers the library has made all that it makes.
-        let (to, from) = (keeper.0.stdin.as_mut(), keeper.0.stdout.as_mut());
+        let mut owner = ShmOwner(child.context("the command `cat` cannot be run")?);
+        // Once `cat` has echoed a line, the library is initialized.
+        let (to, from) = (owner.0.stdin.as_mut(), owner.0.stdout.as_mut());
         to.context("its input is piped")?.write_all(b"\n")?;
         let mut line = String::new();
         BufReader::new(from.context("its output is piped")?).read_line(&mut line)?;
-        let made = format!("/dev/shm/faketime_shm_{}", keeper.0.id());
-        if !Path::new(&made).exists() {
+        let shm_path = format!("/dev/shm/faketime_shm_{}", owner.0.id());
+        if !Path::new(&shm_path).exists() {
             bail!("{} has no effect here", library.display());
         }
-        Ok(keeper)
+        Ok(owner)
     }
 
-    fn shared(&self) -> String {
+    fn shm_names(&self) -> String {
         let id = self.0.id();
         format!("/faketime_sem_{id} /faketime_shm_{id}")
     }
 }
 
-impl Drop for Keeper {
+impl Drop for ShmOwner {
     fn drop(&mut self) {
-        // Closes its input first.
+        // `wait` closes the child's stdin first.
         let _ = self.0.wait();
     }
 }
 
-fn library() -> Option<PathBuf> {
-    let below = |folder: &str| {
-        let entries = std::fs::read_dir(folder).ok()?;
-        let folders = entries.filter_map(|entry| Some(entry.ok()?.path()));
-        let mut candidates = folders.map(|folder| folder.join(LIBRARY));
+fn find_library() -> Option<PathBuf> {
+    let in_subdirs = |dir: &str| {
+        let entries = std::fs::read_dir(dir).ok()?;
+        let dirs = entries.filter_map(|entry| Some(entry.ok()?.path()));
+        let mut candidates = dirs.map(|dir| dir.join(LIBRARY));
         candidates.find(|candidate| candidate.is_file())
     };
-    let beside = |folder: &str| Some(Path::new(folder).join(LIBRARY)).filter(|path| path.is_file());
-    FOLDERS
-        .iter()
-        .find_map(|folder| beside(folder).or_else(|| below(folder)))
+    let in_dir = |dir: &str| Some(Path::new(dir).join(LIBRARY)).filter(|path| path.is_file());
+    DIRS.iter()
+        .find_map(|dir| in_dir(dir).or_else(|| in_subdirs(dir)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Where the library is not there, it says so and that is all.
+    /// Prints a notice and passes if the library is not installed.
     #[test]
-    fn a_process_sees_another_time_of_day() {
-        let folder = tempfile::tempdir().unwrap();
-        let clock = match Clock::new(folder.path().join("clock")) {
+    fn process_sees_a_shifted_wall_clock() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = match Clock::new(dir.path().join("clock")) {
             Ok(clock) => clock,
             Err(why) => return eprintln!("not tested: {why:#}"),
         };

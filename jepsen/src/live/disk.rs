@@ -1,8 +1,8 @@
-//! A disk of its own for each process: a file system in a file, which can be full, hang or be damaged while the others are well.
+//! A separate disk for each process: a loop-mounted file system that can be filled, frozen or corrupted independently.
 //!
-//! The mounts are seen by this run alone and go with it ([`super::kernel::own_mounts`]).
+//! The mounts are private to this run and disappear with it ([`super::kernel::own_mounts`]).
 
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use anyhow::{Context, bail};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{File, OpenOptions};
@@ -15,50 +15,54 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// More than a process of a run writes; the file behind it takes only what was written.
-const BYTES: u64 = 1 << 30;
-/// What one damage changes at once, as a disk does.
+/// The disk size, more than a process writes in a run. The image file is sparse.
+const DISK_BYTES: u64 = 1 << 30;
+/// The unit of corruption: one disk block.
 const BLOCK_BYTES: u64 = 4_096;
+/// The name of the file that takes up the space when the disk is filled.
 const BALLAST: &str = "ballast";
 
 #[derive(Debug)]
 pub struct Disk {
     mounted_at: PathBuf,
-    fault: Arc<Mutex<()>>,
+    fault_lock: Arc<Mutex<()>>,
 }
 
-/// Who has it may make the disk ill, and nobody else until it is well again.
+/// The exclusive right to inject a fault into the disk, held until the fault is healed.
 pub type DiskLock = OwnedMutexGuard<()>;
 
 impl Disk {
-    /// Makes `folder` one.
-    pub fn mount(folder: &Path) -> anyhow::Result<Disk> {
-        let image = folder.with_extension("image");
-        File::create(&image)?.set_len(BYTES)?;
-        let mounted = tool("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&image])
-            .and_then(|()| tool("mount", &["-o", "loop"], &[&image, folder]));
-        // It lives on under the mount and goes with it, however the run ends.
+    /// Creates a file system and mounts it at `dir`.
+    pub fn mount(dir: &Path) -> anyhow::Result<Disk> {
+        let image = dir.with_extension("image");
+        File::create(&image)?.set_len(DISK_BYTES)?;
+        let mounted = run_tool("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&image])
+            .and_then(|()| run_tool("mount", &["-o", "loop"], &[&image, dir]));
+        // The mount keeps the unlinked image alive, so the image is freed however the run ends.
         std::fs::remove_file(&image)?;
         mounted?;
         Ok(Disk {
-            mounted_at: folder.to_path_buf(),
-            fault: Arc::default(),
+            mounted_at: dir.to_path_buf(),
+            fault_lock: Arc::default(),
         })
     }
 
-    /// `None`: somebody else has made it ill.
+    /// Returns `None` if another fault is active on this disk.
     pub fn lock(&self) -> Option<DiskLock> {
-        self.fault.clone().try_lock_owned().ok()
+        self.fault_lock.clone().try_lock_owned().ok()
     }
 
-    /// Leaves one part of so many of the disk free, or nothing: `None`.
+    /// Fills the disk until `1 / part` of it is free. `None` leaves no free space.
     pub fn fill(&self, part: Option<u64>) -> anyhow::Result<String> {
         let ballast = self.mounted_at.join(BALLAST);
-        let ballast = File::create(ballast).context("the ballast")?;
-        let room = statvfs(&self.mounted_at)?;
-        let (free, all) = (room.f_bavail * room.f_frsize, room.f_blocks * room.f_frsize);
-        let left = part.map_or(0, |part| all / part);
-        // The file's own blocks take some too, so that it may not come to the last byte at once.
+        let ballast = File::create(ballast).context("cannot create the ballast file")?;
+        let stats = statvfs(&self.mounted_at)?;
+        let (free, total) = (
+            stats.f_bavail * stats.f_frsize,
+            stats.f_blocks * stats.f_frsize,
+        );
+        let left = part.map_or(0, |part| total / part);
+        // The file's metadata needs blocks too, so the first attempts may not fit.
         let mut bytes = free.saturating_sub(left);
         while let Err(error) = fallocate(&ballast, FallocateFlags::empty(), 0, bytes.max(1)) {
             if error != rustix::io::Errno::NOSPC || bytes == 0 {
@@ -69,6 +73,7 @@ impl Disk {
         Ok(format!("{} MiB free", left >> 20))
     }
 
+    /// Frees the space that `fill` took.
     pub fn clear(&self) -> anyhow::Result<()> {
         match std::fs::remove_file(self.mounted_at.join(BALLAST)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
@@ -76,9 +81,9 @@ impl Disk {
         }
     }
 
-    /// Nothing is written for so long. Who ends that is a process of its own, which no signal of the terminal reaches: a disk that
-    /// hangs when the run ends would hang until the machine is started again, with all who write to it. It stands in the disk,
-    /// for by then no path may lead there.
+    /// Blocks all writes for `length`. A separate process, immune to terminal signals, unfreezes the disk: a disk left
+    /// frozen after the run would block its writers until the machine reboots. That process runs inside the mount,
+    /// because the path may be gone by then.
     pub fn hang(&self, length: Duration) -> anyhow::Result<FrozenDisk> {
         let script = "trap '' HUP INT TERM; fsfreeze --freeze . || exit 1; echo hangs; \
                       sleep \"$1\"; fsfreeze --unfreeze .";
@@ -90,12 +95,12 @@ impl Disk {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()?;
-        let told = child.stdout.take().context("its output is piped")?;
+        let stdout = child.stdout.take().context("its output is piped")?;
         let mut line = String::new();
-        BufReader::new(told).read_line(&mut line)?;
+        BufReader::new(stdout).read_line(&mut line)?;
         if line.trim() != "hangs" {
             child.wait()?;
-            bail!("fsfreeze does not freeze {}", self.mounted_at.display());
+            bail!("fsfreeze failed to freeze {}", self.mounted_at.display());
         }
         Ok(FrozenDisk(child))
     }
@@ -103,65 +108,65 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // What does not let go goes with the run.
-        let _ = tool("umount", &["--lazy"], &[&self.mounted_at]);
+        // If unmounting fails, the mount disappears with the run.
+        let _ = run_tool("umount", &["--lazy"], &[&self.mounted_at]);
     }
 }
 
-/// A disk that takes nothing, until its time is over.
+/// A disk that blocks writes until its freeze time is over.
 #[derive(Debug)]
 pub struct FrozenDisk(Child);
 
 impl FrozenDisk {
     pub fn wait(mut self) -> anyhow::Result<()> {
-        let ended = self.0.wait()?;
+        let status = self.0.wait()?;
         anyhow::ensure!(
-            ended.success(),
-            "fsfreeze does not unfreeze a disk: {ended}"
+            status.success(),
+            "fsfreeze failed to unfreeze a disk: {status}"
         );
         Ok(())
     }
 }
 
-/// Changes a few blocks of the files in a folder, as a bad disk does. Nobody has them open. Files of less than a block are left
-/// alone: whom a folder belongs to stands in such a one, and nobody but a person could write it again.
-pub fn damage(folder: &Path, dice: &mut Dice) -> anyhow::Result<String> {
+/// Overwrites a few blocks of the files in `dir` with noise. The files must not be open. Files smaller than a block are
+/// skipped: one of them holds the directory's identity, which only the operator could restore.
+pub fn damage(dir: &Path, rng: &mut SeededRng) -> anyhow::Result<String> {
     let mut files = Vec::new();
-    list(folder, &mut files)?;
-    // From the same state the same files.
+    list_files(dir, &mut files)?;
+    // Sort, so that the same seed and state select the same files.
     files.sort();
     if files.is_empty() {
-        bail!("there are no files in {}", folder.display());
+        bail!("there are no files in {}", dir.display());
     }
-    let mut hit = Vec::new();
-    for _ in 0..dice.between(1, 4) {
-        let (path, bytes) = dice.pick(&files);
+    let mut damaged = Vec::new();
+    for _ in 0..rng.between(1, 4) {
+        let (path, bytes) = rng.pick(&files);
         let file = OpenOptions::new().write(true).open(path)?;
-        let at = dice.below(bytes.div_ceil(BLOCK_BYTES)) * BLOCK_BYTES;
+        let at = rng.below(bytes.div_ceil(BLOCK_BYTES)) * BLOCK_BYTES;
         let length = BLOCK_BYTES.min(bytes - at);
-        let noise: Vec<u8> = (0..length).map(|_| dice.word() as u8).collect();
+        let noise: Vec<u8> = (0..length).map(|_| rng.next_u64() as u8).collect();
         file.write_all_at(&noise, at)?;
         file.sync_all()?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        hit.push(format!("{name} at {at}"));
+        damaged.push(format!("{name} at {at}"));
     }
-    Ok(hit.join(", "))
+    Ok(damaged.join(", "))
 }
 
-fn list(folder: &Path, files: &mut Vec<(PathBuf, u64)>) -> anyhow::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+fn list_files(dir: &Path, files: &mut Vec<(PathBuf, u64)>) -> anyhow::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let about = entry.metadata()?;
-        if about.is_dir() {
-            list(&entry.path(), files)?;
-        } else if about.len() >= BLOCK_BYTES {
-            files.push((entry.path(), about.len()));
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            list_files(&entry.path(), files)?;
+        } else if metadata.len() >= BLOCK_BYTES {
+            files.push((entry.path(), metadata.len()));
         }
     }
     Ok(())
 }
 
-fn tool(name: &str, flags: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
+fn run_tool(name: &str, flags: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
     let mut command = Command::new(name);
     let output = command
         .args(flags)
@@ -182,47 +187,47 @@ mod tests {
     use crate::dice::Purpose;
 
     #[test]
-    fn damage_changes_blocks_and_no_length() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder.path().join("store")).unwrap();
-        let path = folder.path().join("store/1.sst");
+    fn damage_changes_blocks_but_not_the_length() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("store")).unwrap();
+        let path = dir.path().join("store/1.sst");
         std::fs::write(&path, vec![0; 10_000]).unwrap();
-        let mut dice = Dice::new(3, Purpose::LiveFaults, 0);
-        let told = damage(folder.path(), &mut dice).unwrap();
+        let mut rng = SeededRng::new(3, Purpose::LiveFaults, 0);
+        let description = damage(dir.path(), &mut rng).unwrap();
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len(), 10_000);
-        assert!(bytes.iter().any(|byte| *byte != 0), "{told}");
+        assert!(bytes.iter().any(|byte| *byte != 0), "{description}");
         std::fs::write(&path, "whose it is").unwrap();
-        assert!(damage(folder.path(), &mut dice).is_err());
+        assert!(damage(dir.path(), &mut rng).is_err());
     }
 
-    /// In mounts of their own, for which it takes root; where there is none it says so and that is all.
+    /// Needs root for a private mount namespace. Without root, prints a notice and passes.
     #[test]
-    fn a_disk_is_full_hangs_and_is_well_again() {
+    fn disk_fills_freezes_and_recovers() {
         let tried = std::thread::spawn(|| {
             if let Err(why) = crate::live::kernel::own_mounts() {
                 return eprintln!("not tested: {why}");
             }
-            let folder = tempfile::tempdir().unwrap();
-            let place = folder.path().join("disk");
-            std::fs::create_dir(&place).unwrap();
-            let disk = match Disk::mount(&place) {
+            let dir = tempfile::tempdir().unwrap();
+            let mount_point = dir.path().join("disk");
+            std::fs::create_dir(&mount_point).unwrap();
+            let disk = match Disk::mount(&mount_point) {
                 Ok(disk) => disk,
                 Err(why) => return eprintln!("not tested: {why:#}"),
             };
-            let write = || std::fs::write(place.join("file"), vec![1; 100_000]);
+            let write = || std::fs::write(mount_point.join("file"), vec![1; 100_000]);
             write().unwrap();
             for _ in 0..2 {
                 disk.fill(Some(16)).unwrap();
                 write().unwrap();
                 disk.fill(None).unwrap();
-                std::fs::remove_file(place.join("file")).unwrap();
-                std::fs::write(place.join("more"), vec![1; 200_000]).unwrap_err();
-                std::fs::remove_file(place.join("more")).unwrap();
+                std::fs::remove_file(mount_point.join("file")).unwrap();
+                std::fs::write(mount_point.join("more"), vec![1; 200_000]).unwrap_err();
+                std::fs::remove_file(mount_point.join("more")).unwrap();
                 disk.clear().unwrap();
                 write().unwrap();
             }
-            // Its time ends also when the run has ended before.
+            // The freeze ends even if the run has ended before.
             let hanging = disk.hang(Duration::from_millis(200)).unwrap();
             drop(disk);
             hanging.wait().unwrap();

@@ -1,10 +1,10 @@
-//! Everything about a run that is not the system's: what is asked for on the command line, networks, folders, reports, the exit status.
+//! The system-independent part of a live run: command-line options, networks, directories, reports and the exit status.
 //!
-//! A program that tests a system flattens [`Options`] into its own arguments, chooses, and hands a [`Subject`] over: the verb
-//! `test` does so for Understudy, `jepsen/examples/etcd` for etcd.
+//! A test program flattens [`Options`] into its arguments, calls `choose`, and passes a [`Subject`] to `test`. The
+//! `test` command does this for Understudy, and `jepsen/examples/etcd` for etcd.
 
 use super::faults::{
-    self, DiskFault, FaultKind, FaultSelection, KINDS, Partition, Replaced, TOO_SHORT_MS,
+    self, CYCLE_MIN_MS, DiskFault, FaultKind, FaultSelection, KINDS, Partition, Replaced,
 };
 use super::machines::{HarnessDevice, Isolation, enter_network};
 use super::report::{self, RunDescription};
@@ -19,39 +19,39 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What can be chosen whatever the system is.
+/// The options that apply to every system.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
-    /// What clients do; --list names them
+    /// The clients' workload; --list names them
     #[arg(long, default_value = "register")]
     pub workload: String,
-    /// What goes wrong: names from --list, `none` or `all`
+    /// The faults: names from --list, `none` or `all`
     #[arg(long, default_value = "kill,pause,partition")]
     pub nemesis: String,
-    /// How long: 30s, 5m
-    #[arg(long, default_value = "30s", value_parser = time)]
+    /// The duration of the run: 30s, 5m
+    #[arg(long, default_value = "30s", value_parser = parse_run_time)]
     pub time: Duration,
-    /// Of the faults and the workload [default: from the clock]
+    /// The seed of the faults and the workload [default: from the clock]
     #[arg(long)]
     pub seed: Option<u64>,
     /// Clients, each with one operation at a time
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub clients: u16,
-    /// Operations a second that all clients together begin
+    /// Operations per second, for all clients together
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
     /// All processes on loopback
     #[arg(long)]
     pub plain: bool,
-    /// Where runs are stored, each in a folder of its own
+    /// The directory that stores the runs, each in its own subdirectory
     #[arg(long, default_value = "store")]
     pub store: PathBuf,
-    /// Name workloads and nemeses, and where each must hold and must break
+    /// List workloads and nemeses, and the expected result of each workload
     #[arg(long)]
     pub list: bool,
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+fn parse_run_time(text: &str) -> Result<Duration, String> {
     let time = duration::parse(text)?;
     if !(Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&time) {
         return Err("a run takes from a second to a day".to_string());
@@ -59,29 +59,29 @@ fn time(text: &str) -> Result<Duration, String> {
     Ok(time)
 }
 
-/// A system to be tested, and how it is told.
+/// A system under test, with its descriptions for the report.
 pub struct Subject {
     pub system: Arc<dyn System>,
-    /// In the name of the run's folder.
+    /// A short name, used in the name of the run's directory.
     pub name: String,
-    /// For people: its version, how many processes, what kind of reads.
+    /// A description for the report: version, number of processes, kind of reads.
     pub setting: String,
-    /// The command that runs it like this again; what was chosen is put behind it.
+    /// The command that repeats this run. The harness appends its own options.
     pub command: String,
 }
 
-/// Options that make sense.
+/// Validated options.
 pub struct Chosen {
     options: Options,
     workload: Arc<dyn Workload>,
-    wanted: Vec<FaultSelection>,
+    selections: Vec<FaultSelection>,
     seed: u64,
-    /// Since 1970.
+    /// The start time since the Unix epoch.
     began: Duration,
 }
 
 impl Options {
-    /// `interfaces`: of the workloads that the system's clients understand.
+    /// Validates the options. `interfaces` are the workloads that the system's clients support.
     pub fn choose(&self, interfaces: &[Interface]) -> anyhow::Result<Chosen> {
         let name = &self.workload;
         let workload = workload::named(name);
@@ -90,18 +90,18 @@ impl Options {
         if !interfaces.contains(&workload.interface()) {
             bail!("the clients of this system do not understand the workload '{name}'");
         }
-        let mut wanted = faults::parse(&self.nemesis).map_err(anyhow::Error::msg)?;
-        // In a short run `all` are the first ones.
-        let room = (self.time.as_millis() as u64).saturating_sub(2_000) / TOO_SHORT_MS;
-        if wanted.iter().all(|wanted| wanted.optional) {
-            wanted.truncate(room.max(1) as usize);
+        let mut selections = faults::parse(&self.nemesis).map_err(anyhow::Error::msg)?;
+        // In a short run, `all` means as many of the first families as fit.
+        let faults_max = (self.time.as_millis() as u64).saturating_sub(2_000) / CYCLE_MIN_MS;
+        if selections.iter().all(|selection| selection.optional) {
+            selections.truncate(faults_max.max(1) as usize);
         }
-        let least = Duration::from_millis(TOO_SHORT_MS * wanted.len() as u64 + 2_000);
-        if self.time < least {
+        let time_min = Duration::from_millis(CYCLE_MIN_MS * selections.len() as u64 + 2_000);
+        if self.time < time_min {
             bail!(
                 "{} faults take at least --time {}s",
-                wanted.len(),
-                least.as_secs_f64().ceil()
+                selections.len(),
+                time_min.as_secs_f64().ceil()
             );
         }
         let began = SystemTime::now()
@@ -110,7 +110,7 @@ impl Options {
         Ok(Chosen {
             options: self.clone(),
             workload: Arc::from(workload),
-            wanted,
+            selections,
             seed: self.seed.unwrap_or(began.as_nanos() as u64 % 1_000_000_000),
             began,
         })
@@ -122,26 +122,28 @@ impl Chosen {
         self.workload.interface()
     }
 
-    /// One run, told on the terminal and in its folder. What comes back is the exit status: 0 as promised, 1 a violation, 3 it
-    /// cannot be told, 4 an invalid run.
+    /// Executes one run, and reports it on the terminal and in the run's directory. Returns the exit status: 0 as
+    /// promised, 1 a violation, 3 inconclusive, 4 an invalid run.
     pub fn test(self, subject: Subject) -> anyhow::Result<u8> {
-        // Removed by this thread, to which what the run mounts there is nothing but empty folders.
+        // This thread removes the directory. It is outside the run's mount namespace, so it sees only empty mount
+        // points.
         let scratch = tempfile::Builder::new()
             .prefix("understudy-jepsen-")
             .tempdir()?;
-        let ready = self.ready(subject, scratch.path())?;
-        // The harness's own network belongs to the thread that enters it and to those that this one starts.
+        let prepared = self.prepare(subject, scratch.path())?;
+        // A network namespace applies to the thread that enters it and to the threads that it starts.
         let thread = std::thread::Builder::new().name("harness".to_string());
-        let ran = thread.spawn(move || in_own_network(ready))?.join();
-        ran.map_err(|_| anyhow::anyhow!("the harness panicked"))
+        let result = thread.spawn(move || run_isolated(prepared))?.join();
+        result
+            .map_err(|_| anyhow::anyhow!("the harness panicked"))
             .and_then(|code| code)
             .or_else(|error| {
-                note!("the run broke: {error:#}");
+                note!("the harness failed: {error:#}");
                 Ok(4)
             })
     }
 
-    fn ready(self, subject: Subject, scratch: &Path) -> anyhow::Result<Ready> {
+    fn prepare(self, subject: Subject, scratch: &Path) -> anyhow::Result<PreparedRun> {
         let Options {
             workload,
             nemesis,
@@ -153,14 +155,14 @@ impl Chosen {
             ..
         } = self.options;
         let seed = self.seed;
-        let folder = format!(
+        let dir = format!(
             "{workload}-{}-{seed}-{}",
             subject.name,
             self.began.as_secs()
         );
         let on_loopback = if plain { " --plain" } else { "" };
-        Ok(Ready {
-            about: RunDescription {
+        Ok(PreparedRun {
+            description: RunDescription {
                 setting: format!("{}, {clients} clients, seed {seed}", subject.setting),
                 network: String::new(),
                 repeat: format!(
@@ -170,8 +172,8 @@ impl Chosen {
                 ),
                 workload,
             },
-            wanted: possible(
-                self.wanted,
+            selections: applicable_faults(
+                self.selections,
                 &subject.system.members(),
                 subject.system.guarantees(),
             )?,
@@ -184,22 +186,22 @@ impl Chosen {
             },
             workload: self.workload,
             plain,
-            store: std::path::absolute(&store)?.join(folder),
+            store: std::path::absolute(&store)?.join(dir),
             scratch: scratch.to_path_buf(),
         })
     }
 }
 
-/// Families do without the faults that can never come to this system.
-fn possible(
-    mut wanted: Vec<FaultSelection>,
+/// Removes the faults that cannot apply to this system. Fails if that leaves a selection empty.
+fn applicable_faults(
+    mut selections: Vec<FaultSelection>,
     members: &[Member],
     guarantees: Guarantees,
 ) -> anyhow::Result<Vec<FaultSelection>> {
     let one_group = members.windows(2).all(|two| two[0].group == two[1].group);
     let why_not = |kind: &FaultKind| match kind {
         FaultKind::Partition(Partition::Groups) if one_group => {
-            Some("takes two groups of processes, and all of this system are one")
+            Some("needs two groups of processes, and this system has one")
         }
         FaultKind::Disk(DiskFault::Damaged) | FaultKind::Replace(Replaced::Node)
             if guarantees.durability != Durability::Always =>
@@ -208,31 +210,33 @@ fn possible(
         }
         _ => None,
     };
-    for wanted in &mut wanted {
-        let why = wanted.kinds.first().and_then(why_not);
-        wanted.kinds.retain(|kind| why_not(kind).is_none());
-        if wanted.kinds.is_empty() {
-            bail!("'{}' {}", wanted.name, why.unwrap_or_default());
+    for selection in &mut selections {
+        let why = selection.kinds.first().and_then(why_not);
+        selection.kinds.retain(|kind| why_not(kind).is_none());
+        if selection.kinds.is_empty() {
+            bail!("'{}' {}", selection.name, why.unwrap_or_default());
         }
     }
-    Ok(wanted)
+    Ok(selections)
 }
 
-/// Everything that a run needs, checked.
-struct Ready {
+/// The validated inputs of a run.
+struct PreparedRun {
     workload: Arc<dyn Workload>,
     system: Arc<dyn System>,
-    wanted: Vec<FaultSelection>,
+    selections: Vec<FaultSelection>,
     load: Load,
     plain: bool,
+    /// The run's directory, which keeps the history and the results.
     store: PathBuf,
+    /// The temporary directory for the processes' data and logs.
     scratch: PathBuf,
-    about: RunDescription,
+    description: RunDescription,
 }
 
-/// On a thread of its own.
-fn in_own_network(mut ready: Ready) -> anyhow::Result<u8> {
-    let why_not = match ready.plain {
+/// Enters the run's namespaces and executes the run. Needs a dedicated thread.
+fn run_isolated(mut prepared: PreparedRun) -> anyhow::Result<u8> {
+    let why_not = match prepared.plain {
         true => Some("--plain".to_string()),
         false => why_not_isolated(),
     };
@@ -240,29 +244,29 @@ fn in_own_network(mut ready: Ready) -> anyhow::Result<u8> {
         None => Some(enter_network()?),
         Some(_) => None,
     };
-    let mut isolation = isolation(&ready.wanted);
+    let mut isolation = isolation(&prepared.selections);
     if isolation.disks
         && let Err(why) = super::kernel::own_mounts()
     {
-        note!("faults of disks are skipped: they take root, to mount ({why})");
+        note!("disk faults are skipped: mounting needs root ({why})");
         isolation.disks = false;
     }
-    ready.about.network = why_not
+    prepared.description.network = why_not
         .map_or("each process in a network of its own".to_string(), |why| {
             format!("all processes on loopback ({why})")
         });
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let code = runtime.block_on(until_interrupted(ready, device, isolation));
+    let code = runtime.block_on(until_interrupted(prepared, device, isolation));
     // Tasks that hang must not keep the processes alive.
     runtime.shutdown_timeout(Duration::from_secs(2));
     code
 }
 
-/// Only what the faults take: a disk in a file is slower than the machine's.
-fn isolation(wanted: &[FaultSelection]) -> Isolation {
-    let mut kinds = wanted.iter().flat_map(|wanted| &wanted.kinds);
+/// Isolates only what the faults need, because a loop-mounted disk is slower than the machine's.
+fn isolation(selections: &[FaultSelection]) -> Isolation {
+    let mut kinds = selections.iter().flat_map(|selection| &selection.kinds);
     Isolation {
         disks: kinds.clone().any(|kind| kind.needs_disk()),
         clocks: kinds.any(|kind| *kind == FaultKind::Clock),
@@ -270,70 +274,70 @@ fn isolation(wanted: &[FaultSelection]) -> Isolation {
 }
 
 async fn until_interrupted(
-    ready: Ready,
+    prepared: PreparedRun,
     device: Option<HarnessDevice>,
     isolation: Isolation,
 ) -> anyhow::Result<u8> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        code = one(ready, device, isolation) => code,
+        code = run_and_report(prepared, device, isolation) => code,
         _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
         _ = terminate.recv() => bail!("terminated; all processes end"),
     }
 }
 
-async fn one(
-    ready: Ready,
+async fn run_and_report(
+    prepared: PreparedRun,
     device: Option<HarnessDevice>,
     isolation: Isolation,
 ) -> anyhow::Result<u8> {
-    let Ready {
+    let PreparedRun {
         workload,
         system,
-        wanted,
+        selections,
         load,
         store,
         scratch,
-        about,
+        description,
         ..
-    } = ready;
+    } = prepared;
     std::fs::create_dir_all(&store).with_context(|| store.display().to_string())?;
     let plan = run::RunPlan {
         system,
         workload,
-        wanted: wanted.clone(),
+        selections: selections.clone(),
         load,
         device,
         isolation,
         scratch: scratch.clone(),
         store: store.clone(),
-        heal_limit: run::HEAL_LIMIT,
+        heal_timeout: run::HEAL_TIMEOUT,
     };
-    let ran = run::run(plan).await;
-    let conclusion = ran.conclusion(&wanted);
+    let result = run::run(plan).await;
+    let conclusion = result.conclusion(&selections);
     if conclusion != Conclusion::AsPromised {
-        tell_trouble(keep_logs(&scratch, &store));
+        warn_on_error(keep_logs(&scratch, &store));
     }
-    tell_trouble(write_results(&about, &ran, &conclusion, &store));
-    report::print(&about, &ran, &conclusion, &store);
+    warn_on_error(write_results(&description, &result, &conclusion, &store));
+    report::print(&description, &result, &conclusion, &store);
     Ok(conclusion.exit_code())
 }
 
-/// A full disk does not change what was seen.
-fn tell_trouble(done: anyhow::Result<()>) {
-    if let Err(error) = done {
-        note!("the run's folder is incomplete: {error:#}");
+/// Logs a failure to save the results. A full disk must not change the verdict.
+fn warn_on_error(result: anyhow::Result<()>) {
+    if let Err(error) = result {
+        note!("the run's directory is incomplete: {error:#}");
     }
 }
 
 fn write_results(
-    about: &RunDescription,
-    ran: &RunResult,
+    description: &RunDescription,
+    result: &RunResult,
     conclusion: &Conclusion,
     store: &Path,
 ) -> anyhow::Result<()> {
-    let results = report::json(about, ran, conclusion);
+    let results = report::json(description, result, conclusion);
     let text = serde_json::to_string_pretty(&results)?;
     std::fs::write(store.join("results.json"), text).context("results.json")
 }
@@ -348,9 +352,11 @@ fn keep_logs(from: &Path, store: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What there is, and what must come out in some settings of a system whose clients understand these shapes.
+/// Prints the workloads with their expected results in each of `settings`, and the faults.
 pub fn list(interfaces: &[Interface], settings: &[(&str, Guarantees)]) {
-    say!("workloads, and what must come out (what must break: when a primary was cut off):");
+    say!(
+        "workloads and their expected results (a violation is expected only if a primary was cut off):"
+    );
     let known = workload::all().into_iter();
     for workload in known.filter(|workload| interfaces.contains(&workload.interface())) {
         say!("  {:10} {}", workload.name(), workload.about());
@@ -395,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_before_anything_starts() {
+    fn invalid_options_are_rejected_before_the_run() {
         let refused = |workload, nemesis, seconds| chosen(workload, nemesis, seconds).err();
         assert_eq!(refused("register", "kill,pause", 7), None);
         let why = |workload, nemesis, seconds| refused(workload, nemesis, seconds).unwrap();
@@ -404,12 +410,16 @@ mod tests {
         assert!(why("register", "kil", 30).contains("no nemesis 'kil'"));
         assert!(why("register", "kill,pause", 6).contains("--time 7s"));
         assert_eq!(refused("register", "all", 10), None);
-        assert!(time("0s").is_err() && time("5 apples").is_err() && time("s").is_err());
-        assert_eq!(time("1.5m"), Ok(Duration::from_secs(90)));
+        assert!(
+            parse_run_time("0s").is_err()
+                && parse_run_time("5 apples").is_err()
+                && parse_run_time("s").is_err()
+        );
+        assert_eq!(parse_run_time("1.5m"), Ok(Duration::from_secs(90)));
     }
 
     #[test]
-    fn where_there_is_one_group_groups_are_not_cut_off_from_each_other() {
+    fn inapplicable_faults_are_removed() {
         let member = |group| Member {
             name: String::new(),
             group,
@@ -421,18 +431,21 @@ mod tests {
             reads: ReadGuarantee::Latest,
         };
         let always = guarantees(Durability::Always);
-        let same = possible(partitions.clone(), &two, always).unwrap();
+        let same = applicable_faults(partitions.clone(), &two, always).unwrap();
         assert_eq!(same, partitions);
-        let fewer = possible(partitions, &one, always).unwrap();
+        let fewer = applicable_faults(partitions, &one, always).unwrap();
         assert_eq!(fewer[0].kinds.len(), same[0].kinds.len() - 1);
         assert_eq!(fewer[1], same[1]);
         let only = faults::parse("partition-managers").unwrap();
-        assert!(possible(only.clone(), &two, always).is_ok());
-        assert!(possible(only, &one, always).is_err());
-        // Nor is data lost where only one disk may have it.
+        assert!(applicable_faults(only.clone(), &two, always).is_ok());
+        assert!(applicable_faults(only, &one, always).is_err());
+        // Faults that lose data do not apply if only one disk may have an acknowledged write.
         let lazy = guarantees(Durability::Reapplied);
         let disks = faults::parse("disk").unwrap();
-        assert_eq!(possible(disks, &two, lazy).unwrap()[0].kinds.len(), 3);
-        assert!(possible(faults::parse("replace-node").unwrap(), &two, lazy).is_err());
+        assert_eq!(
+            applicable_faults(disks, &two, lazy).unwrap()[0].kinds.len(),
+            3
+        );
+        assert!(applicable_faults(faults::parse("replace-node").unwrap(), &two, lazy).is_err());
     }
 }

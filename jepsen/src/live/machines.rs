@@ -1,7 +1,7 @@
 //! All processes of a run, each in its sandbox, and the network between them.
 //!
-//! Either each process, and this one, has a network of its own and every packet passes through [`Network`]; or all are on
-//! the machine's loopback, and then nothing can be done to packets.
+//! Either each process and the harness have their own network namespace, and every packet passes through [`Network`];
+//! or all use the machine's loopback, and network faults are impossible.
 
 use super::clock::Clock;
 use super::disk::Disk;
@@ -9,43 +9,42 @@ use super::network::Network;
 use super::process::{Process, Start};
 use super::sandbox::{Sandbox, own_network};
 use super::system::{Host, Member, System};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use anyhow::{Context, bail};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Networks of different runs know nothing of each other, so all use the same addresses.
-const ADDRESSES: [u8; 3] = [10, 86, 83];
-/// The harness's own; members follow.
-const OURS: u8 = 1;
+/// The subnet of a run. Runs are isolated from each other, so all use the same addresses.
+const SUBNET: [u8; 3] = [10, 86, 83];
+/// The last byte of the harness's address. The members' addresses follow.
+const HARNESS_HOST: u8 = 1;
 const PORT: u16 = 7420;
-/// Below the ports that the system gives to outgoing connections, so that a process that is down for a while finds its ports
-/// free again.
-const FREE_FROM: u64 = 20_000;
-const FREE_TO: u64 = 32_000;
-const UNWANTED: &str = "none was made for this run";
+/// The port range on loopback. It is below the ephemeral ports, so that a restarted process finds its ports free.
+const PORTS_FROM: u64 = 20_000;
+const PORTS_TO: u64 = 32_000;
+const NOT_REQUESTED: &str = "none was made for this run";
 
 pub struct Machines {
     members: Vec<Member>,
     hosts: Vec<Host>,
     processes: Vec<Process>,
     network: Option<Network>,
-    /// One for each process, or none: why.
+    /// One disk per process, or the reason why there are none.
     disks: Result<Vec<Disk>, String>,
     clocks: Result<Vec<Clock>, String>,
 }
 
-/// What a run needs besides processes, and which therefore may be missing.
+/// The optional per-process resources that a run needs.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Isolation {
     /// Each process has a disk of its own.
     pub disks: bool,
-    /// Each process has a time of day of its own.
+    /// Each process has its own wall clock.
     pub clocks: bool,
 }
 
-/// The device behind the harness's own network, once the calling thread has one.
+/// The TUN device of the harness's network namespace.
 pub struct HarnessDevice(OwnedFd);
 
 /// Gives the calling thread, and all threads that it starts, the harness's end of the network.
@@ -53,47 +52,47 @@ pub fn enter_network() -> anyhow::Result<HarnessDevice> {
     own_network(address(0)).map(HarnessDevice)
 }
 
-/// Of the members by number, from 1; 0 is the harness.
+/// The address of a member, numbered from 1. Number 0 is the harness.
 fn address(number: usize) -> Ipv4Addr {
-    let [a, b, c] = ADDRESSES;
-    Ipv4Addr::new(a, b, c, OURS + number as u8)
+    let [a, b, c] = SUBNET;
+    Ipv4Addr::new(a, b, c, HARNESS_HOST + number as u8)
 }
 
 impl Machines {
     /// Makes the sandboxes. `device`: from [`enter_network`], or `None` to stay on loopback.
     pub fn new(
         system: &dyn System,
-        folder: &Path,
+        dir: &Path,
         device: Option<HarnessDevice>,
         isolation: Isolation,
         seed: u64,
     ) -> anyhow::Result<Machines> {
         let members = system.members();
         if members.len() > 200 {
-            bail!("{} processes are more than addresses", members.len());
+            bail!("{} processes are too many; the limit is 200", members.len());
         }
-        let data = folder.join("data");
-        let mut dice = Dice::new(seed, Purpose::LivePackets, 1);
+        let data = dir.join("data");
+        let mut rng = SeededRng::new(seed, Purpose::LivePackets, 1);
         let mut hosts = Vec::new();
         let mut sandboxes = Vec::new();
         let mut ends = Vec::new();
-        // Held until all are found, so that no port is found twice.
+        // Keep the listeners open until all ports are chosen, so that no port is chosen twice.
         let mut held = Vec::new();
-        let mut disks = wanted(isolation.disks);
+        let mut disks = requested(isolation.disks);
         for (number, member) in (1..).zip(&members) {
             let (address, port) = match device {
                 Some(_) => (address(number), PORT),
-                None => (Ipv4Addr::LOCALHOST, free_ports(&mut dice, &mut held)?),
+                None => (Ipv4Addr::LOCALHOST, free_ports(&mut rng, &mut held)?),
             };
             let mut host = Host {
                 address,
                 port,
                 folder: data.join(&member.name),
-                log: folder.join(format!("{}.log", member.name)),
+                log: dir.join(format!("{}.log", member.name)),
             };
             std::fs::create_dir_all(&host.folder)?;
-            if add(&mut disks, || Disk::mount(&host.folder))? {
-                // A file system has folders of its own at its top.
+            if try_add(&mut disks, || Disk::mount(&host.folder))? {
+                // The root of a file system is not empty (`lost+found`).
                 host.folder = host.folder.join("data");
                 std::fs::create_dir(&host.folder)?;
             }
@@ -108,17 +107,17 @@ impl Machines {
         }
         let network = match device {
             Some(HarnessDevice(device)) => {
-                // Links are named by members, so the harness comes last.
+                // Links use member indexes, so the harness comes last.
                 ends.push((address(0), device));
-                let dice = Dice::new(seed, Purpose::LivePackets, 0);
-                Some(Network::start(ends, dice)?)
+                let rng = SeededRng::new(seed, Purpose::LivePackets, 0);
+                Some(Network::start(ends, rng)?)
             }
             None => None,
         };
-        let mut clocks = wanted(isolation.clocks);
+        let mut clocks = requested(isolation.clocks);
         for member in &members {
-            let file = folder.join(format!("{}.clock", member.name));
-            add(&mut clocks, || Clock::new(file))?;
+            let file = dir.join(format!("{}.clock", member.name));
+            try_add(&mut clocks, || Clock::new(file))?;
         }
         let mut machines = Machines {
             members,
@@ -135,7 +134,7 @@ impl Machines {
         Ok(machines)
     }
 
-    /// As the system wants it now, on this machine.
+    /// Returns the system's current start command for the member, plus the environment of its clock.
     pub fn start_of(&self, system: &dyn System, member: usize) -> Start {
         let mut start = system.start_of(member, &self.hosts);
         if let Ok(clock) = self.clock(member) {
@@ -144,7 +143,7 @@ impl Machines {
         start
     }
 
-    /// Or why it has none of its own.
+    /// Returns the member's disk, or the reason why it has none.
     pub fn disk(&self, member: usize) -> Result<&Disk, String> {
         self.disks
             .as_ref()
@@ -159,12 +158,21 @@ impl Machines {
             .map_err(Clone::clone)
     }
 
-    /// What was wanted for this run and cannot be had here, with the reason.
-    pub fn lack(&self) -> Vec<String> {
-        let disks = self.disks.as_ref().err().filter(|why| *why != UNWANTED);
-        let clocks = self.clocks.as_ref().err().filter(|why| *why != UNWANTED);
-        let told = [("disks", disks), ("clocks", clocks)].into_iter();
-        told.filter_map(|(what, why)| Some(format!("faults of {what} are skipped: {}", why?)))
+    /// Describes the requested resources that are unavailable on this machine.
+    pub fn missing_resources(&self) -> Vec<String> {
+        let disks = self
+            .disks
+            .as_ref()
+            .err()
+            .filter(|why| *why != NOT_REQUESTED);
+        let clocks = self
+            .clocks
+            .as_ref()
+            .err()
+            .filter(|why| *why != NOT_REQUESTED);
+        let missing = [("disks", disks), ("clocks", clocks)].into_iter();
+        missing
+            .filter_map(|(what, why)| Some(format!("faults of {what} are skipped: {}", why?)))
             .collect()
     }
 
@@ -191,7 +199,7 @@ impl Machines {
         &self.processes
     }
 
-    /// `None`: on loopback.
+    /// Returns `None` if the processes are on loopback.
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
     }
@@ -222,38 +230,39 @@ impl Machines {
         groups
     }
 
-    /// Lets everything run again: what is paused goes on, what is down is started.
+    /// Resumes paused processes and starts those that are down.
     pub async fn heal(&self) -> anyhow::Result<()> {
         for (member, process) in self.members.iter().zip(&self.processes) {
             process
                 .resume()
                 .await
                 .with_context(|| member.name.clone())?;
-            if !process.runs() {
+            if !process.is_running() {
                 process.start().await.with_context(|| member.name.clone())?;
             }
         }
         Ok(())
     }
 
-    /// Ends everything; nothing is asked to end well, for nothing is left to be learned.
+    /// Kills all processes. A clean shutdown would test nothing more.
     pub async fn end(&self) {
         for process in &self.processes {
-            // What cannot be killed dies with its sandbox.
+            // A process that cannot be killed here dies with its sandbox.
             let _ = process.kill().await;
         }
     }
 }
 
-fn wanted<T>(wanted: bool) -> Result<Vec<T>, String> {
-    match wanted {
+/// Returns an empty list of resources to add to, or an error if the run did not request them.
+fn requested<T>(requested: bool) -> Result<Vec<T>, String> {
+    match requested {
         true => Ok(Vec::new()),
-        false => Err(UNWANTED.to_string()),
+        false => Err(NOT_REQUESTED.to_string()),
     }
 }
 
-/// Adds one for the next process, and tells whether it did. When not even the first can be made there are none.
-fn add<T>(
+/// Adds a resource for the next process, and returns whether it did. If the first one fails, stores the reason instead.
+fn try_add<T>(
     all: &mut Result<Vec<T>, String>,
     make: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<bool> {
@@ -266,19 +275,19 @@ fn add<T>(
     Ok(all.is_ok())
 }
 
-/// Ten of loopback that nobody uses now.
-fn free_ports(dice: &mut Dice, held: &mut Vec<TcpListener>) -> anyhow::Result<u16> {
-    // From the process id too: two runs of one seed at a time must not meet.
+/// Returns the start of a block of ten loopback ports whose first three are free.
+fn free_ports(rng: &mut SeededRng, reserved: &mut Vec<TcpListener>) -> anyhow::Result<u16> {
+    // Mix in the process id, so that concurrent runs with the same seed do not collide.
     let shift = u64::from(std::process::id());
     for _ in 0..10_000 {
         let port =
-            FREE_FROM + (dice.below(FREE_TO - FREE_FROM) + shift * 10) % (FREE_TO - FREE_FROM);
+            PORTS_FROM + (rng.below(PORTS_TO - PORTS_FROM) + shift * 10) % (PORTS_TO - PORTS_FROM);
         let port = (port / 10 * 10) as u16;
         let three = (port..port + 3).map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
         if let Ok(listeners) = three.collect::<Result<Vec<_>, _>>() {
-            held.extend(listeners);
+            reserved.extend(listeners);
             return Ok(port);
         }
     }
-    bail!("no free ports between {FREE_FROM} and {FREE_TO}");
+    bail!("no free ports between {PORTS_FROM} and {PORTS_TO}");
 }

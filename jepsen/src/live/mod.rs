@@ -1,10 +1,12 @@
-//! Runs of real processes: a cluster of the given binary is broken while clients work, and their history is judged.
+//! Live runs: injects faults into a cluster of real processes while clients work, then checks the clients' history.
 //!
-//! `machines` (processes, their sandboxes, the network) breaks anything; `system` says what a system has to offer to be tested, and
-//! `understudy` is one; `workload` and `faults` say what clients do and what goes wrong; `run` puts them together, and `harness`
-//! does what else a program needs. Nothing of the simulator is used, and what is judged is what stands in the history's file.
-//! `etcd` has clients for every system that speaks etcd's protocol.
-//! `fidelity` works with the same processes and network, and breaks nothing: it compares them with forecasts.
+//! - `machines` controls the processes of any system, their sandboxes and the network.
+//! - `system` is the interface of a system under test, and `understudy` implements it.
+//! - `workload` defines the clients' operations, and `faults` the faults. `etcd` has clients for etcd's protocol.
+//! - `run` executes one run, and `harness` adds the command line and the output.
+//! - `fidelity` uses the same processes and network without faults, and compares measurements with forecasts.
+//!
+//! Live runs do not use the simulator. The checkers read the history from its file.
 
 #![allow(clippy::disallowed_types)] // Real processes are not deterministic anyway.
 

@@ -1,6 +1,6 @@
-//! One real process: started with its arguments and its log, killed, paused, started again, and watched for its end.
+//! Controls one real process: starts, kills, pauses and restarts it, and detects its exit.
 //!
-//! It runs in a [`Sandbox`], and dies when that goes. An end that nobody brought about is kept, for it is a finding.
+//! The process runs in a [`Sandbox`] and dies with it. An exit that the harness did not cause is reported as a finding.
 
 use super::sandbox::Sandbox;
 use anyhow::{Context, bail};
@@ -11,18 +11,18 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a signal may take to show in the state that the kernel tells of the process.
-const SIGNAL_LIMIT: Duration = Duration::from_secs(2);
-/// How long a clean end may take before it is a kill.
-const STOP_LIMIT: Duration = Duration::from_secs(8);
+/// The timeout for a signal to show in the process's state in `/proc`.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a clean shutdown, after which the process is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How a process is started.
+/// The command that starts a process.
 #[derive(Clone, Debug)]
 pub struct Start {
     pub program: PathBuf,
     pub arguments: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// What it says is appended to this file.
+    /// The file to which stdout and stderr are appended.
     pub log: PathBuf,
 }
 
@@ -38,19 +38,19 @@ struct State {
     start: Start,
     child: Option<Child>,
     paused: bool,
-    /// So many gave it a reason to end.
-    may_end: u32,
+    /// The number of active faults that give the process a reason to exit.
+    exit_allowances: u32,
 }
 
 impl Process {
-    /// Nothing runs yet.
+    /// Does not start the process.
     pub fn new(sandbox: Sandbox, start: Start) -> Process {
         let log = start.log.clone();
         let state = State {
             start,
             child: None,
             paused: false,
-            may_end: 0,
+            exit_allowances: 0,
         };
         Process {
             sandbox,
@@ -59,34 +59,34 @@ impl Process {
         }
     }
 
-    /// How it is started from now on.
+    /// Sets the command for future starts.
     pub fn set_start(&self, start: Start) {
         lock(&self.state).start = start;
     }
 
-    /// From now on its end would be no finding, for it is given a reason to end. Taken back by [`Process::forbid_end`].
-    pub fn allow_end(&self) {
-        lock(&self.state).may_end += 1;
+    /// Marks an exit as expected, so that it is not a finding, until [`Process::forbid_exit`] is called.
+    pub fn allow_exit(&self) {
+        lock(&self.state).exit_allowances += 1;
     }
 
-    pub fn forbid_end(&self) {
+    pub fn forbid_exit(&self) {
         let mut state = lock(&self.state);
-        state.may_end = state.may_end.saturating_sub(1);
+        state.exit_allowances = state.exit_allowances.saturating_sub(1);
     }
 
-    pub fn may_end(&self) -> bool {
-        lock(&self.state).may_end > 0
+    pub fn may_exit(&self) -> bool {
+        lock(&self.state).exit_allowances > 0
     }
 
     pub fn log(&self) -> &std::path::Path {
         &self.log
     }
 
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         lock(&self.state).child.is_some()
     }
 
-    /// Its process id while it runs.
+    /// Returns the process id, if the process is running.
     pub fn pid(&self) -> Option<u32> {
         lock(&self.state).child.as_ref().map(Child::id)
     }
@@ -96,7 +96,7 @@ impl Process {
         let work = move || {
             let mut state = lock(&state);
             if state.child.is_some() {
-                bail!("it runs already");
+                bail!("the process is already running");
             }
             state.child = Some(spawn(&state.start)?);
             state.paused = false;
@@ -105,29 +105,29 @@ impl Process {
         self.sandbox.run(work).await?
     }
 
-    /// Ends it without a word (SIGKILL), and waits until it is gone. `false`: it did not run.
+    /// Sends SIGKILL and waits for the exit. Returns false if the process was not running.
     pub async fn kill(&self) -> anyhow::Result<bool> {
         let state = self.state.clone();
         let work = move || {
             let mut state = lock(&state);
-            // One that ended by itself stays where that is noticed: it was not this that ended it.
-            let ended = match state.child.as_mut() {
+            // Leave a child that exited by itself in place, so that `take_exit_status` reports it.
+            let has_exited = match state.child.as_mut() {
                 None => true,
-                Some(child) => child.try_wait().context("looking at it")?.is_some(),
+                Some(child) => child.try_wait().context("polling the process")?.is_some(),
             };
-            let child = if ended { None } else { state.child.take() };
+            let child = if has_exited { None } else { state.child.take() };
             drop(state);
             let Some(mut child) = child else {
                 return Ok(false);
             };
             child.kill().context("SIGKILL")?;
-            child.wait().context("waiting for its end")?;
+            child.wait().context("waiting for the process to exit")?;
             Ok(true)
         };
         self.sandbox.run(work).await?
     }
 
-    /// Ends it, if it has not ended by itself, does something, and starts it. Nobody else starts it in between.
+    /// Kills the process if it is running, calls `between`, and starts the process. No other start can interleave.
     pub async fn restart_with(
         &self,
         between: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
@@ -137,7 +137,7 @@ impl Process {
             let child = lock(&state).child.take();
             if let Some(mut child) = child {
                 child.kill().context("SIGKILL")?;
-                child.wait().context("waiting for its end")?;
+                child.wait().context("waiting for the process to exit")?;
             }
             between()?;
             let mut state = lock(&state);
@@ -148,7 +148,8 @@ impl Process {
         self.sandbox.run(work).await?
     }
 
-    /// Freezes it (SIGSTOP), and sees that all its threads stand still. `false`: it did not run, or stood still already.
+    /// Sends SIGSTOP and waits until all threads have stopped. Returns false if the process was not running or already
+    /// paused.
     pub async fn pause(&self) -> anyhow::Result<bool> {
         let state = self.state.clone();
         let work = move || {
@@ -158,10 +159,10 @@ impl Process {
             };
             let pid = child.id();
             signal(pid, Signal::STOP)?;
-            let until = Instant::now() + SIGNAL_LIMIT;
+            let until = Instant::now() + SIGNAL_TIMEOUT;
             while !is_stopped(pid)? {
                 if Instant::now() >= until {
-                    bail!("it goes on after SIGSTOP");
+                    bail!("the process still runs after SIGSTOP");
                 }
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -171,7 +172,7 @@ impl Process {
         self.sandbox.run(work).await?
     }
 
-    /// Lets it go on (SIGCONT), if it was paused and still runs.
+    /// Sends SIGCONT if the process is paused, and returns whether it was.
     pub async fn resume(&self) -> anyhow::Result<bool> {
         let state = self.state.clone();
         let work = move || {
@@ -186,7 +187,7 @@ impl Process {
         self.sandbox.run(work).await?
     }
 
-    /// Tells it to end (SIGTERM), and kills it when that takes too long. `true`: it ended well by itself.
+    /// Sends SIGTERM, and SIGKILL after a timeout. Returns true if the process exited successfully in time.
     pub async fn stop(&self) -> anyhow::Result<bool> {
         let state = self.state.clone();
         let work = move || {
@@ -194,7 +195,7 @@ impl Process {
                 return Ok(false);
             };
             signal(child.id(), Signal::TERM)?;
-            let until = Instant::now() + STOP_LIMIT;
+            let until = Instant::now() + STOP_TIMEOUT;
             while Instant::now() < until {
                 if let Some(status) = child.try_wait()? {
                     return Ok(status.success());
@@ -202,21 +203,21 @@ impl Process {
                 std::thread::sleep(Duration::from_millis(10));
             }
             child.kill().context("SIGKILL")?;
-            child.wait().context("waiting for its end")?;
+            child.wait().context("waiting for the process to exit")?;
             Ok(false)
         };
         self.sandbox.run(work).await?
     }
 
-    /// How it ended, when it did so by itself since this was asked last.
-    pub fn ended(&self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited by itself since the last call.
+    pub fn take_exit_status(&self) -> Option<ExitStatus> {
         let mut state = lock(&self.state);
         let status = state.child.as_mut()?.try_wait().ok().flatten()?;
         state.child = None;
         Some(status)
     }
 
-    /// The last lines of its log.
+    /// Returns the last `count` lines of the process's log.
     pub fn last_lines(&self, count: usize) -> Vec<String> {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
@@ -226,12 +227,13 @@ impl Process {
     }
 }
 
-/// Its sandbox would take it along as well, and wait for nothing: here it is gone before the folder that it writes to goes.
+/// Kills the process and waits, so that it is gone before its directory is removed. The sandbox would kill it without
+/// waiting.
 impl Drop for Process {
     fn drop(&mut self) {
         let child = lock(&self.state).child.take();
         if let Some(mut child) = child {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -246,7 +248,7 @@ fn spawn(start: &Start) -> anyhow::Result<Child> {
         .with_context(|| start.log.display().to_string())?;
     let mut command = Command::new(&start.program);
     for (name, _) in std::env::vars_os() {
-        // What is set for somebody else's client or server must not change these.
+        // Settings in the user's environment must not affect the processes under test.
         if name.to_string_lossy().starts_with("UNDERSTUDY_") {
             command.env_remove(name);
         }
@@ -257,7 +259,7 @@ fn spawn(start: &Start) -> anyhow::Result<Child> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
-    // Ctrl-C on the terminal is for us; the children hear of it from us, in order.
+    // A separate process group, so that Ctrl-C reaches only the harness, which then stops the children in order.
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     super::kernel::die_with_this_thread(&mut command);
     let child = command.spawn();
@@ -266,14 +268,14 @@ fn spawn(start: &Start) -> anyhow::Result<Child> {
 
 fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = Pid::from_raw(pid.cast_signed()).context("a process id is not 0")?;
-    kill_process(pid, signal).context("a signal")
+    kill_process(pid, signal).context("sending a signal")
 }
 
-/// Whether every thread of it stands still: the first one may do so before the others.
+/// Whether all threads of the process have stopped. The main thread may stop before the others.
 fn is_stopped(pid: u32) -> anyhow::Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
-        // The name before it may hold any character.
+        // The name before the state field may contain any character.
         let state = stat
             .rsplit_once(") ")
             .and_then(|(_, rest)| rest.chars().next());
@@ -292,46 +294,46 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 mod tests {
     use super::*;
 
-    fn sleeps(seconds: &str, folder: &std::path::Path) -> Start {
+    fn sleep_command(seconds: &str, dir: &std::path::Path) -> Start {
         Start {
             program: "sleep".into(),
             arguments: vec![seconds.to_string()],
             environment: Vec::new(),
-            log: folder.join("log"),
+            log: dir.join("log"),
         }
     }
 
-    fn sleeper(seconds: &str, folder: &std::path::Path) -> Process {
+    fn sleeper(seconds: &str, dir: &std::path::Path) -> Process {
         Process::new(
             Sandbox::on_host_network("a test").unwrap(),
-            sleeps(seconds, folder),
+            sleep_command(seconds, dir),
         )
     }
 
     #[tokio::test]
-    async fn whether_it_ended_or_runs_it_is_started_anew_and_nobody_wonders() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = sleeper("0", folder.path());
+    async fn restart_works_for_running_and_exited_processes_without_a_finding() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = sleeper("0", dir.path());
         process.start().await.unwrap();
-        process.set_start(sleeps("60", folder.path()));
-        let done = folder.path().join("done");
+        process.set_start(sleep_command("60", dir.path()));
+        let done = dir.path().join("done");
         for _ in 0..2 {
             let made = done.clone();
             let between = move || Ok(std::fs::create_dir(made)?);
             process.restart_with(between).await.unwrap();
-            assert!(process.runs() && process.ended().is_none());
+            assert!(process.is_running() && process.take_exit_status().is_none());
             std::fs::remove_dir(&done).unwrap();
         }
-        process.allow_end();
-        process.allow_end();
-        process.forbid_end();
-        assert!(process.may_end());
+        process.allow_exit();
+        process.allow_exit();
+        process.forbid_exit();
+        assert!(process.may_exit());
     }
 
     #[tokio::test]
     async fn a_process_is_paused_killed_and_started_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = sleeper("60", folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let process = sleeper("60", dir.path());
         assert!(!process.kill().await.unwrap());
         for _ in 0..2 {
             process.start().await.unwrap();
@@ -341,25 +343,28 @@ mod tests {
             assert!(process.resume().await.unwrap());
             assert!(!process.resume().await.unwrap());
             assert!(process.pause().await.unwrap());
-            assert!(process.ended().is_none());
+            assert!(process.take_exit_status().is_none());
             assert!(process.kill().await.unwrap());
         }
-        assert!(process.ended().is_none(), "what we end is no finding");
+        assert!(
+            process.take_exit_status().is_none(),
+            "a kill by the harness is not a finding"
+        );
     }
 
     #[tokio::test]
-    async fn an_end_of_its_own_is_noticed_once_and_a_place_takes_its_process_along() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = sleeper("0", folder.path());
+    async fn exit_is_reported_once_and_process_dies_with_its_sandbox() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = sleeper("0", dir.path());
         process.start().await.unwrap();
         let status = loop {
-            if let Some(status) = process.ended() {
+            if let Some(status) = process.take_exit_status() {
                 break status;
             }
             tokio::task::yield_now().await;
         };
-        assert!(status.success() && process.ended().is_none() && !process.runs());
-        let process = sleeper("60", folder.path());
+        assert!(status.success() && process.take_exit_status().is_none() && !process.is_running());
+        let process = sleeper("60", dir.path());
         process.start().await.unwrap();
         let pid = process.pid().unwrap();
         let child = lock(&process.state).child.take();
@@ -369,9 +374,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_left_of_a_process_that_was_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let process = sleeper("60", folder.path());
+    async fn dropping_a_process_kills_and_reaps_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let process = sleeper("60", dir.path());
         process.start().await.unwrap();
         let pid = process.pid().unwrap();
         drop(process);

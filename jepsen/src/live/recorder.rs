@@ -1,7 +1,7 @@
-//! The history of a run, written down while it happens: our own lines, and Jepsen's EDN.
+//! Records the history of a run as it happens, as JSON lines and as Jepsen's EDN.
 //!
-//! An event gets its place the moment it is told: an invocation before anything of it is sent, an end after its answer came.
-//! A thread of its own writes, so that clients wait for nobody's disk.
+//! An event's position is fixed when it is recorded: an invocation before the request is sent, a completion after the
+//! response arrives. A separate thread writes the files, so that clients do not wait for the disk.
 
 use super::system::{Completion, Op};
 use crate::checker::history::event::Type;
@@ -14,8 +14,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// Events that wait for the disk; beyond it clients wait, which makes a run slower and never wrong.
-const WAITING_MAX: usize = 1 << 16;
+/// The maximum number of events queued for the disk. Beyond it clients block, which slows the run but keeps it correct.
+const QUEUED_MAX: usize = 1 << 16;
 
 enum Entry {
     Client {
@@ -24,7 +24,7 @@ enum Entry {
     },
     Nemesis {
         f: String,
-        what: String,
+        description: String,
         time_ns: i64,
     },
 }
@@ -32,23 +32,24 @@ enum Entry {
 /// Clones write into the same history.
 #[derive(Clone)]
 pub struct Recorder {
-    told: mpsc::SyncSender<Entry>,
+    sender: mpsc::SyncSender<Entry>,
     began: Instant,
     names: Arc<Names>,
 }
 
-/// The functions' names, so that an event does not copy its own.
+/// Interned function names, so that events do not allocate them.
 #[derive(Default)]
 struct Names(std::sync::RwLock<Vec<Arc<str>>>);
 
 impl Names {
-    fn of(&self, name: &str) -> Arc<str> {
-        let known = |names: &Vec<Arc<str>>| names.iter().find(|known| ***known == *name).cloned();
+    fn intern(&self, name: &str) -> Arc<str> {
+        let find_in =
+            |names: &Vec<Arc<str>>| names.iter().find(|find_in| ***find_in == *name).cloned();
         let read = self
             .0
             .read()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        if let Some(found) = known(&read) {
+        if let Some(found) = find_in(&read) {
             return found;
         }
         drop(read);
@@ -61,45 +62,45 @@ impl Names {
     }
 }
 
-/// The thread that writes; ends when the last [`Recorder`] is gone.
+/// The thread that writes the files. It exits when the last [`Recorder`] is dropped.
 pub struct HistoryWriter {
     thread: JoinHandle<anyhow::Result<()>>,
     pub json_lines: PathBuf,
 }
 
-/// Into `history.jsonl` and `history.edn` of the folder. Times count from now.
-pub fn record(folder: &Path) -> anyhow::Result<(Recorder, HistoryWriter)> {
-    let (told, to_write) = mpsc::sync_channel(WAITING_MAX);
-    let json_lines = folder.join("history.jsonl");
+/// Starts recording to `history.jsonl` and `history.edn` in `dir`. Times are relative to now.
+pub fn record(dir: &Path) -> anyhow::Result<(Recorder, HistoryWriter)> {
+    let (sender, to_write) = mpsc::sync_channel(QUEUED_MAX);
+    let json_lines = dir.join("history.jsonl");
     let open = |path: &Path| {
         let file = File::create(path).with_context(|| path.display().to_string());
         file.map(|file| BufWriter::with_capacity(1 << 18, file))
     };
     let mut json = open(&json_lines)?;
-    let mut edn = open(&folder.join("history.edn"))?;
+    let mut edn = open(&dir.join("history.edn"))?;
     let work = move || {
         let mut line = String::new();
-        for (index, told) in (0..).zip(to_write) {
+        for (index, entry) in (0..).zip(to_write) {
             line.clear();
-            json_line(&told, &mut line);
+            json_line(&entry, &mut line);
             json.write_all(line.as_bytes())?;
-            edn_line(&told, index, &mut edn)?;
+            edn_line(&entry, index, &mut edn)?;
         }
         json.flush()?;
         edn.flush()?;
         Ok(())
     };
     let thread = std::thread::Builder::new().name("history".to_string());
-    let written = HistoryWriter {
+    let writer = HistoryWriter {
         thread: thread.spawn(work)?,
         json_lines,
     };
     let recorder = Recorder {
-        told,
+        sender,
         began: Instant::now(),
         names: Arc::default(),
     };
-    Ok((recorder, written))
+    Ok((recorder, writer))
 }
 
 impl Recorder {
@@ -111,12 +112,14 @@ impl Recorder {
         self.began.elapsed().as_nanos() as i64
     }
 
+    /// Records the invocation of an operation.
     pub fn invoked(&self, process: i64, op: &Op) -> anyhow::Result<()> {
-        self.client(process, op, Type::Invoke, op.value.clone(), String::new())
+        self.client_event(process, op, Type::Invoke, op.value.clone(), String::new())
     }
 
+    /// Records the completion of an operation.
     pub fn ended(&self, process: i64, op: &Op, done: &Completion) -> anyhow::Result<()> {
-        self.client(
+        self.client_event(
             process,
             op,
             done.kind,
@@ -125,7 +128,7 @@ impl Recorder {
         )
     }
 
-    fn client(
+    fn client_event(
         &self,
         process: i64,
         op: &Op,
@@ -136,27 +139,27 @@ impl Recorder {
         let event = Event {
             process,
             kind,
-            f: self.names.of(op.f),
+            f: self.names.intern(op.f),
             key: op.key.clone(),
             value,
             time_ns: Some(self.now_ns()),
             line: 0,
         };
-        self.tell(Entry::Client { event, note })
+        self.enqueue(Entry::Client { event, note })
     }
 
-    /// What the harness itself did, or met.
-    pub fn nemesis(&self, f: &str, what: &str) -> anyhow::Result<()> {
-        self.tell(Entry::Nemesis {
+    /// Records an action or observation of the harness itself.
+    pub fn nemesis(&self, f: &str, description: &str) -> anyhow::Result<()> {
+        self.enqueue(Entry::Nemesis {
             f: f.to_string(),
-            what: what.to_string(),
+            description: description.to_string(),
             time_ns: self.now_ns(),
         })
     }
 
-    /// A history with a hole is worth nothing, so whoever cannot write ends the run.
-    fn tell(&self, told: Entry) -> anyhow::Result<()> {
-        let sent = self.told.send(told);
+    /// Queues an entry. A history with a gap is useless, so the caller must end the run on an error.
+    fn enqueue(&self, entry: Entry) -> anyhow::Result<()> {
+        let sent = self.sender.send(entry);
         sent.map_err(|_| anyhow::anyhow!("the history cannot be written any more"))
     }
 }
@@ -164,15 +167,15 @@ impl Recorder {
 impl HistoryWriter {
     /// Waits until everything is in the files.
     pub fn finish(self) -> anyhow::Result<PathBuf> {
-        let ended = self.thread.join();
-        let ended = ended.map_err(|_| anyhow::anyhow!("the history's thread panicked"))?;
-        ended.context("writing the history")?;
+        let result = self.thread.join();
+        let result = result.map_err(|_| anyhow::anyhow!("the history's thread panicked"))?;
+        result.context("writing the history")?;
         Ok(self.json_lines)
     }
 }
 
-fn json_line(told: &Entry, line: &mut String) {
-    match told {
+fn json_line(entry: &Entry, line: &mut String) {
+    match entry {
         Entry::Client { event, note } => {
             line.push_str(&format!(
                 "{{\"process\":{},\"type\":\"{}\",\"f\":\"{}\"",
@@ -182,77 +185,87 @@ fn json_line(told: &Entry, line: &mut String) {
             ));
             if let Some(key) = &event.key {
                 line.push_str(",\"key\":");
-                json(key, line);
+                push_json(key, line);
             }
             line.push_str(",\"value\":");
-            json(&event.value, line);
+            push_json(&event.value, line);
             if let Some(time) = event.time_ns {
                 line.push_str(&format!(",\"time\":{time}"));
             }
             if !note.is_empty() {
                 line.push_str(",\"note\":");
-                text(note, line);
+                push_text(note, line);
             }
         }
-        Entry::Nemesis { f, what, time_ns } => {
+        Entry::Nemesis {
+            f,
+            description,
+            time_ns,
+        } => {
             line.push_str("{\"process\":\"nemesis\",\"type\":\"info\",\"f\":");
-            text(f, line);
+            push_text(f, line);
             line.push_str(",\"value\":");
-            text(what, line);
+            push_text(description, line);
             line.push_str(&format!(",\"time\":{time_ns}"));
         }
     }
     line.push_str("}\n");
 }
 
-/// Words of EDN become strings.
-fn json(value: &Value, line: &mut String) {
+/// Appends a value as JSON. EDN keywords and symbols become strings.
+fn push_json(value: &Value, line: &mut String) {
     match value {
         Value::Nil => line.push_str("null"),
         Value::Bool(yes) => line.push_str(if *yes { "true" } else { "false" }),
         Value::Int(number) => line.push_str(&number.to_string()),
         Value::Float(bits) => line.push_str(&f64::from_bits(*bits).to_string()),
-        Value::Text(word) | Value::Keyword(word) | Value::Symbol(word) => text(word, line),
-        Value::Char(character) => text(&character.to_string(), line),
+        Value::Text(string) | Value::Keyword(string) | Value::Symbol(string) => {
+            push_text(string, line)
+        }
+        Value::Char(character) => push_text(&character.to_string(), line),
         Value::List(elements) | Value::Set(elements) => {
             line.push('[');
             for (index, element) in elements.iter().enumerate() {
                 if index > 0 {
                     line.push(',');
                 }
-                json(element, line);
+                push_json(element, line);
             }
             line.push(']');
         }
-        Value::Map(pairs) => {
+        Value::Map(entries) => {
             line.push('{');
-            for (index, (key, value)) in pairs.iter().enumerate() {
+            for (index, (key, value)) in entries.iter().enumerate() {
                 if index > 0 {
                     line.push(',');
                 }
                 let name = key.name().map_or_else(|| key.to_string(), str::to_string);
-                text(&name, line);
+                push_text(&name, line);
                 line.push(':');
-                json(value, line);
+                push_json(value, line);
             }
             line.push('}');
         }
-        Value::Tagged(tagged) => json(&tagged.1, line),
+        Value::Tagged(tagged) => push_json(&tagged.1, line),
     }
 }
 
-fn text(word: &str, line: &mut String) {
-    line.push_str(&serde_json::Value::from(word).to_string());
+fn push_text(string: &str, line: &mut String) {
+    line.push_str(&serde_json::Value::from(string).to_string());
 }
 
-fn edn_line(told: &Entry, index: u64, edn: &mut impl Write) -> std::io::Result<()> {
-    match told {
+fn edn_line(entry: &Entry, index: u64, edn: &mut impl Write) -> std::io::Result<()> {
+    match entry {
         Entry::Client { event, .. } => write::edn_line(event, index, edn),
-        Entry::Nemesis { f, what, time_ns } => writeln!(
+        Entry::Nemesis {
+            f,
+            description,
+            time_ns,
+        } => writeln!(
             edn,
             "{{:index {index}, :type :info, :process :nemesis, :f {}, :value {}, :time {time_ns}}}",
             Value::Keyword(f.replace(' ', "-").into()),
-            Value::text(what)
+            Value::text(description)
         ),
     }
 }
@@ -263,9 +276,9 @@ mod tests {
     use crate::checker::history::{Format, Operations, Outcome, read};
 
     #[test]
-    fn what_is_written_is_read_back_from_both_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let (recorder, written) = record(folder.path()).unwrap();
+    fn history_round_trips_through_both_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (recorder, writer) = record(dir.path()).unwrap();
         let op = Op::keyed(
             "write",
             3,
@@ -282,18 +295,18 @@ mod tests {
             .ended(2, &read_op, &Completion::ok(Value::Int(7)))
             .unwrap();
         drop(recorder);
-        written.finish().unwrap();
+        writer.finish().unwrap();
         for (name, format) in [
             ("history.jsonl", Format::Jsonl),
             ("history.edn", Format::Edn),
         ] {
-            let (guessed, events) = read(&folder.path().join(name), None).unwrap();
+            let (guessed, events) = read(&dir.path().join(name), None).unwrap();
             assert_eq!(guessed, format);
             let operations = Operations::collect(events).unwrap();
             let outcomes: Vec<Outcome> = operations.all.iter().map(|o| o.outcome).collect();
             assert_eq!(outcomes, [Outcome::Unknown, Outcome::Ok], "{name}");
-            let (key, asked, _) = crate::checker::models::keyed(&operations.all[0]).unwrap();
-            assert_eq!((key, asked), (Value::Int(3), op.value.clone()), "{name}");
+            let (key, argument, _) = crate::checker::models::keyed(&operations.all[0]).unwrap();
+            assert_eq!((key, argument), (Value::Int(3), op.value.clone()), "{name}");
         }
     }
 }

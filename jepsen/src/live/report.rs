@@ -1,4 +1,4 @@
-//! What a run came to, for people on the terminal and for programs in `results.json`.
+//! Reports the result of a run, on the terminal and in `results.json`.
 
 use super::faults::AppliedFault;
 use super::run::{Conclusion, RunResult};
@@ -10,33 +10,44 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
-/// Of a violation: the smallest part that shows it is rarely longer.
+/// The maximum number of history lines printed for a violation. A minimal counterexample is rarely longer.
 const LINES_SHOWN: usize = 16;
 const LINE_CHARACTERS: usize = 300;
 
-/// What was run, as it is told.
+/// The description of a run in the report.
 #[derive(Clone, Debug)]
 pub struct RunDescription {
     pub workload: String,
     pub setting: String,
     pub network: String,
+    /// The command line that repeats the run.
     pub repeat: String,
 }
 
-pub fn print(about: &RunDescription, ran: &RunResult, conclusion: &Conclusion, store: &Path) {
-    say!("{}: {}; {}", about.workload, about.setting, about.network);
-    for applied in &ran.faults {
-        say!("  {}", line_of(applied));
+pub fn print(
+    description: &RunDescription,
+    result: &RunResult,
+    conclusion: &Conclusion,
+    store: &Path,
+) {
+    say!(
+        "{}: {}; {}",
+        description.workload,
+        description.setting,
+        description.network
+    );
+    for applied in &result.faults {
+        say!("  {}", describe_fault(applied));
     }
-    let (ok, fail, info) = ran.counts.sums();
-    let rate = (ok + fail + info) as f64 / ran.worked.as_secs_f64().max(1e-9);
+    let (ok, fail, info) = result.counts.sums();
+    let rate = (ok + fail + info) as f64 / result.worked.as_secs_f64().max(1e-9);
     say!(
         "{} operations in {:.1} s ({rate:.0}/s): {ok} ok, {fail} fail, {info} info",
         ok + fail + info,
-        ran.worked.as_secs_f64()
+        result.worked.as_secs_f64()
     );
-    for (f, counted) in &ran.counts.0 {
-        let ms = |quantile| counted.took.value_at_quantile(quantile) as f64 / 1e3;
+    for (f, counted) in &result.counts.0 {
+        let ms = |quantile| counted.latency_us.value_at_quantile(quantile) as f64 / 1e3;
         say!(
             "  {f}: {} ok, {} fail, {} info; p50 {:.1} ms, p99 {:.1} ms, longest {:.0} ms",
             counted.ok,
@@ -44,41 +55,45 @@ pub fn print(about: &RunDescription, ran: &RunResult, conclusion: &Conclusion, s
             counted.info,
             ms(0.5),
             ms(0.99),
-            counted.took.max() as f64 / 1e3
+            counted.latency_us.max() as f64 / 1e3
         );
     }
-    if let Some(healed) = &ran.healed {
+    if let Some(healed) = &result.healed {
         match healed {
             Ok(took) => say!(
                 "whole at most {:.1} s after the last fault",
                 took.as_secs_f64()
             ),
-            Err(waits) => say!("{waits}"),
+            Err(problem) => say!("{problem}"),
         }
     }
-    for found in &ran.found {
-        say!("{} ({:.1} s)", describe(found), ran.judging.as_secs_f64());
-        if !found.lines.is_empty() {
-            say!("  what shows it, in history.jsonl:");
-            show(&store.join("history.jsonl"), &found.lines);
+    for report in &result.reports {
+        say!(
+            "{} ({:.1} s)",
+            describe(report),
+            result.checking_time.as_secs_f64()
+        );
+        if !report.lines.is_empty() {
+            say!("  evidence in history.jsonl:");
+            print_lines(&store.join("history.jsonl"), &report.lines);
         }
     }
-    for crash in &ran.crashes {
+    for crash in &result.crashes {
         say!("{} ended by itself ({}):", crash.member, crash.status);
         crash.last_lines.iter().for_each(|line| say!("    {line}"));
     }
-    let expectation = ran.expectation().name();
+    let expectation = result.expectation().name();
     say!("verdict: {} ({expectation})", conclusion.name());
     conclusion
         .reasons()
         .iter()
         .for_each(|reason| say!("  {reason}"));
     say!("store: {}", store.display());
-    say!("repeat: {}", about.repeat);
+    say!("repeat: {}", description.repeat);
 }
 
-/// Those lines of the file, as far as they fit a screen.
-fn show(history: &Path, lines: &[u64]) {
+/// Prints the given lines of the history, truncated to fit a screen.
+fn print_lines(history: &Path, lines: &[u64]) {
     let Ok(file) = File::open(history) else {
         return;
     };
@@ -101,7 +116,7 @@ fn show(history: &Path, lines: &[u64]) {
     }
 }
 
-fn line_of(applied: &AppliedFault) -> String {
+fn describe_fault(applied: &AppliedFault) -> String {
     let why = match applied.outcome.why() {
         "" => String::new(),
         why => format!(" ({why})"),
@@ -112,12 +127,12 @@ fn line_of(applied: &AppliedFault) -> String {
         applied.ended_ns as f64 / 1e9,
         applied.outcome.name(),
         applied.kind.name(),
-        applied.what
+        applied.description
     )
 }
 
-fn describe(found: &CheckerReport) -> String {
-    let verdict = match &found.verdict {
+fn describe(report: &CheckerReport) -> String {
+    let verdict = match &report.verdict {
         Verdict::Holds => "holds".to_string(),
         Verdict::Unknown(why) => format!("unknown: {why}"),
         Verdict::Violated(findings) => {
@@ -129,22 +144,22 @@ fn describe(found: &CheckerReport) -> String {
             )
         }
     };
-    let figures: Vec<String> = found
+    let figures: Vec<String> = report
         .figures
         .iter()
         .map(|(name, figure)| format!("{figure} {name}"))
         .collect();
     format!(
         "{}: {verdict}; {} operations, {} of them unknown; {}",
-        found.checker,
-        found.operations,
-        found.unknown,
+        report.checker,
+        report.operations,
+        report.unknown,
         figures.join(", ")
     )
 }
 
-pub fn json(about: &RunDescription, ran: &RunResult, conclusion: &Conclusion) -> Value {
-    let functions: serde_json::Map<String, Value> = ran
+pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Conclusion) -> Value {
+    let functions: serde_json::Map<String, Value> = result
         .counts
         .0
         .iter()
@@ -153,40 +168,40 @@ pub fn json(about: &RunDescription, ran: &RunResult, conclusion: &Conclusion) ->
                 "ok": counted.ok,
                 "fail": counted.fail,
                 "info": counted.info,
-                "p50_us": counted.took.value_at_quantile(0.5),
-                "p99_us": counted.took.value_at_quantile(0.99),
-                "max_us": counted.took.max(),
+                "p50_us": counted.latency_us.value_at_quantile(0.5),
+                "p99_us": counted.latency_us.value_at_quantile(0.99),
+                "max_us": counted.latency_us.max(),
             });
             (f.to_string(), figures)
         })
         .collect();
-    let healed = match &ran.healed {
+    let healed = match &result.healed {
         Some(Ok(took)) => json!({"after_ms": took.as_millis() as u64}),
-        Some(Err(waits)) => json!({"not": waits}),
+        Some(Err(problem)) => json!({"not": problem}),
         None => Value::Null,
     };
     json!({
         "verdict": conclusion.name(),
         "exit_code": conclusion.exit_code(),
         "reasons": conclusion.reasons(),
-        "promise": ran.expectation().name(),
-        "workload": about.workload,
-        "setting": about.setting,
-        "network": about.network,
-        "repeat": about.repeat,
-        "worked_ms": ran.worked.as_millis() as u64,
+        "promise": result.expectation().name(),
+        "workload": description.workload,
+        "setting": description.setting,
+        "network": description.network,
+        "repeat": description.repeat,
+        "worked_ms": result.worked.as_millis() as u64,
         "functions": functions,
-        "faults": ran.faults.iter().map(fault_json).collect::<Vec<_>>(),
-        "checkers": ran.found.iter().map(found_json).collect::<Vec<_>>(),
-        "crashes": ran.crashes.iter().map(|crash| json!({
+        "faults": result.faults.iter().map(fault_json).collect::<Vec<_>>(),
+        "checkers": result.reports.iter().map(checker_json).collect::<Vec<_>>(),
+        "crashes": result.crashes.iter().map(|crash| json!({
             "member": crash.member,
             "at_ns": crash.at_ns,
             "status": crash.status,
             "last_lines": crash.last_lines,
         })).collect::<Vec<_>>(),
         "healed": healed,
-        "inspected": ran.inspected,
-        "traffic": ran.traffic.map(|traffic| json!({
+        "inspected": result.inspected,
+        "traffic": result.traffic.map(|traffic| json!({
             "packets": traffic.packets,
             "bytes": traffic.bytes,
             "overflowed": traffic.overflowed,
@@ -196,9 +211,9 @@ pub fn json(about: &RunDescription, ran: &RunResult, conclusion: &Conclusion) ->
 
 fn fault_json(applied: &AppliedFault) -> Value {
     json!({
-        "wanted": applied.wanted,
+        "wanted": applied.selection,
         "fault": applied.kind.name(),
-        "what": applied.what,
+        "what": applied.description,
         "outcome": applied.outcome.name(),
         "why": applied.outcome.why(),
         "began_ns": applied.began_ns,
@@ -207,8 +222,8 @@ fn fault_json(applied: &AppliedFault) -> Value {
     })
 }
 
-fn found_json(found: &CheckerReport) -> Value {
-    let (verdict, findings) = match &found.verdict {
+fn checker_json(report: &CheckerReport) -> Value {
+    let (verdict, findings) = match &report.verdict {
         Verdict::Holds => ("holds", Vec::new()),
         Verdict::Unknown(why) => ("unknown", vec![json!({"text": why})]),
         Verdict::Violated(findings) => {
@@ -218,18 +233,18 @@ fn found_json(found: &CheckerReport) -> Value {
             ("violated", findings.collect())
         }
     };
-    let figures: serde_json::Map<String, Value> = found
+    let figures: serde_json::Map<String, Value> = report
         .figures
         .iter()
         .map(|(name, figure)| (name.to_string(), json!(figure)))
         .collect();
     json!({
-        "checker": found.checker,
+        "checker": report.checker,
         "verdict": verdict,
         "findings": findings,
-        "lines": found.lines,
-        "operations": found.operations,
-        "unknown": found.unknown,
+        "lines": report.lines,
+        "operations": report.operations,
+        "unknown": report.unknown,
         "figures": figures,
     })
 }

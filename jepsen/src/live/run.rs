@@ -1,13 +1,14 @@
-//! One run: start, prepare, work with the nemesis beside it, heal, wait, read what is there, judge.
+//! The phases of one run: start the processes, prepare, run the workload under faults, heal, wait for recovery, run the
+//! final operations, and check the history.
 //!
-//! What goes wrong in the harness makes the run invalid, never good: nothing was shown then.
+//! An error in the harness makes the run invalid, never successful, because such a run proves nothing.
 
 use super::faults::{self, AppliedFault, FaultOutcome, FaultSelection, Nemesis};
 use super::machines::{HarnessDevice, Isolation, Machines};
 use super::network::Traffic;
 use super::recorder::{self, Recorder};
 use super::system::{Guarantees, System};
-use super::worker::{Counts, LAST_WRITE_LIMIT, Load, Workers, run_final_operations, set_up};
+use super::worker::{Counts, FINAL_WRITE_TIMEOUT, Load, Workers, run_final_operations, set_up};
 use super::workload::{CheckerReport, Expectation, Workload};
 use crate::checker::Verdict;
 use crate::checker::history::{Operations, read};
@@ -19,35 +20,35 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-/// Far more than a system needs to be whole again.
-pub const HEAL_LIMIT: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// So long it stays whole, and nothing is handed over, before that counts: more than a lease, its grace and an election, so that
-/// no failover is still to come when the last reads are done.
-const WHOLE_FOR: Duration = Duration::from_secs(3);
-/// Until a process that ended by itself is started again, as a supervisor would.
+/// The timeout for recovery after the faults; far more than a system needs.
+pub const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The system counts as recovered once it has been healthy for this long without a change of leader or primary. Longer
+/// than a lease, its grace period and an election, so that no failover is pending during the final reads.
+const HEALTHY_FOR: Duration = Duration::from_secs(3);
+/// The delay before restarting a process that exited by itself, as a supervisor would.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-/// Fewer operations that succeeded show nothing.
-const OK_LEAST: u64 = 50;
+/// A run with fewer successful operations is invalid.
+const OK_MIN: u64 = 50;
 const LOG_LINES: usize = 12;
 
 pub struct RunPlan {
     pub system: Arc<dyn System>,
     pub workload: Arc<dyn Workload>,
-    pub wanted: Vec<FaultSelection>,
+    pub selections: Vec<FaultSelection>,
     pub load: Load,
-    /// Of the harness in the network; `None`: on loopback.
+    /// The harness's network device, or `None` on loopback.
     pub device: Option<HarnessDevice>,
     pub isolation: Isolation,
-    /// Where the processes' data and logs are.
+    /// The directory for the processes' data and logs.
     pub scratch: PathBuf,
-    /// Where the history and the results go.
+    /// The directory for the history and the results.
     pub store: PathBuf,
-    /// After the faults the system has to be whole within this time (I13).
-    pub heal_limit: Duration,
+    /// The system must recover within this time after the faults (I13).
+    pub heal_timeout: Duration,
 }
 
-/// A process that ended without being told to.
+/// A process that exited unexpectedly.
 #[derive(Clone, Debug)]
 pub struct Crash {
     pub member: String,
@@ -56,28 +57,30 @@ pub struct Crash {
     pub last_lines: Vec<String>,
 }
 
-/// What a run came to.
+/// Everything that was observed in a run.
 #[derive(Default, Debug)]
 pub struct RunResult {
     pub faults: Vec<AppliedFault>,
     pub counts: Counts,
     pub crashes: Vec<Crash>,
-    /// Of the workload's time.
+    /// How long the workload ran.
     pub worked: Duration,
-    /// From the end of the last fault until everything was seen to be whole; or what was not. Nobody looks before the clients
-    /// are done, so it may have been earlier.
+    /// The time from the end of the last fault until the system was seen healthy, or the remaining problem. An upper
+    /// bound, because health is polled only after the clients have finished.
     pub healed: Option<Result<Duration, String>>,
-    pub last: Option<Result<u64, String>>,
+    /// The number of final reads, or the failure of a final operation.
+    pub final_operations: Option<Result<u64, String>>,
+    /// The violations that the system's own final inspection found.
     pub inspected: Vec<String>,
     pub traffic: Option<Traffic>,
-    pub found: Vec<CheckerReport>,
-    pub judging: Duration,
+    pub reports: Vec<CheckerReport>,
+    pub checking_time: Duration,
     pub expectation: Option<Expectation>,
-    /// Why nothing can be concluded.
-    pub broken: Vec<String>,
+    /// Errors of the harness, which make the run invalid.
+    pub harness_errors: Vec<String>,
 }
 
-/// What to tell the caller.
+/// The verdict of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Conclusion {
     AsPromised,
@@ -114,144 +117,153 @@ impl Conclusion {
     }
 }
 
-/// Runs it. Whatever breaks is in what comes back.
+/// Executes a run. Errors of the harness are part of the result.
 pub async fn run(plan: RunPlan) -> RunResult {
-    let mut ran = RunResult {
+    let mut result = RunResult {
         expectation: Some(plan.workload.expectation(plan.system.guarantees())),
         ..RunResult::default()
     };
-    if let Err(error) = run_phases(plan, &mut ran).await {
-        ran.broken.push(format!("{error:#}"));
+    if let Err(error) = run_phases(plan, &mut result).await {
+        result.harness_errors.push(format!("{error:#}"));
     }
-    ran
+    result
 }
 
-async fn run_phases(plan: RunPlan, ran: &mut RunResult) -> anyhow::Result<()> {
+async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()> {
     let RunPlan {
         system,
         workload,
-        wanted,
+        selections,
         load,
         device,
         isolation,
         scratch,
         store,
-        heal_limit,
+        heal_timeout,
     } = plan;
     let machines = Machines::new(&*system, &scratch, device, isolation, load.seed);
     let machines = Arc::new(machines.context("making sandboxes for the processes")?);
-    for why in machines.lack() {
+    for why in machines.missing_resources() {
         note!("{why}");
     }
     machines.start_all().await?;
     tokio::select! {
         prepared = system.clone().prepare(machines.hosts().to_vec()) => prepared?,
-        ended = first_end(&machines) => bail!("the system does not start: {ended}"),
+        ended = first_exit(&machines) => bail!("the system does not start: {ended}"),
     }
     set_up(&*system, &*workload, load.workers).await?;
-    let (recorder, written) = recorder::record(&store)?;
-    let watch = Watch::start(machines.clone(), recorder.clone());
+    let (recorder, writer) = recorder::record(&store)?;
+    let supervisor = Supervisor::start(machines.clone(), recorder.clone());
 
-    let worked = work(
-        &system, &*workload, &wanted, load, &machines, &recorder, ran,
+    let outcome = run_workload(
+        &system,
+        &*workload,
+        &selections,
+        load,
+        &machines,
+        &recorder,
+        result,
     )
     .await;
-    // Also after trouble: what was seen until then is worth a look.
-    let after = match worked {
+    // After an error, skip the final phase but still check what was recorded.
+    let finale = match outcome {
         Ok(()) => {
-            let after = After {
+            let phase = FinalPhase {
                 system: &*system,
                 workload: &*workload,
                 load,
-                heal_limit,
+                heal_timeout,
             };
-            after.finish(&machines, &recorder, ran).await
+            phase.finish(&machines, &recorder, result).await
         }
         Err(error) => Err(error),
     };
-    ran.crashes = watch.end().await;
+    result.crashes = supervisor.end().await;
     if let Some(network) = machines.network() {
-        ran.traffic = Some(network.traffic());
-        ran.broken.extend(network.broken());
+        result.traffic = Some(network.traffic());
+        result.harness_errors.extend(network.broken());
     }
     machines.end().await;
     drop(recorder);
-    // A history that ends early is judged too: what it shows was seen, and no error of the harness makes it unseen.
-    let history = written.json_lines.clone();
-    // On threads of their own: whoever waits for a signal must hear it, and judging can take minutes.
-    let finished = tokio::task::spawn_blocking(|| written.finish()).await?;
-    let trouble = [after.err(), finished.err()];
+    // Check a truncated history too: a violation in it is real, whatever went wrong in the harness.
+    let history = writer.json_lines.clone();
+    // Use blocking threads: checking can take minutes, and the signal handlers must stay responsive.
+    let finished = tokio::task::spawn_blocking(|| writer.finish()).await?;
+    let errors = [finale.err(), finished.err()];
     let began = Instant::now();
     let guarantees = system.guarantees();
-    let judging = tokio::task::spawn_blocking(move || judge(&history, guarantees, &*workload));
-    let judged = judging.await.context("the judge panicked")?;
-    ran.judging = began.elapsed();
-    let trouble = trouble.into_iter().flatten();
-    ran.broken
-        .extend(trouble.map(|trouble| format!("{trouble:#}")));
-    ran.found = judged?;
+    let checking =
+        tokio::task::spawn_blocking(move || check_history(&history, guarantees, &*workload));
+    let reports = checking.await.context("the checker panicked")?;
+    result.checking_time = began.elapsed();
+    let errors = errors.into_iter().flatten();
+    result
+        .harness_errors
+        .extend(errors.map(|error| format!("{error:#}")));
+    result.reports = reports?;
     Ok(())
 }
 
-async fn work(
+async fn run_workload(
     system: &Arc<dyn System>,
     workload: &dyn Workload,
-    wanted: &[FaultSelection],
+    selections: &[FaultSelection],
     load: Load,
     machines: &Arc<Machines>,
     recorder: &Recorder,
-    ran: &mut RunResult,
+    result: &mut RunResult,
 ) -> anyhow::Result<()> {
-    let planned = faults::plan(wanted, load.time, load.seed);
+    let planned = faults::plan(selections, load.time, load.seed);
     let workers = Workers::start(load, &**system, workload, recorder).await?;
     let began = Instant::now();
     let nemesis = Nemesis::start(
         planned,
-        wanted,
+        selections,
         machines.clone(),
         system.clone(),
         recorder.clone(),
     );
     let counts = workers.end().await;
-    ran.worked = began.elapsed();
-    // First of all everything is taken back, whatever became of the workers.
-    let (faults, troubles) = nemesis.end().await;
-    ran.faults = faults;
-    ran.broken
-        .extend(troubles.iter().map(|trouble| format!("{trouble:#}")));
-    ran.counts = counts?;
+    result.worked = began.elapsed();
+    // Heal all faults first, even if the workers failed.
+    let (faults, errors) = nemesis.end().await;
+    result.faults = faults;
+    result
+        .harness_errors
+        .extend(errors.iter().map(|error| format!("{error:#}")));
+    result.counts = counts?;
     Ok(())
 }
 
-/// What is left to do when the workload's time is over.
-struct After<'a> {
+/// The phase after the workload: healing, waiting for recovery, final operations and inspection.
+struct FinalPhase<'a> {
     system: &'a dyn System,
     workload: &'a dyn Workload,
     load: Load,
-    heal_limit: Duration,
+    heal_timeout: Duration,
 }
 
-impl After<'_> {
+impl FinalPhase<'_> {
     async fn finish(
         &self,
         machines: &Machines,
         recorder: &Recorder,
-        ran: &mut RunResult,
+        result: &mut RunResult,
     ) -> anyhow::Result<()> {
         machines.heal().await?;
         recorder.nemesis("healed", "everything runs and is joined")?;
-        let last_ns = ran.faults.iter().map(|fault| fault.ended_ns).max();
-        let healed = self.whole().await.map(|since| {
-            let whole_ns = since.duration_since(recorder.began().into()).as_nanos() as i64;
-            let since_ns = whole_ns - last_ns.unwrap_or(whole_ns);
+        let last_ns = result.faults.iter().map(|fault| fault.ended_ns).max();
+        let healed = self.wait_until_healthy().await.map(|since| {
+            let healthy_ns = since.duration_since(recorder.began().into()).as_nanos() as i64;
+            let since_ns = healthy_ns - last_ns.unwrap_or(healthy_ns);
             Duration::from_nanos(since_ns.max(0).unsigned_abs())
         });
-        let waits = healed.as_ref().err().map_or("", String::as_str);
-        recorder.nemesis("whole", waits)?;
-        ran.healed = Some(healed);
-        // A cluster that may not take long to get whole may not take longer for one write.
-        let limit = self.heal_limit.min(LAST_WRITE_LIMIT);
-        let last = run_final_operations(
+        let problem = healed.as_ref().err().map_or("", String::as_str);
+        recorder.nemesis("whole", problem)?;
+        result.healed = Some(healed);
+        // The final write must not take longer than the recovery may.
+        let limit = self.heal_timeout.min(FINAL_WRITE_TIMEOUT);
+        let final_ops = run_final_operations(
             self.system,
             self.workload,
             self.load.workers,
@@ -259,49 +271,51 @@ impl After<'_> {
             limit,
         )
         .await;
-        let inspected = self.system.inspect().await.context("the last look");
-        // What one of them shows counts, whatever became of the other.
-        ran.inspected = inspected.as_ref().map_or(Vec::new(), Vec::clone);
-        ran.last = Some(last?);
+        let inspected = self.system.inspect().await.context("the final inspection");
+        // Keep the findings of each step even if the other one failed.
+        result.inspected = inspected.as_ref().map_or(Vec::new(), Vec::clone);
+        result.final_operations = Some(final_ops?);
         inspected.map(|_| ())
     }
 
-    /// Since when it has been whole without a break.
-    async fn whole(&self) -> Result<Instant, String> {
+    /// Waits until the system has been healthy and unchanged for `HEALTHY_FOR`, and returns the start of that period.
+    async fn wait_until_healthy(&self) -> Result<Instant, String> {
         let began = Instant::now();
-        let mut whole: Option<(Instant, String)> = None;
+        let mut healthy: Option<(Instant, String)> = None;
         loop {
-            let asked = Instant::now();
-            let waits = match (self.system.healthy().await, &whole) {
+            let polled_at = Instant::now();
+            let problem = match (self.system.healthy().await, &healthy) {
                 (Ok(state), Some((since, before))) if state == *before => {
-                    if since.elapsed() >= WHOLE_FOR {
+                    if since.elapsed() >= HEALTHY_FOR {
                         return Ok(*since);
                     }
                     String::new()
                 }
                 (Ok(state), before) => {
-                    let waits = match before {
+                    let problem = match before {
                         Some((_, before)) => format!("{before} became {state}"),
                         None => String::new(),
                     };
-                    whole = Some((asked, state));
-                    waits
+                    healthy = Some((polled_at, state));
+                    problem
                 }
-                (Err(waits), _) => {
-                    whole = None;
-                    waits
+                (Err(problem), _) => {
+                    healthy = None;
+                    problem
                 }
             };
-            if began.elapsed() >= self.heal_limit && !waits.is_empty() {
-                let limit = self.heal_limit;
-                return Err(format!("not whole {limit:?} after the last fault: {waits}"));
+            if began.elapsed() >= self.heal_timeout && !problem.is_empty() {
+                let limit = self.heal_timeout;
+                return Err(format!(
+                    "not whole {limit:?} after the last fault: {problem}"
+                ));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn judge(
+fn check_history(
     history: &std::path::Path,
     guarantees: Guarantees,
     workload: &dyn Workload,
@@ -313,25 +327,26 @@ fn judge(
         .context("judging the history")
 }
 
-/// Notices processes that end by themselves, and starts them again.
-struct Watch {
+/// Detects processes that exit by themselves, and restarts them.
+struct Supervisor {
     task: JoinHandle<()>,
     machines: Arc<Machines>,
     recorder: Recorder,
     crashes: Arc<Mutex<Vec<Crash>>>,
 }
 
-impl Watch {
-    fn start(machines: Arc<Machines>, recorder: Recorder) -> Watch {
+impl Supervisor {
+    fn start(machines: Arc<Machines>, recorder: Recorder) -> Supervisor {
         let crashes: Arc<Mutex<Vec<Crash>>> = Arc::default();
-        let (at, told, seen) = (machines.clone(), recorder.clone(), crashes.clone());
+        let (task_machines, task_recorder, task_crashes) =
+            (machines.clone(), recorder.clone(), crashes.clone());
         let task = tokio::spawn(async move {
-            // They end with this.
+            // Dropping the set aborts pending restarts.
             let mut restarts = JoinSet::new();
             loop {
-                sleep(LOOK_EVERY).await;
-                for member in look(&at, &told, &seen) {
-                    let machines = at.clone();
+                sleep(POLL_INTERVAL).await;
+                for member in poll_exits(&task_machines, &task_recorder, &task_crashes) {
+                    let machines = task_machines.clone();
                     restarts.spawn(async move {
                         sleep(RESTART_AFTER).await;
                         // A fault may have started it already.
@@ -340,7 +355,7 @@ impl Watch {
                 }
             }
         });
-        Watch {
+        Supervisor {
             task,
             machines,
             recorder,
@@ -348,26 +363,27 @@ impl Watch {
         }
     }
 
-    /// After a last look, for what ends while we end everything is not told apart from that.
+    /// Stops supervising and returns the crashes. Polls once more, because later exits cannot be distinguished from the
+    /// shutdown.
     async fn end(self) -> Vec<Crash> {
         self.task.abort();
-        // It was told to.
+        // The error is the cancellation.
         let _ = self.task.await;
-        look(&self.machines, &self.recorder, &self.crashes);
+        poll_exits(&self.machines, &self.recorder, &self.crashes);
         let mut crashes = self.crashes.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut crashes)
     }
 }
 
-/// Tells who ended by itself, and notes those that had no reason to.
-fn look(machines: &Machines, recorder: &Recorder, seen: &Mutex<Vec<Crash>>) -> Vec<usize> {
-    let mut ended = Vec::new();
+/// Returns the members that have exited by themselves, and records the unexpected exits as crashes.
+fn poll_exits(machines: &Machines, recorder: &Recorder, crashes: &Mutex<Vec<Crash>>) -> Vec<usize> {
+    let mut exited = Vec::new();
     for (member, process) in machines.processes().iter().enumerate() {
-        let Some(status) = process.ended() else {
+        let Some(status) = process.take_exit_status() else {
             continue;
         };
-        ended.push(member);
-        if process.may_end() {
+        exited.push(member);
+        if process.may_exit() {
             continue;
         }
         let crash = Crash {
@@ -377,54 +393,58 @@ fn look(machines: &Machines, recorder: &Recorder, seen: &Mutex<Vec<Crash>>) -> V
             last_lines: process.last_lines(LOG_LINES),
         };
         // A history that cannot be written ends the run elsewhere.
-        let what = format!("{}: {}", crash.member, crash.status);
-        let _ = recorder.nemesis("ended-by-itself", &what);
-        seen.lock()
+        let description = format!("{}: {}", crash.member, crash.status);
+        let _ = recorder.nemesis("ended-by-itself", &description);
+        crashes
+            .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(crash);
     }
-    ended
+    exited
 }
 
-/// Waits until a process ends; tells which, and its last words.
-async fn first_end(machines: &Machines) -> String {
+/// Waits until any process exits, and returns its name and last log lines.
+async fn first_exit(machines: &Machines) -> String {
     loop {
         for (member, process) in machines.members().iter().zip(machines.processes()) {
-            if let Some(status) = process.ended() {
-                let last = process.last_lines(3).join("\n    ");
-                return format!("{} ended ({status}):\n    {last}", member.name);
+            if let Some(status) = process.take_exit_status() {
+                let log_tail = process.last_lines(3).join("\n    ");
+                return format!("{} ended ({status}):\n    {log_tail}", member.name);
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 impl RunResult {
-    pub fn conclusion(&self, wanted: &[FaultSelection]) -> Conclusion {
+    pub fn conclusion(&self, selections: &[FaultSelection]) -> Conclusion {
         let violations = self.violations();
         if !violations.is_empty() {
             return Conclusion::Violated(violations);
         }
-        let invalid = self.invalid(wanted);
+        let invalid = self.invalid_reasons(selections);
         if !invalid.is_empty() {
             return Conclusion::Invalid(invalid);
         }
-        let unknown = self.found.iter().find_map(|found| match &found.verdict {
-            Verdict::Unknown(why) => Some(format!("{}: {why}", found.checker)),
-            _ => None,
-        });
+        let unknown = self
+            .reports
+            .iter()
+            .find_map(|report| match &report.verdict {
+                Verdict::Unknown(why) => Some(format!("{}: {why}", report.checker)),
+                _ => None,
+            });
         unknown.map_or(Conclusion::AsPromised, Conclusion::Unknown)
     }
 
-    /// What has to come out, in view of what happened: only a primary that goes on alone for a while surely does what nobody else
-    /// hears of; other faults may or may not come at the right moment.
+    /// The expected verdict, given the faults that occurred. A violation is required only if a primary was isolated,
+    /// because only that reliably produces unreplicated writes. Other faults depend on timing.
     pub fn expectation(&self) -> Expectation {
-        let alone = |applied: &AppliedFault| {
+        let isolated_primary = |applied: &AppliedFault| {
             applied.kind == faults::FaultKind::Partition(faults::Partition::Primary)
                 && applied.outcome == FaultOutcome::Installed
         };
         match self.expectation.unwrap_or(Expectation::Open) {
-            Expectation::Breaks if !self.faults.iter().any(alone) => Expectation::Open,
+            Expectation::Breaks if !self.faults.iter().any(isolated_primary) => Expectation::Open,
             expectation => expectation,
         }
     }
@@ -432,11 +452,11 @@ impl RunResult {
     fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         if self.expectation() == Expectation::Holds {
-            for found in &self.found {
-                if let Verdict::Violated(findings) = &found.verdict {
+            for report in &self.reports {
+                if let Verdict::Violated(findings) = &report.verdict {
                     let findings = findings.iter().take(5);
                     violations.extend(findings.map(|finding| {
-                        format!("{}: {}: {}", found.checker, finding.name, finding.text)
+                        format!("{}: {}: {}", report.checker, finding.name, finding.text)
                     }));
                 }
             }
@@ -447,48 +467,52 @@ impl RunResult {
                 crash.member, crash.status
             ));
         }
-        if let Some(Err(waits)) = &self.healed {
-            violations.push(waits.clone());
+        if let Some(Err(problem)) = &self.healed {
+            violations.push(problem.clone());
         }
-        if let Some(Err(why)) = &self.last {
+        if let Some(Err(why)) = &self.final_operations {
             violations.push(why.clone());
         }
         violations.extend(self.inspected.iter().cloned());
         violations
     }
 
-    fn invalid(&self, wanted: &[FaultSelection]) -> Vec<String> {
-        let mut invalid = self.broken.clone();
-        let came = |applied: &AppliedFault| applied.outcome == FaultOutcome::Installed;
-        if wanted.iter().any(|wanted| wanted.optional) && !self.faults.iter().any(came) {
+    fn invalid_reasons(&self, selections: &[FaultSelection]) -> Vec<String> {
+        let mut invalid = self.harness_errors.clone();
+        let is_installed = |applied: &AppliedFault| applied.outcome == FaultOutcome::Installed;
+        if selections.iter().any(|selection| selection.optional)
+            && !self.faults.iter().any(is_installed)
+        {
             invalid.push("not one fault was installed".to_string());
         }
-        for wanted in wanted.iter().filter(|wanted| !wanted.optional) {
+        for selection in selections.iter().filter(|selection| !selection.optional) {
             let installed = |applied: &&AppliedFault| {
-                applied.wanted == wanted.name && applied.outcome == FaultOutcome::Installed
+                applied.selection == selection.name && applied.outcome == FaultOutcome::Installed
             };
             if !self.faults.iter().any(|applied| installed(&applied)) {
                 let why = self
                     .faults
                     .iter()
-                    .find(|applied| applied.wanted == wanted.name);
+                    .find(|applied| applied.selection == selection.name);
                 let why = why.map_or("there was no time for it", |applied| applied.outcome.why());
-                invalid.push(format!("'{}' was never installed: {why}", wanted.name));
+                invalid.push(format!("'{}' was never installed: {why}", selection.name));
             }
         }
         let (ok, ..) = self.counts.sums();
-        if ok < OK_LEAST {
+        if ok < OK_MIN {
             invalid.push(format!("only {ok} operations succeeded"));
         }
-        // Where no write, or no read, was ever acknowledged there was nothing to lose.
+        // If no write, or no read, ever succeeded, the run could not have detected a loss.
         for (f, counted) in &self.counts.0 {
             if counted.ok == 0 {
                 invalid.push(format!("not one {f} succeeded"));
             }
         }
-        let holds = |found: &CheckerReport| matches!(found.verdict, Verdict::Holds);
-        if self.expectation() == Expectation::Breaks && self.found.iter().all(holds) {
-            invalid.push("a primary was cut off, and nothing is seen of it".to_string());
+        let holds = |report: &CheckerReport| matches!(report.verdict, Verdict::Holds);
+        if self.expectation() == Expectation::Breaks && self.reports.iter().all(holds) {
+            invalid.push(
+                "a primary was cut off, but the expected violation was not found".to_string(),
+            );
         }
         invalid
     }

@@ -1,7 +1,7 @@
-//! Where a process runs: a thread that starts and ends it, with a network of its own or with the machine's.
+//! A sandbox: a thread that starts and stops one process, in its own network namespace or in the machine's.
 //!
-//! A child belongs to the thread that started it: it gets that thread's network, and dies when the thread ends. So each
-//! process of the system under test has such a thread, which does nothing but what it is sent.
+//! A child inherits the network namespace of the thread that started it, and dies when that thread ends. So each
+//! process under test has a dedicated thread, which only runs the jobs sent to it.
 
 use super::kernel;
 use anyhow::{Context, bail};
@@ -12,8 +12,8 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-/// Far larger than on a real link, since every packet costs two calls to the kernel; small enough that a large message is
-/// many packets.
+/// Much larger than on a real link, because every packet costs two system calls. Small enough that a large message
+/// still spans many packets.
 const MTU_BYTES: u32 = 16_000;
 const DEVICE: &str = "us0";
 
@@ -26,28 +26,28 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// On the machine's own network.
+    /// Creates a sandbox in the machine's network namespace.
     pub fn on_host_network(name: &str) -> anyhow::Result<Sandbox> {
         Sandbox::start(name, || Ok(())).map(|(sandbox, ())| sandbox)
     }
 
-    /// With a network of its own, whose packets come and go through the device that is handed out.
+    /// Creates a sandbox with its own network namespace. All its packets pass through the returned TUN device.
     pub fn isolated(name: &str, address: Ipv4Addr) -> anyhow::Result<(Sandbox, OwnedFd)> {
         Sandbox::start(name, move || own_network(address))
     }
 
     fn start<T: Send + 'static>(
         name: &str,
-        before: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+        set_up: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<(Sandbox, T)> {
         let (jobs, to_do) = mpsc::channel::<Job>();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let work = move || {
-            let ready = before();
-            let well = ready.is_ok();
-            // Nobody listens when the sandbox was given up, and then there are no jobs either.
-            let _ = tell.send(ready);
-            if well {
+            let ready = set_up();
+            let is_ready = ready.is_ok();
+            // If the sandbox was dropped there is no receiver, and no jobs either.
+            let _ = sender.send(ready);
+            if is_ready {
                 to_do.into_iter().for_each(|job| job());
             }
         };
@@ -56,23 +56,23 @@ impl Sandbox {
             jobs: Some(jobs),
             thread: Some(thread.spawn(work)?),
         };
-        let ready = told.recv().context("the thread of a sandbox ended")??;
+        let ready = receiver.recv().context("the thread of a sandbox ended")??;
         Ok((sandbox, ready))
     }
 
-    /// Runs it there, and waits for it.
+    /// Runs `job` on the sandbox's thread and returns its result.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> anyhow::Result<T> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let job = move || {
-            let _ = tell.send(job());
+            let _ = sender.send(job());
         };
         let jobs = self.jobs.as_ref().context("the sandbox is closed")?;
         let sent = jobs.send(Box::new(job));
         sent.map_err(|_| anyhow::anyhow!("the sandbox is gone"))?;
-        told.await.context("a job in a sandbox panicked")
+        receiver.await.context("a job in a sandbox panicked")
     }
 }
 
@@ -80,13 +80,13 @@ impl Drop for Sandbox {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // It panicked when this fails, and its children died with it.
+            // An error means that the thread panicked, which also killed its children.
             let _ = thread.join();
         }
     }
 }
 
-/// Gives the calling thread a network of its own with one address, and the device behind it.
+/// Moves the calling thread into a new network namespace with one address, and returns its TUN device.
 pub fn own_network(address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
     kernel::own_network().context("no network namespace can be made")?;
     let device = kernel::open_tun(DEVICE).context("/dev/net/tun")?;
@@ -98,23 +98,23 @@ pub fn own_network(address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
     Ok(device)
 }
 
-/// The system's own command, in the network of the calling thread.
-fn ip(words: &[&str]) -> anyhow::Result<()> {
+/// Runs `ip` in the calling thread's network namespace.
+fn ip(args: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("ip");
-    let output = command.args(words).stdin(Stdio::null()).output();
+    let output = command.args(args).stdin(Stdio::null()).output();
     let output = output.context("the command `ip` (of iproute2) cannot be run")?;
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr);
-        bail!("ip {}: {}", words.join(" "), why.trim());
+        bail!("ip {}: {}", args.join(" "), why.trim());
     }
     Ok(())
 }
 
-/// Why processes cannot have networks of their own here; `None`: they can.
+/// Returns the reason why network namespaces are unavailable, or `None` if they work.
 pub fn why_not_isolated() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("needs root".to_string());
     }
-    let tried = Sandbox::isolated("a trial", Ipv4Addr::new(10, 0, 0, 1));
-    tried.err().map(|error| format!("{error:#}"))
+    let trial = Sandbox::isolated("a trial", Ipv4Addr::new(10, 0, 0, 1));
+    trial.err().map(|error| format!("{error:#}"))
 }

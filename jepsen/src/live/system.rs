@@ -1,11 +1,12 @@
-//! What a system under test has to offer: which processes it consists of, clients that speak to it, and who holds which role.
+//! The interface of a system under test: its processes, its clients, and which member has which role.
 //!
-//! The harness starts, breaks and joins the processes; it knows nothing of what they do. To test another system, implement
-//! [`System`] and [`Client`] for it: the workloads and their checkers stay as they are. `jepsen/examples/etcd` does so for etcd.
-//! Switch off the retries of the system's own client, because otherwise writes can run twice. Let each client stay with one member, so
-//! that an old leader has clients, too.
+//! The harness starts and connects the processes and injects faults, without knowing what they do. To test another
+//! system, implement [`System`] and [`Client`] for it; the workloads and their checkers need no change.
+//! `jepsen/examples/etcd` does so for etcd. Disable retries in the system's own client, or writes can run twice. Keep
+//! each client with one member, so that an old leader still has clients.
 //!
-//! Here is all that it takes, for processes that only sleep and registers that nothing can break, since they are in the clients:
+//! A complete example, with processes that only sleep and registers that live in the clients, so that no fault affects
+//! them:
 //!
 //! ```
 //! use futures::future::BoxFuture;
@@ -30,7 +31,7 @@
 //!             let now = registers.entry(op.key.clone().unwrap()).or_default();
 //!             match (op.f, op.value.pair()) {
 //!                 ("read", _) => return Completion::ok(now.clone()),
-//!                 // It certainly changed nothing. What may have changed something is `Completion::info`.
+//!                 // `fail`: certainly no effect. Use `Completion::info` if there may have been one.
 //!                 ("cas", Some((old, _))) if old != now => return Completion::fail(op, "another value"),
 //!                 ("cas", Some((_, new))) => *now = new.clone(),
 //!                 _ => *now = op.value.clone(),
@@ -59,7 +60,7 @@
 //!         }
 //!     }
 //!
-//!     // A real one keeps the hosts, and waits until its processes are a cluster.
+//!     // A real system stores the hosts, and waits until its processes form a cluster.
 //!     fn prepare(self: Arc<Self>, _hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>> {
 //!         Box::pin(async { Ok(()) })
 //!     }
@@ -80,7 +81,7 @@
 //!
 //! fn main() -> anyhow::Result<()> {
 //!     let store = tempfile::tempdir()?;
-//!     // A program has them in its own arguments, with `#[command(flatten)]`.
+//!     // A real program includes these in its arguments, with `#[command(flatten)]`.
 //!     let options = Options {
 //!         workload: "register".to_string(),
 //!         nemesis: "kill-one".to_string(),
@@ -116,57 +117,57 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Member {
     pub name: String,
-    /// Members of a group vote or copy among themselves: majorities are counted inside a group.
+    /// The members of a group vote or replicate among themselves. Majorities are counted within a group.
     pub group: &'static str,
 }
 
-/// Where a member runs.
+/// The address and files of a member.
 #[derive(Clone, Debug)]
 pub struct Host {
     pub address: Ipv4Addr,
-    /// The first of ten ports that nobody else uses there.
+    /// The first of ten ports reserved for the member.
     pub port: u16,
-    /// Its data, and nothing else.
+    /// The member's data directory, which contains nothing else.
     pub folder: PathBuf,
     pub log: PathBuf,
 }
 
-/// Whom a fault is to hit.
+/// A role by which a fault selects its target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Who serves writes: members of the group that holds the data.
+    /// A member that serves writes, in the group that holds the data.
     Primary,
-    /// Who leads the group that decides who serves.
+    /// The leader of the group that chooses the primaries.
     Leader,
 }
 
-/// What the system is asked to do to itself while it is broken.
+/// An administrative change that a fault requests from the system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Hand the serving of something over to another member; of what, the number chooses.
+    /// Hands the primary role for some data to another member. `pick` is a random number for choosing which.
     Transfer {
         pick: u64,
     },
-    /// Empty a member of what it serves, and take that back.
+    /// Moves all primary roles off a member, or with `undo` allows them again.
     Drain {
         member: usize,
         undo: bool,
     },
-    /// A member of the group that decides who serves leaves it for good. From then on [`System::start_of`] is that of another
-    /// member in its place, which starts with an empty folder and is to `Join`.
+    /// Permanently removes a member of the group that chooses the primaries. Afterwards [`System::start_of`] describes
+    /// its replacement, which starts with an empty directory and is added by `Join`.
     Leave {
         member: usize,
     },
     Join {
         member: usize,
     },
-    /// From then on [`System::start_of`] starts the member with the version that is under test.
+    /// Makes [`System::start_of`] use the version under test for this member.
     Upgrade {
         member: usize,
     },
 }
 
-/// What the system, as it is set up for this run, promises its clients.
+/// The guarantees that the system gives its clients in this run's configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Guarantees {
     pub durability: Durability,
@@ -179,28 +180,30 @@ impl Guarantees {
     }
 }
 
-/// What a read sees.
+/// The freshness that reads guarantee.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadGuarantee {
-    /// Everything that was acknowledged before it.
+    /// A read sees every write that was acknowledged before it.
     Latest,
-    /// At least what its session saw and wrote before.
+    /// A read sees at least what its session has read and written before.
     Session,
-    /// What was once there.
+    /// A read sees some earlier state.
     Stale,
 }
 
-/// What becomes of an acknowledged write when who acknowledged it is lost.
+/// The fate of an acknowledged write when the member that acknowledged it is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
+    /// The write is never lost.
     Always,
-    /// It may be gone for a while, and comes back when nobody else changed what it was about.
+    /// The write may disappear for a while. It is reapplied unless another write has changed the same data.
     Reapplied,
 }
 
-/// One operation of a workload: what the history shows of it.
+/// One operation of a workload, as it appears in the history.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Op {
+    /// The operation's function, such as `read` or `write`. Jepsen histories call it `:f`.
     pub f: &'static str,
     pub key: Option<Value>,
     pub value: Value,
@@ -224,13 +227,13 @@ impl Op {
     }
 }
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Completion {
     pub kind: Type,
-    /// What the history shows as its value.
+    /// The value recorded in the history.
     pub value: Value,
-    /// For people: why, or who answered.
+    /// A remark for readers of the history, such as the error or the responding node.
     pub note: String,
 }
 
@@ -243,7 +246,7 @@ impl Completion {
         }
     }
 
-    /// It certainly changed nothing, and never will.
+    /// The operation certainly had no effect, and never will.
     pub fn fail(op: &Op, why: impl Into<String>) -> Completion {
         Completion {
             kind: Type::Fail,
@@ -252,7 +255,7 @@ impl Completion {
         }
     }
 
-    /// It may have happened, or may yet.
+    /// The operation may have taken effect, or may do so later.
     pub fn info(op: &Op, why: impl Into<String>) -> Completion {
         Completion {
             kind: Type::Info,
@@ -262,44 +265,46 @@ impl Completion {
     }
 }
 
-/// A client of one worker, which has at most one operation under way.
+/// The client of one worker, which has at most one operation in flight.
 pub trait Client: Send {
-    /// Does it. An answer that did not come is `info`, unless it cannot have happened.
+    /// Executes the operation. Without a response the outcome is `info`, unless the operation cannot have taken effect.
     fn invoke<'a>(&'a mut self, op: &'a Op) -> BoxFuture<'a, Completion>;
 }
 
-/// A system of processes. Members are named by their place in [`System::members`].
+/// A system under test. Members are identified by their index in [`System::members`].
 pub trait System: Send + Sync + 'static {
     fn members(&self) -> Vec<Member>;
 
     fn guarantees(&self) -> Guarantees;
 
-    /// How a member is started, the first time and again.
+    /// Returns the command that starts or restarts a member.
     fn start_of(&self, member: usize, hosts: &[Host]) -> Start;
 
-    /// Called once, when all processes were started: waits for them, and makes what the workload needs.
+    /// Called once after all processes were started. Waits until they are ready, and creates what the workload needs.
     fn prepare(self: Arc<Self>, hosts: Vec<Host>) -> BoxFuture<'static, anyhow::Result<()>>;
 
-    /// Whether everything is as it should be when nothing is broken; else what is not. What comes back then is another one
-    /// after each change of who serves or leads, and is only compared.
+    /// Returns a fingerprint of the state if the system is fully healthy, otherwise the problem. The fingerprint must
+    /// change whenever a leader or primary changes; the harness only compares it.
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>>;
 
-    /// A client for a worker.
+    /// Creates the client for a worker.
     fn client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>>;
 
-    /// The client of what is done when all is whole: it reads what is there, whatever level the workers' reads have.
+    /// Creates a client for the final operations after recovery. It must read the latest state, whatever the workers'
+    /// read level.
     fn final_client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
         self.client(number)
     }
 
-    /// The members that have a role now; one for each thing that is served, so a member may come several times.
+    /// Returns the current holders of a role, one per unit of data (such as a shard), so a member may appear several
+    /// times.
     fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>>;
 
-    /// Asks for a change; tells what was done. What a system does not have is refused, and then that fault is skipped.
+    /// Requests a change, and returns a description of what was done. Refusing an unsupported change skips the fault.
     fn change(&self, _change: Change) -> BoxFuture<'_, Result<String, ChangeError>> {
         Box::pin(async {
             Err(ChangeError::Refused(
-                "this system has no such thing".to_string(),
+                "this system does not support the change".to_string(),
             ))
         })
     }
@@ -314,29 +319,29 @@ pub trait System: Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Why a member of the group that holds the data may not lose all that is on its disk just now: what is promised must not depend
-    /// on it. Asked when no other member was just made to.
+    /// Succeeds if the data member can lose its whole disk now without breaking a guarantee, and otherwise returns the
+    /// reason. Called only while no other member is losing data.
     fn may_lose(&self, _member: usize) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Err("this system does not say what it may lose".to_string()) })
+        Box::pin(async { Err("this system does not implement may_lose".to_string()) })
     }
 
-    /// A person clears away what a member's folder keeps of damage that it met before: it may keep only so much.
-    fn clear_away(&self, _folder: &Path) -> anyhow::Result<()> {
+    /// Deletes the remains of earlier corruption from a member's directory, as an operator would. A member may keep
+    /// only a limited amount of them.
+    fn clear_away(&self, _dir: &Path) -> anyhow::Result<()> {
         Ok(())
     }
 
-    /// A last look at what only this system can tell, once it is healthy again and all is read: sentences about what must
-    /// not be.
+    /// Runs system-specific checks after recovery and the final reads. Returns one sentence per violation.
     fn inspect(&self) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
 
-/// Why a change did not come.
+/// The reason why a change was not confirmed.
 #[derive(Clone, Debug)]
 pub enum ChangeError {
     /// Nothing was done.
     Refused(String),
-    /// It may have been done.
+    /// The change may have been made.
     Unknown(String),
 }

@@ -1,6 +1,6 @@
-//! Whole runs against a toy: processes that only sleep, and registers in this process that keep or forget what they are told.
+//! Complete runs against a toy system: processes that only sleep, and in-memory registers with selectable bugs.
 //!
-//! They show what a verdict depends on: what clients saw, processes that end, and faults that did not come.
+//! The tests show how the verdict depends on the history, on process exits, and on faults that were not installed.
 
 use super::faults::{self, AppliedFault, FaultKind, FaultOutcome, Partition};
 use super::machines::Isolation;
@@ -21,27 +21,27 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fault {
+enum Bug {
     None,
-    /// Now and then a read shows nothing.
+    /// Some reads wrongly return nil.
     Forgets,
     /// A process ends by itself.
-    Ends,
-    /// Somebody lacks when all is healed.
-    StaysIll,
-    /// Who serves changes all the time.
-    Wanders,
-    /// It says who serves only when the run is nearly over.
-    Dawdles,
-    /// Nobody can write to it once it was broken.
-    ReadsOnly,
+    Exits,
+    /// The system stays unhealthy after healing.
+    StaysUnhealthy,
+    /// The primary changes constantly.
+    Flaps,
+    /// The system names its primary only when the run is nearly over.
+    SlowHolders,
+    /// All writes fail.
+    ReadOnly,
 }
 
 struct Toy {
-    fault: Fault,
+    bug: Bug,
     guarantees: Guarantees,
     registers: Arc<Mutex<BTreeMap<Value, Value>>>,
-    looks: AtomicU64,
+    polls: AtomicU64,
 }
 
 struct ToyClient {
@@ -92,8 +92,8 @@ impl System for Toy {
     }
 
     fn start_of(&self, member: usize, hosts: &[Host]) -> Start {
-        let seconds = match (self.fault, member) {
-            (Fault::Ends, 1) => "1",
+        let seconds = match (self.bug, member) {
+            (Bug::Exits, 1) => "1",
             _ => "60",
         };
         Start {
@@ -109,11 +109,11 @@ impl System for Toy {
     }
 
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
-        let state = match self.fault {
-            Fault::StaysIll => Err("ill".to_string()),
-            Fault::Wanders => {
-                let look = self.looks.fetch_add(1, Ordering::Relaxed);
-                Ok(format!("epoch {look}"))
+        let state = match self.bug {
+            Bug::StaysUnhealthy => Err("ill".to_string()),
+            Bug::Flaps => {
+                let poll = self.polls.fetch_add(1, Ordering::Relaxed);
+                Ok(format!("epoch {poll}"))
             }
             _ => Ok("epoch 1".to_string()),
         };
@@ -122,8 +122,8 @@ impl System for Toy {
 
     fn client(&self, _number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
         let client: Box<dyn Client> = Box::new(ToyClient {
-            reads_only: self.fault == Fault::ReadsOnly,
-            forgets: self.fault == Fault::Forgets,
+            reads_only: self.bug == Bug::ReadOnly,
+            forgets: self.bug == Bug::Forgets,
             reads: 0,
             registers: self.registers.clone(),
         });
@@ -131,9 +131,9 @@ impl System for Toy {
     }
 
     fn holders(&self, _role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
-        let dawdles = self.fault == Fault::Dawdles;
+        let slow = self.bug == Bug::SlowHolders;
         Box::pin(async move {
-            if dawdles {
+            if slow {
                 tokio::time::sleep(Duration::from_millis(3_000)).await;
             }
             Ok(vec![0])
@@ -150,29 +150,29 @@ const LINEARIZABLE: Guarantees = Guarantees {
     reads: ReadGuarantee::Latest,
 };
 
-async fn run(fault: Fault, guarantees: Guarantees, faults: &str) -> (RunResult, Conclusion) {
+async fn run(bug: Bug, guarantees: Guarantees, faults: &str) -> (RunResult, Conclusion) {
     let workload = Arc::from(workload::named("register").unwrap());
-    run_with(workload, fault, guarantees, faults, 5_000).await
+    run_with(workload, bug, guarantees, faults, 5_000).await
 }
 
 async fn run_with(
     workload: Arc<dyn Workload>,
-    fault: Fault,
+    bug: Bug,
     guarantees: Guarantees,
     faults: &str,
     time_ms: u64,
 ) -> (RunResult, Conclusion) {
     let scratch = tempfile::tempdir().unwrap();
-    let wanted = faults::parse(faults).unwrap();
+    let selections = faults::parse(faults).unwrap();
     let plan = run::RunPlan {
         system: Arc::new(Toy {
-            fault,
+            bug,
             guarantees,
             registers: Arc::default(),
-            looks: AtomicU64::default(),
+            polls: AtomicU64::default(),
         }),
         workload,
-        wanted: wanted.clone(),
+        selections: selections.clone(),
         load: Load {
             workers: 3,
             rate: 600.0,
@@ -183,41 +183,41 @@ async fn run_with(
         isolation: Isolation::default(),
         scratch: scratch.path().to_path_buf(),
         store: scratch.path().to_path_buf(),
-        heal_limit: Duration::from_millis(300),
+        heal_timeout: Duration::from_millis(300),
     };
-    let ran = run::run(plan).await;
-    let conclusion = ran.conclusion(&wanted);
-    (ran, conclusion)
+    let result = run::run(plan).await;
+    let conclusion = result.conclusion(&selections);
+    (result, conclusion)
 }
 
-/// Its judge works until it is let go.
-struct LongJudged {
-    judged: Box<dyn Workload>,
+/// A workload whose checker blocks until it is released.
+struct BlockingChecker {
+    inner: Box<dyn Workload>,
     judging: Arc<Notify>,
-    let_go: Mutex<mpsc::Receiver<()>>,
+    release: Mutex<mpsc::Receiver<()>>,
 }
 
-impl Workload for LongJudged {
+impl Workload for BlockingChecker {
     fn name(&self) -> &'static str {
-        self.judged.name()
+        self.inner.name()
     }
     fn about(&self) -> &'static str {
-        self.judged.about()
+        self.inner.about()
     }
     fn interface(&self) -> Interface {
-        self.judged.interface()
+        self.inner.interface()
     }
     fn generator(&self, worker: usize, workers: usize) -> Box<dyn Generator> {
-        self.judged.generator(worker, workers)
+        self.inner.generator(worker, workers)
     }
     fn write(&self, attempt: i64) -> Op {
-        self.judged.write(attempt)
+        self.inner.write(attempt)
     }
     fn last(&self) -> Vec<Op> {
-        self.judged.last()
+        self.inner.last()
     }
     fn expectation(&self, guarantees: Guarantees) -> Expectation {
-        self.judged.expectation(guarantees)
+        self.inner.expectation(guarantees)
     }
     fn judge(
         &self,
@@ -225,78 +225,78 @@ impl Workload for LongJudged {
         guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
         self.judging.notify_one();
-        let let_go = self.let_go.lock().unwrap();
-        // Judged on the runtime's only thread it would keep the test from letting it go.
-        let _ = let_go.recv_timeout(Duration::from_secs(30));
-        self.judged.judge(operations, guarantees)
+        let release = self.release.lock().unwrap();
+        // If this ran on the runtime's only thread, the test could not release it.
+        let _ = release.recv_timeout(Duration::from_secs(30));
+        self.inner.judge(operations, guarantees)
     }
 }
 
-// On one thread: a signal is heard as little as this is.
+// A single-threaded runtime: a blocked thread would miss a signal just as it would miss this notification.
 #[tokio::test]
-async fn whoever_ends_a_run_is_heard_while_it_is_judged() {
-    let (end, let_go) = mpsc::channel();
+async fn runtime_stays_responsive_while_the_history_is_checked() {
+    let (release_tx, release) = mpsc::channel();
     let judging = Arc::new(Notify::new());
-    let workload = LongJudged {
-        judged: workload::named("register").unwrap(),
+    let workload = BlockingChecker {
+        inner: workload::named("register").unwrap(),
         judging: judging.clone(),
-        let_go: Mutex::new(let_go),
+        release: Mutex::new(release),
     };
-    let heard = tokio::select! {
-        _ = run_with(Arc::new(workload), Fault::None, LINEARIZABLE, "none", 200) => false,
+    let responsive = tokio::select! {
+        _ = run_with(Arc::new(workload), Bug::None, LINEARIZABLE, "none", 200) => false,
         () = judging.notified() => true,
     };
-    drop(end);
-    assert!(heard);
+    drop(release_tx);
+    assert!(responsive);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_is_as_good_as_what_was_seen_and_what_was_broken() {
+async fn verdict_depends_on_history_exits_and_installed_faults() {
     let lazy = Guarantees {
         durability: Durability::Reapplied,
         ..LINEARIZABLE
     };
-    let (good, forgetful, caught, missed, skipped, ended, ill, wanders, silent, short) = tokio::join!(
-        run(Fault::None, LINEARIZABLE, "kill-one"),
-        run(Fault::Forgets, LINEARIZABLE, "pause-primary"),
-        run(Fault::Forgets, lazy, "none"),
-        run(Fault::None, lazy, "none"),
-        run(Fault::None, LINEARIZABLE, "partition-one"),
-        run(Fault::Ends, LINEARIZABLE, "none"),
-        run(Fault::StaysIll, LINEARIZABLE, "none"),
-        run(Fault::Wanders, LINEARIZABLE, "none"),
-        run(Fault::ReadsOnly, LINEARIZABLE, "none"),
-        run(Fault::Dawdles, LINEARIZABLE, "pause-primary"),
+    let (good, forgetful, caught, missed, skipped, ended, unhealthy, flapping, read_only, short) = tokio::join!(
+        run(Bug::None, LINEARIZABLE, "kill-one"),
+        run(Bug::Forgets, LINEARIZABLE, "pause-primary"),
+        run(Bug::Forgets, lazy, "none"),
+        run(Bug::None, lazy, "none"),
+        run(Bug::None, LINEARIZABLE, "partition-one"),
+        run(Bug::Exits, LINEARIZABLE, "none"),
+        run(Bug::StaysUnhealthy, LINEARIZABLE, "none"),
+        run(Bug::Flaps, LINEARIZABLE, "none"),
+        run(Bug::ReadOnly, LINEARIZABLE, "none"),
+        run(Bug::SlowHolders, LINEARIZABLE, "pause-primary"),
     );
     assert_eq!(good.1, Conclusion::AsPromised, "{:?}", good.0);
     assert_eq!(good.0.faults.len(), 1);
-    let whatever_can_come = faults::parse("all").unwrap();
-    assert_eq!(
-        good.0.conclusion(&whatever_can_come),
-        Conclusion::AsPromised
-    );
-    assert_eq!(caught.0.conclusion(&whatever_can_come).exit_code(), 4);
-    let said = |conclusion: &Conclusion, what: &str| conclusion.reasons().concat().contains(what);
-    assert!(said(&forgetful.1, "not linearizable") && forgetful.1.exit_code() == 1);
-    assert!(!forgetful.0.found[0].lines.is_empty());
+    let all_faults = faults::parse("all").unwrap();
+    assert_eq!(good.0.conclusion(&all_faults), Conclusion::AsPromised);
+    assert_eq!(caught.0.conclusion(&all_faults).exit_code(), 4);
+    let mentions =
+        |conclusion: &Conclusion, text: &str| conclusion.reasons().concat().contains(text);
+    assert!(mentions(&forgetful.1, "not linearizable") && forgetful.1.exit_code() == 1);
+    assert!(!forgetful.0.reports[0].lines.is_empty());
     assert_eq!(caught.1, Conclusion::AsPromised);
-    // Where nobody was cut off nothing has to be seen; where somebody was, it has.
-    let (mut ran, conclusion) = missed;
+    // A violation is required only if a primary was isolated.
+    let (mut result, conclusion) = missed;
     assert_eq!(conclusion, Conclusion::AsPromised);
-    ran.faults.push(AppliedFault {
-        wanted: "partition".to_string(),
+    result.faults.push(AppliedFault {
+        selection: "partition".to_string(),
         kind: FaultKind::Partition(Partition::Primary),
         began_ns: 0,
         ended_ns: 1,
         held: Duration::from_secs(2),
-        what: String::new(),
+        description: String::new(),
         outcome: FaultOutcome::Installed,
     });
-    assert!(matches!(ran.conclusion(&[]), Conclusion::Invalid(why) if why[0].contains("cut off")));
-    assert!(said(&skipped.1, "never installed") && skipped.1.exit_code() == 4);
-    assert!(said(&ended.1, "two ended by itself") && ended.1.exit_code() == 1);
-    assert!(said(&ill.1, "ill") && ill.1.exit_code() == 1);
-    assert!(said(&silent.1, "the last write") && silent.1.exit_code() == 1);
-    assert!(said(&short.1, "held for only") && short.1.exit_code() == 4);
-    assert!(said(&wanders.1, "became epoch") && wanders.1.exit_code() == 1);
+    assert!(
+        matches!(result.conclusion(&[]), Conclusion::Invalid(why) if why[0].contains("cut off"))
+    );
+    assert!(mentions(&skipped.1, "never installed") && skipped.1.exit_code() == 4);
+    assert!(mentions(&ended.1, "two ended by itself") && ended.1.exit_code() == 1);
+    assert!(mentions(&unhealthy.1, "ill") && unhealthy.1.exit_code() == 1);
+    assert!(mentions(&read_only.1, "the last write") && read_only.1.exit_code() == 1);
+    assert!(mentions(&short.1, "lasted only") && short.1.exit_code() == 4);
+    assert!(mentions(&flapping.1, "became epoch") && flapping.1.exit_code() == 1);
 }

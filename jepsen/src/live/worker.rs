@@ -1,10 +1,10 @@
-//! The clients of a run: each does one operation after the other and writes down what it asked and what it was told.
+//! The workers of a run. Each runs one operation at a time, and records its invocation and completion.
 
 use super::recorder::Recorder;
 use super::system::{Client, Completion, Op, System};
 use super::workload::{Generator, Workload};
 use crate::checker::history::event::Type;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use anyhow::{Context, bail};
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
@@ -12,22 +12,22 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// A client's own deadlines are shorter; this one is for a client that hangs.
-const OPERATION_LIMIT: Duration = Duration::from_secs(60);
-/// How long the setup, and the last operations, may take altogether.
-const ALONE_LIMIT: Duration = Duration::from_secs(120);
-/// How long a write may take when all is whole.
-pub const LAST_WRITE_LIMIT: Duration = Duration::from_secs(30);
+/// A backstop for a client that hangs. The clients' own deadlines are shorter.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The total timeout for the setup, and again for the final reads.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for the final write in a healthy cluster.
+pub const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const MICROSECONDS_MAX: u64 = 120_000_000;
 
-/// What came of the operations of one function.
+/// The outcomes of the operations of one function.
 #[derive(Clone, Debug)]
 pub struct FunctionCounts {
     pub ok: u64,
     pub fail: u64,
     pub info: u64,
-    /// Of those that were ok, in microseconds.
-    pub took: Histogram<u64>,
+    /// The latencies of the successful operations, in microseconds.
+    pub latency_us: Histogram<u64>,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -39,13 +39,15 @@ impl Counts {
             ok: 0,
             fail: 0,
             info: 0,
-            took: Histogram::new_with_max(MICROSECONDS_MAX, 2)
+            latency_us: Histogram::new_with_max(MICROSECONDS_MAX, 2)
                 .expect("two digits and such a range are allowed"),
         });
         match kind {
             Type::Ok => {
                 counted.ok += 1;
-                counted.took.saturating_record(took.as_micros() as u64);
+                counted
+                    .latency_us
+                    .saturating_record(took.as_micros() as u64);
             }
             Type::Fail => counted.fail += 1,
             Type::Info | Type::Invoke => counted.info += 1,
@@ -53,20 +55,20 @@ impl Counts {
     }
 
     fn merge(&mut self, other: Counts) {
-        for (f, of) in other.0 {
+        for (f, more) in other.0 {
             match self.0.get_mut(f) {
-                None => drop(self.0.insert(f, of)),
+                None => drop(self.0.insert(f, more)),
                 Some(counted) => {
-                    counted.ok += of.ok;
-                    counted.fail += of.fail;
-                    counted.info += of.info;
-                    counted.took += of.took;
+                    counted.ok += more.ok;
+                    counted.fail += more.fail;
+                    counted.info += more.info;
+                    counted.latency_us += more.latency_us;
                 }
             }
         }
     }
 
-    /// ok, fail, info of all functions together.
+    /// Returns the totals (ok, fail, info) over all functions.
     pub fn sums(&self) -> (u64, u64, u64) {
         self.0
             .values()
@@ -79,13 +81,13 @@ impl Counts {
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     pub workers: usize,
-    /// Operations a second, of all together.
+    /// Operations per second, for all workers together.
     pub rate: f64,
     pub time: Duration,
     pub seed: u64,
 }
 
-/// All of them, until their time is over.
+/// The running workers. They stop when the load's time is over.
 pub struct Workers {
     tasks: JoinSet<anyhow::Result<Counts>>,
 }
@@ -97,7 +99,7 @@ struct Worker {
     generator: Box<dyn Generator>,
     recorder: Recorder,
     counts: Counts,
-    /// The process of the history that it is: after an operation of unknown outcome it is another one.
+    /// The worker's process number in the history. It changes after each operation with an unknown outcome.
     process: i64,
 }
 
@@ -129,8 +131,8 @@ impl Workers {
 
     pub async fn end(mut self) -> anyhow::Result<Counts> {
         let mut counts = Counts::default();
-        while let Some(of_one) = self.tasks.join_next().await {
-            counts.merge(of_one.context("a worker panicked")??);
+        while let Some(result) = self.tasks.join_next().await {
+            counts.merge(result.context("a worker panicked")??);
         }
         Ok(counts)
     }
@@ -138,20 +140,20 @@ impl Workers {
 
 impl Worker {
     async fn work(mut self) -> anyhow::Result<Counts> {
-        let mut dice = Dice::new(self.load.seed, Purpose::LiveWorkers, self.number as u64);
+        let mut rng = SeededRng::new(self.load.seed, Purpose::LiveWorkers, self.number as u64);
         let began = Instant::now();
-        let every = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
-        let mut next = began + every.mul_f64(dice.below(1_000) as f64 / 1_000.0);
+        let interval = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
+        let mut next = began + interval.mul_f64(rng.below(1_000) as f64 / 1_000.0);
         loop {
             sleep_until(next).await;
             if began.elapsed() >= self.load.time {
                 return Ok(self.counts);
             }
-            let op = self.generator.next(&mut dice);
+            let op = self.generator.next(&mut rng);
             let done = self.invoke(&op).await?;
             self.generator.learn(&op, &done);
-            // Jitter, so that workers do not march in step; and what was missed while a fault held is not made up for.
-            let pause = every.mul_f64(0.5 + dice.below(1_000) as f64 / 1_000.0);
+            // Add jitter, so that workers do not run in lockstep. Operations missed during a fault are not made up.
+            let pause = interval.mul_f64(0.5 + rng.below(1_000) as f64 / 1_000.0);
             next = (next + pause).max(Instant::now());
         }
     }
@@ -159,27 +161,27 @@ impl Worker {
     async fn invoke(&mut self, op: &Op) -> anyhow::Result<Completion> {
         self.recorder.invoked(self.process, op)?;
         let began = Instant::now();
-        let answer = timeout(OPERATION_LIMIT, self.client.invoke(op)).await;
+        let answer = timeout(OPERATION_TIMEOUT, self.client.invoke(op)).await;
         let took = began.elapsed();
         let done = answer.unwrap_or_else(|_| Completion::info(op, "the client hangs"));
         self.recorder.ended(self.process, op, &done)?;
         self.counts.add(op.f, done.kind, took);
         if done.kind == Type::Info {
-            // The number of the last reader, `workers`, stays free.
+            // Skip the process numbers of the final client, which start at `workers`.
             self.process += self.load.workers as i64 + 1;
         }
         Ok(done)
     }
 }
 
-/// Done before the history begins.
+/// Runs the workload's setup operations, which are not part of the history.
 pub async fn set_up(
     system: &dyn System,
     workload: &dyn Workload,
     workers: usize,
 ) -> anyhow::Result<()> {
     let mut client = system.client(workers).await?;
-    let until = Instant::now() + ALONE_LIMIT;
+    let until = Instant::now() + PHASE_TIMEOUT;
     for op in workload.setup() {
         let done = timeout_at(until, client.invoke(&op)).await;
         let done = done.with_context(|| format!("{} takes too long", op.f))?;
@@ -190,30 +192,30 @@ pub async fn set_up(
     Ok(())
 }
 
-/// Done when the faults are over: a write, or what is whole might serve reads only, and the last reads. Each is tried until it
-/// succeeds; tells the first that does not.
+/// Runs the final operations after the faults: a write, since a seemingly healthy system might serve only reads, then
+/// the final reads. Each is retried until a timeout. Returns the number of reads, or the first failure.
 pub async fn run_final_operations(
     system: &dyn System,
     workload: &dyn Workload,
     workers: usize,
     recorder: &Recorder,
-    write_limit: Duration,
+    write_timeout: Duration,
 ) -> anyhow::Result<Result<u64, String>> {
-    let mut last = FinalClient {
+    let mut client = FinalClient {
         client: system.final_client(workers).await?,
         process: workers as i64,
         step: workers as i64 + 1,
         recorder,
     };
-    let write = last.repeat_until_ok(write_limit, |attempt| workload.write(attempt));
+    let write = client.repeat_until_ok(write_timeout, |attempt| workload.write(attempt));
     if let Err(why) = write.await? {
         return Ok(Err(why));
     }
     let began = Instant::now();
     let mut count = 0;
     for op in workload.last() {
-        let left = ALONE_LIMIT.saturating_sub(began.elapsed());
-        if let Err(why) = last.repeat_until_ok(left, |_| op.clone()).await? {
+        let left = PHASE_TIMEOUT.saturating_sub(began.elapsed());
+        if let Err(why) = client.repeat_until_ok(left, |_| op.clone()).await? {
             return Ok(Err(why));
         }
         count += 1;
@@ -224,7 +226,7 @@ pub async fn run_final_operations(
 struct FinalClient<'a> {
     client: Box<dyn Client>,
     process: i64,
-    /// From a process to the next one.
+    /// The increment of the process number after an unknown outcome.
     step: i64,
     recorder: &'a Recorder,
 }
@@ -232,16 +234,16 @@ struct FinalClient<'a> {
 impl FinalClient<'_> {
     async fn repeat_until_ok(
         &mut self,
-        limit: Duration,
+        time_max: Duration,
         op_of: impl Fn(i64) -> Op,
     ) -> anyhow::Result<Result<(), String>> {
-        let until = Instant::now() + limit;
+        let until = Instant::now() + time_max;
         let mut attempt = 0;
         loop {
             let op = op_of(attempt);
             attempt += 1;
             self.recorder.invoked(self.process, &op)?;
-            let answer = timeout(OPERATION_LIMIT, self.client.invoke(&op)).await;
+            let answer = timeout(OPERATION_TIMEOUT, self.client.invoke(&op)).await;
             let done = answer.unwrap_or_else(|_| Completion::info(&op, "the client hangs"));
             self.recorder.ended(self.process, &op, &done)?;
             match done.kind {

@@ -1,7 +1,8 @@
-//! What all parts of the world share: the queue of events with its time, in microseconds, the network, the trace and the checks.
+//! The state that all parts of the simulation share: the event queue and clock (in microseconds), the network, the
+//! trace and the invariant checks.
 
 use super::event::{Event, Packet};
-use super::faults::{Happened, Moment};
+use super::faults::{Moment, Trigger};
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
 use super::sites::Sites;
@@ -13,12 +14,14 @@ use understudy_forecast::queue::Queue;
 use understudy_proto::{CopyId, LogPosition, NodeId, RequestId, ShardId};
 use understudy_protocol::invariants::{Checked, Invariants, Violation};
 use understudy_protocol::policy::{ConflictPolicy, ReplicationFormat};
-use understudy_protocol::record::conflict::{Conflict, Shown, is_reserved, parse_conflict_key};
+use understudy_protocol::record::conflict::{
+    Conflict, ConflictRef, is_reserved, parse_conflict_key,
+};
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::shard::message::Records;
 use understudy_protocol::store::{Batch, StoreChange};
 
-/// Managers' ids are apart from nodes' ids.
+/// The offset that keeps managers' ids apart from nodes' ids.
 const FIRST_MANAGER: u64 = 1_000;
 
 #[derive(Debug)]
@@ -29,57 +32,58 @@ pub struct Env {
     pub network: Network,
     pub trace: Trace,
     pub invariants: Invariants,
-    /// The first thing that was found wrong.
+    /// The first violation found.
     pub violation: Option<Violation>,
-    /// Copies that gave up because their data contradict the log, or a read failed.
-    pub broken: u64,
-    /// Which host bears which node id.
+    /// The number of replicas that failed because their data contradicted the log or a read failed.
+    pub failed_replicas: u64,
+    /// The host index of each node id.
     pub hosts: BTreeMap<NodeId, usize>,
+    /// The node and store ids that last registered on each host.
     pub registered: BTreeMap<usize, CopyId>,
-    /// What happened in this event, for the faults that follow.
-    pub happened: Vec<Happened>,
-    /// When an acknowledged write last hung by a thread, while there were faults.
+    /// The triggers of follow-up faults that occurred during the current event.
+    pub triggers: Vec<Trigger>,
+    /// The last time in the fault phase at which an acknowledged write came close to being lost.
     pub near_miss_us: Option<u64>,
-    /// Every process looks at its clock so many times more seldom.
-    pub ticks: u64,
-    /// Where writes were refused for want of a lease since the last look.
+    /// The factor by which the tick interval of every process is stretched.
+    pub tick_factor: u64,
+    /// The nodes and shards that refused a write for lack of a lease during the current event.
     pub refused: Vec<(usize, ShardId)>,
-    /// Promotions that a person forced.
+    /// The number of promotions that the operator forced.
     pub forced: u64,
-    /// Requests of which somebody heard that they never run.
-    pub never: u64,
-    /// Copies that were found the same as their primary, each page counted.
-    pub compared: u64,
-    /// What the namespaces want done with what failovers cut off.
+    /// The number of requests of which a client learned that they never run.
+    pub never_ran: u64,
+    /// The number of scrubbed pages in which a replica matched its primary.
+    pub pages_matched: u64,
+    /// Each shard's policy for orphans, the records that a failover left unreplicated.
     pub policies: BTreeMap<ShardId, ConflictPolicy>,
-    /// In which format they send records to the copies.
+    /// Each shard's replication format.
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,
-    /// Records that were sent as operations, and with the objects that they left.
+    /// The numbers of records sent as operations, and sent with the resulting objects.
     pub operations: u64,
     pub with_objects: u64,
-    /// Conflicts that were seen on some disk, the newest last: what a person may have been shown.
-    pub shown: VecDeque<ShownConflict>,
-    /// Where primaries follow their writers.
+    /// Conflicts written to some disk, the newest last. Clients resolve them as an operator would.
+    pub conflicts: VecDeque<KnownConflict>,
+    /// Set in worlds in which primaries follow their writers between sites.
     pub sites: Option<Sites>,
-    /// Where members tell what their versions know.
+    /// Set in worlds in which members report the feature level of their release.
     pub releases: Option<Releases>,
     /// The shard that has subscribers.
     pub distribution: Option<ShardId>,
-    /// The node that reaches the former managers in place of the others.
-    pub asks_former: Option<usize>,
-    /// The last id that was given to a caller who has none of his own.
+    /// The node whose calls go to the former managers (those from before a recovery) instead of the current ones.
+    pub former_node: Option<usize>,
+    /// The last request id given to a caller that has no client id of its own.
     pub gateway: Option<RequestId>,
 }
 
-/// A conflict with the objects that it is about, as they were when it was found.
+/// A conflict, with the last write position of each of its objects when the conflict was found.
 #[derive(Clone, Debug)]
-pub struct ShownConflict {
+pub struct KnownConflict {
     pub shard: ShardId,
-    pub shown: Shown,
+    pub reference: ConflictRef,
     pub objects: Vec<(Bytes, Option<LogPosition>)>,
 }
 
-const SHOWN_MAX: usize = 32;
+const CONFLICTS_MAX: usize = 32;
 
 impl Env {
     pub fn new(world: World, trace: Trace) -> Env {
@@ -92,31 +96,31 @@ impl Env {
             trace,
             invariants: Invariants::default(),
             violation: None,
-            broken: 0,
+            failed_replicas: 0,
             hosts: BTreeMap::new(),
             registered: BTreeMap::new(),
-            happened: Vec::new(),
+            triggers: Vec::new(),
             near_miss_us: None,
-            ticks: 1,
+            tick_factor: 1,
             refused: Vec::new(),
             forced: 0,
-            never: 0,
-            compared: 0,
+            never_ran: 0,
+            pages_matched: 0,
             policies: BTreeMap::new(),
             replication_formats: BTreeMap::new(),
             operations: 0,
             with_objects: 0,
-            shown: VecDeque::new(),
+            conflicts: VecDeque::new(),
             sites: Sites::draw(seed),
             releases: Releases::draw(seed),
             distribution: None,
-            asks_former: None,
+            former_node: None,
             gateway: None,
         }
     }
 
-    /// Notes the conflicts that a batch puts.
-    pub fn note_conflicts(&mut self, batch: &Batch) {
+    /// Remembers the conflicts that a batch writes.
+    pub fn record_conflicts(&mut self, batch: &Batch) {
         for change in &batch.changes {
             let StoreChange::PutObject {
                 key,
@@ -132,26 +136,31 @@ impl Env {
             let Ok(conflict) = Conflict::of_object(object) else {
                 continue;
             };
-            let pair = object.last.pair;
-            let changes = conflict.request().changes.iter().zip(&conflict.stands);
-            let named = changes.filter(|(change, _)| !is_reserved(&change.key));
-            let objects = named.map(|(change, last)| (change.key.clone(), last.map(|l| l.pair)));
-            self.shown.push_back(ShownConflict {
+            let position = object.last.pair;
+            let changes = conflict
+                .request()
+                .changes
+                .iter()
+                .zip(&conflict.last_writers);
+            let user_keys = changes.filter(|(change, _)| !is_reserved(&change.key));
+            let objects =
+                user_keys.map(|(change, last)| (change.key.clone(), last.map(|l| l.pair)));
+            self.conflicts.push_back(KnownConflict {
                 shard: batch.shard,
-                shown: Shown {
+                reference: ConflictRef {
                     request,
-                    cut_off,
-                    pair,
+                    orphan: cut_off,
+                    position,
                 },
                 objects: objects.collect(),
             });
-            if self.shown.len() > SHOWN_MAX {
-                self.shown.pop_front();
+            if self.conflicts.len() > CONFLICTS_MAX {
+                self.conflicts.pop_front();
             }
         }
     }
 
-    /// Counts the forms in which records go.
+    /// Counts the sent records by replication format.
     pub fn count_formats(&mut self, records: &Records) {
         for record in &records.records {
             match record {
@@ -170,7 +179,7 @@ impl Env {
         self.queue.after(delay_us, event);
     }
 
-    /// The next event; the time moves to it.
+    /// Removes the next event and advances the clock to its time.
     pub fn pop(&mut self) -> Option<Event> {
         let event = self.queue.pop();
         self.invariants.set_time(self.queue.now());
@@ -182,9 +191,9 @@ impl Env {
         if first.is_none() {
             self.note(format_args!("{from} -> {to} LOST {}", packet.brief()));
         }
-        // A call of a client goes over a connection: it is lost with it, and never made twice.
-        let call = from.is_client() || to.is_client();
-        if let Some(delay) = second.filter(|_| !call) {
+        // A client's call uses a connection, so it can be lost but never duplicated.
+        let is_call = from.is_client() || to.is_client();
+        if let Some(delay) = second.filter(|_| !is_call) {
             let packet = Box::new(packet.clone());
             self.after(delay, Event::Deliver { from, to, packet });
         }
@@ -194,17 +203,23 @@ impl Env {
         }
     }
 
-    pub fn happens(&mut self, what: Moment, shard: Option<ShardId>, node: Option<usize>) {
+    /// Records a moment to which follow-up faults may react.
+    pub fn trigger(&mut self, moment: Moment, shard: Option<ShardId>, node: Option<usize>) {
         if self.world.follow_ups.is_some() {
-            self.happened.push(Happened { what, shard, node });
+            self.triggers.push(Trigger {
+                what: moment,
+                shard,
+                node,
+            });
         }
     }
 
+    /// Adds a line to the trace.
     pub fn note(&mut self, line: std::fmt::Arguments<'_>) {
         self.trace.line(self.queue.now(), line);
     }
 
-    /// Keeps the first violation; the world stops after the event.
+    /// Records the first violation. The simulation stops after the current event.
     pub fn check(&mut self, checked: Checked) {
         if let Err(violation) = checked {
             self.note(format_args!("VIOLATION {violation}"));
@@ -212,12 +227,12 @@ impl Env {
         }
     }
 
-    /// The copy id of the process that registered last at the host.
+    /// Returns the replica id of the process that last registered on the host.
     pub fn copy_at(&self, host: usize) -> Option<CopyId> {
         self.registered.get(&host).copied()
     }
 
-    /// The endpoint of a server by the id that the tables know it by.
+    /// Returns the endpoint of the node or manager with this id in the tables.
     pub fn endpoint(&self, id: NodeId) -> Option<Endpoint> {
         match id.0.checked_sub(FIRST_MANAGER) {
             Some(manager) => Some(Endpoint::Manager(manager as usize)),
@@ -230,11 +245,12 @@ impl Env {
     }
 }
 
-/// A machine's clock: it starts anywhere and drifts within the allowance. It runs while the process does not.
+/// A machine's monotonic clock, with an arbitrary offset and a drift within the allowed limit. It keeps running while
+/// the process is paused.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     pub offset_us: u64,
-    /// Millionths that it is too fast (or, below zero, too slow).
+    /// The drift in parts per million. A positive value means that the clock is fast.
     pub drift_ppm: i64,
 }
 
@@ -245,7 +261,7 @@ impl Clock {
     }
 }
 
-/// The world's wall clock in milliseconds since 1970; the start is any day.
+/// Returns the simulated wall clock in milliseconds since 1970, starting at an arbitrary date.
 pub fn wall_ms(now_us: u64) -> u64 {
     1_795_000_000_000 + now_us / 1_000
 }

@@ -1,4 +1,4 @@
-//! What happens in the world, and what is sent in it.
+//! The events of the simulation, and the packets that its network carries.
 
 use super::distribution::{DistributionEvent, Values};
 use super::network::Endpoint;
@@ -39,13 +39,13 @@ pub enum Event {
         run: u64,
         what: NodeEvent,
     },
-    /// The process starts (again) when nothing holds it down.
+    /// The node's process starts, unless a fault holds it down.
     StartNode {
         node: usize,
     },
-    /// The managers' group takes a step: contact, elections, application.
+    /// One step of the managers' Raft group: heartbeats, elections and log application.
     Raft,
-    /// A proposal of that manager in that term may have found its quorum.
+    /// The manager's next proposal in this term may have reached a quorum.
     Commit {
         manager: usize,
         term: u64,
@@ -54,6 +54,7 @@ pub enum Event {
         manager: usize,
         run: u64,
     },
+    /// A tick of the former managers, those from before a recovery.
     FormerTick,
     Client {
         client: usize,
@@ -65,18 +66,18 @@ pub enum Event {
     FaultEnds {
         fault: usize,
     },
-    /// The agent of that machine tells the managers of a process that it saw end, and so many times more.
+    /// The node's agent sends an exit report to the managers, and repeats it `more` times.
     AgentReports {
         node: usize,
         report: ExitReport,
         more: u32,
     },
-    /// The person of that fault looks at its shard.
+    /// The operator checks whether to force a promotion for this fault's shard.
     ConsiderForcing {
         fault: usize,
     },
     Distribution(DistributionEvent),
-    /// The next program starts.
+    /// The next simulated application (see `programs`) starts.
     Program {
         number: u64,
     },
@@ -85,17 +86,18 @@ pub enum Event {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeEvent {
     Tick,
-    /// The sync that takes so many batches is done.
+    /// A sync that covers this number of batches has finished.
     Synced {
         batches: usize,
     },
-    /// The driver hears of it.
+    /// The data thread learns that the batch is durable.
     Persisted {
         shard: ShardId,
         number: u64,
     },
 }
 
+/// The reason why a client wakes up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wake {
     Next,
@@ -103,7 +105,7 @@ pub enum Wake {
     TimedOut { call: u64 },
 }
 
-/// One message.
+/// A message on the simulated network.
 #[derive(Clone, Debug)]
 pub enum Packet {
     Shard {
@@ -117,12 +119,12 @@ pub enum Packet {
     HandOver(HandOverRequest),
     HandOverAnswer(HandOverAnswer),
     Exit(ExitReport),
-    /// A command to the tables, under the caller's id.
+    /// A command for the managers' tables, with the caller's request id.
     Propose {
         id: RequestId,
         command: Command,
     },
-    /// What the tables answered to a command.
+    /// The result of a command.
     ProposeAnswer {
         id: RequestId,
         answer: Result<TablesAnswer, Refusal>,
@@ -130,17 +132,17 @@ pub enum Packet {
     NotLeading {
         id: RequestId,
     },
-    /// What changed after the revision.
+    /// A request for the changes to the tables since a revision.
     Fetch {
         after: Revision,
     },
-    /// What changed after one revision, up to another.
+    /// The shard rows that changed between the revision `after` and `version`.
     Rows {
         after: Revision,
         version: TablesVersion,
         rows: Vec<(ShardId, ShardRow)>,
         /// All clients whose sessions have ended, as of that revision.
-        ended: BTreeSet<ClientId>,
+        ended_clients: BTreeSet<ClientId>,
         feature_level: FeatureLevel,
     },
     Execute {
@@ -148,7 +150,7 @@ pub enum Packet {
         shard: ShardId,
         request: Request,
         copies: u32,
-        patience_us: u64,
+        timeout_us: u64,
         consent: Option<Consent>,
     },
     Read {
@@ -156,10 +158,11 @@ pub enum Packet {
         shard: ShardId,
         keys: Vec<Bytes>,
         level: ReadLevel,
-        /// Instead of the level: what the copy must have, and how long the read may wait for it.
+        /// If set, replaces `level`: the freshness that the replica must reach, and the timeout for it in microseconds.
         freshness: Option<(Freshness, u64)>,
     },
-    /// What became of a request. `fence`: when the node is the primary and nobody has it, it never runs.
+    /// A query for a request's outcome. With `fence`, a primary that does not have the request ensures that it never
+    /// runs.
     QueryOutcome {
         call: u64,
         shard: ShardId,
@@ -179,47 +182,48 @@ pub enum Packet {
         shard: ShardId,
         copies: Vec<usize>,
     },
-    /// A node tells the others how far its stop is.
-    Stops(Stage),
-    /// To a machine's agent: the process of that launch is to be started anew.
+    /// A node reports the stage of its shutdown to the other nodes.
+    Shutdown(Stage),
+    /// Asks a machine's agent to restart the process with this launch id.
     Restart(LaunchId),
-    /// What a subscriber says to the primary, or who cancels an update.
+    /// A subscriber's request to the primary, or a publisher's cancellation of an update.
     Subscriber {
         shard: ShardId,
         asks: SubscriberRequest,
     },
     SubscriberAnswered(Result<SubscriberReply, Failure>),
-    /// A subscriber asks any copy what is new.
+    /// A subscriber polls a replica or relay for changes.
     Follow(FollowRequest),
     Followed(Box<FollowAnswer>),
 }
 
-/// Where a subscriber stands.
+/// A subscriber's poll, with its current state.
 #[derive(Clone, Debug)]
 pub struct FollowRequest {
-    /// Of the subscriber's questions.
+    /// The poll's sequence number.
     pub number: u64,
     pub shard: ShardId,
     pub scope: Scope,
-    /// The state that it has, and of which scope.
-    pub has: Option<(LogPosition, Scope)>,
-    /// The update that it accepted, and the record that opened it.
+    /// The position and scope of the subscriber's state.
+    pub state: Option<(LogPosition, Scope)>,
+    /// The update that the subscriber accepted, and the record that opened it.
     pub accepted: Option<(RequestId, LogPosition)>,
 }
 
-/// What a copy tells it.
+/// The response to a poll.
 #[derive(Clone, Debug)]
 pub struct FollowAnswer {
     pub number: u64,
     pub part: Part<Values>,
-    /// Where the accepted update was decided, and whether it takes effect. Then the part holds nothing.
+    /// The position at which the accepted update was decided, and whether it takes effect. If set, `part` is empty.
     pub outcome: Option<(LogPosition, bool)>,
+    /// The updates that wait for the subscribers' consent.
     pub open: Vec<Offer<Values>>,
-    /// A forced promotion cut off what the subscriber has.
+    /// True if a forced promotion discarded records that the subscriber has.
     pub cut_off: bool,
 }
 
-/// What a client's call came to.
+/// The result of a client's call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CallResult {
     Written(WriteAnswer),
@@ -230,23 +234,23 @@ pub enum CallResult {
     Queried(RequestStatus),
 }
 
-/// What one node says of a request.
+/// One node's response to an outcome query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestStatus {
-    /// It has it, or may have forgotten it.
+    /// The node has the request, or may have forgotten it.
     Found,
-    /// Whoever may be primary of the shard knows that it never runs.
+    /// Every replica that could become primary knows that the request never runs.
     Never,
-    /// It knows nothing, or cannot tell.
+    /// The node has no information, or no definite one.
     Nothing,
 }
 
-/// A packet in a few words, for the trace. They are put together only where somebody reads them.
+/// A packet's short description for the trace. The text is built only if the trace is recorded.
 pub struct Brief<'a>(&'a Packet);
 
 impl fmt::Display for Brief<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.words())
+        f.write_str(&self.0.describe())
     }
 }
 
@@ -255,8 +259,8 @@ impl Packet {
         Brief(self)
     }
 
-    /// What it is, and the ids that it is judged by.
-    fn words(&self) -> String {
+    /// Returns the packet's kind and the ids that identify it.
+    fn describe(&self) -> String {
         match self {
             Packet::Shard { shard, message } => format!("s{shard} {}", brief_message(message)),
             Packet::Heartbeat(h) => {
@@ -271,7 +275,7 @@ impl Packet {
             Packet::HandOver(request) => format!("hand over {:?}", request.hand_overs),
             Packet::HandOverAnswer(answer) => format!("handed over {:?}", answer.hand_overs),
             Packet::Exit(exit) => format!("exit of {} {:?}", exit.launch.0, exit.process),
-            Packet::Stops(stage) => format!("stops {stage:?}"),
+            Packet::Shutdown(stage) => format!("stops {stage:?}"),
             Packet::Restart(launch) => format!("restart {}", launch.0),
             Packet::Propose { id, .. } => format!("propose {}", id.sequence),
             Packet::ProposeAnswer { id, answer } => {
@@ -335,19 +339,19 @@ impl Packet {
                 Ok(reply) => format!("{reply:?}"),
                 Err(failure) => format!("refused {}", failure.reason),
             },
-            Packet::Follow(asked) => {
-                let at = asked.has.as_ref().map(|(at, _)| *at);
-                format!("follow {} after {at:?}", asked.number)
+            Packet::Follow(request) => {
+                let at = request.state.as_ref().map(|(at, _)| *at);
+                format!("follow {} after {at:?}", request.number)
             }
-            Packet::Followed(told) => {
-                let (part, open) = (&told.part, told.open.iter().map(|open| open.opened));
+            Packet::Followed(response) => {
+                let (part, open) = (&response.part, response.open.iter().map(|open| open.opened));
                 let whole = if part.whole { " whole" } else { "" };
                 format!(
                     "follow {} through {}{whole}, {} objects, {:?}, open {:?}",
-                    told.number,
+                    response.number,
                     part.through,
                     part.objects.len(),
-                    told.outcome,
+                    response.outcome,
                     open.collect::<Vec<_>>()
                 )
             }
@@ -399,7 +403,7 @@ fn brief_message(message: &Message) -> String {
                 SentRecord::WithObjects(..) => " with objects",
             };
             let records = r.records.iter();
-            let sent = records.map(|record| format!("{}{}", record.pair(), form(record)));
+            let sent = records.map(|record| format!("{}{}", record.position(), form(record)));
             let sent: Vec<String> = sent.collect();
             format!(
                 "records e{} stream {} [{}]",
@@ -418,8 +422,8 @@ fn brief_message(message: &Message) -> String {
             "chunk e{} stream {} {:?} -> {:?} from {} at {}",
             c.epoch,
             c.stream & 0xffff,
-            c.continues,
-            c.then,
+            c.starts_at,
+            c.ends_at,
             c.from,
             c.at
         ),
@@ -427,8 +431,8 @@ fn brief_message(message: &Message) -> String {
             "delta e{} stream {} {:?} -> {:?} since {} upto {} at {}, {} objects, {} entries",
             d.epoch,
             d.stream & 0xffff,
-            d.continues,
-            d.then,
+            d.starts_at,
+            d.ends_at,
             d.since,
             d.upto,
             d.at,
@@ -444,16 +448,19 @@ fn brief_message(message: &Message) -> String {
         ),
         Message::Reject(r) => format!("reject e{}", r.epoch),
         Message::Submit(s) => {
-            let pairs: Vec<LogPosition> = s.orphans.iter().map(|o| o.record.pair).collect();
-            format!("submit e{} {pairs:?}", s.epoch)
+            let positions: Vec<LogPosition> = s.orphans.iter().map(|o| o.record.position).collect();
+            format!("submit e{} {positions:?}", s.epoch)
         }
         Message::Submitted(s) => {
             let fates = s
                 .reconciled
                 .iter()
-                .map(|f| format!(" {} {:?} {}", f.pair, f.kind, f.stands));
+                .map(|f| format!(" {} {:?} {}", f.pair, f.kind, f.outcome_at));
             let fates: String = fates.collect();
-            format!("submitted e{} everywhere {}{fates}", s.epoch, s.everywhere)
+            format!(
+                "submitted e{} everywhere {}{fates}",
+                s.epoch, s.durable_on_all
+            )
         }
     }
 }

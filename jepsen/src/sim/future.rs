@@ -1,17 +1,18 @@
-//! From a near miss the future is drawn anew: the same world up to that moment, and then other faults, delays and answers. Whoever is
-//! one step from a loss reaches it sooner from there than from the beginning of another world.
+//! Alternative futures. A run is replayed up to a near miss, a moment at which an acknowledged write was almost lost,
+//! and continues with other faults, delays and responses. A run that is one step from a loss reaches it sooner than a
+//! new seed would.
 
 use super::event::Event;
-use super::faults::{ClusterSize, FaultMix, FaultPlan, FollowUpDice, FollowUps};
+use super::faults::{ClusterSize, FaultMix, FaultPlan, FollowUpState, FollowUps};
 use super::simulation::Simulation;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::fmt;
 use std::str::FromStr;
 
-/// Faults of a new future begin within this time.
+/// The faults of an alternative future begin within this time.
 const FAULTS_US: u64 = 4_000_000;
 
-/// Which of the futures that begin at that time of a world.
+/// One alternative future: its number, and the time at which it branches off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Future {
     pub number: u64,
@@ -36,20 +37,20 @@ impl FromStr for Future {
 }
 
 impl Simulation {
-    /// Whether it is time for another future.
-    pub(super) fn turn_when_due(&mut self) {
+    /// Switches to the alternative future once its time has come.
+    pub(super) fn switch_future_if_due(&mut self) {
         let due = |future: &mut Future| self.env.now_us() >= future.at_us;
         if let Some(future) = self.future.take_if(due) {
-            self.turn(future);
+            self.branch(future);
         }
     }
 
-    fn turn(&mut self, future: Future) {
+    fn branch(&mut self, future: Future) {
         self.env.note(format_args!("ANOTHER FUTURE {future}"));
-        let mut dice = Dice::new(self.env.seed, Purpose::Futures, future.number);
-        self.env.network.draw_anew(dice.word());
-        self.env.world.follow_ups = Some(FollowUps::draw(&mut dice));
-        self.follow_ups = FollowUpDice::new(dice.word());
+        let mut rng = SeededRng::new(self.env.seed, Purpose::Futures, future.number);
+        self.env.network.reseed(rng.next_u64());
+        self.env.world.follow_ups = Some(FollowUps::draw(&mut rng));
+        self.follow_ups = FollowUpState::new(rng.next_u64());
         self.first_fault = self.plan.faults.len();
         let size = ClusterSize {
             nodes: self.hosts.len(),
@@ -57,7 +58,7 @@ impl Simulation {
             shards: self.layout.shards,
             phase_us: FAULTS_US,
         };
-        let plan = FaultPlan::draw(dice.word(), &FaultMix::draw(&mut dice), size);
+        let plan = FaultPlan::draw(rng.next_u64(), &FaultMix::draw(&mut rng), size);
         for planned in plan.faults {
             let fault = self.plan.faults.len();
             self.env.after(planned.at_us, Event::FaultBegins { fault });
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_future_is_named_as_it_is_shown() {
+    fn a_future_round_trips_through_its_text() {
         let future = Future {
             number: 17,
             at_us: 11_200_001,

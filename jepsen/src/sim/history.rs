@@ -1,7 +1,8 @@
-//! What clients saw, as one JSON line each: invoked, and later ok, failed or unknown.
+//! The history that the clients observed, one JSON line per event: an invocation, and later `ok`, `failed` or
+//! `unknown`.
 //!
-//! *Unknown* is never reported as failed: whether it took effect is open for ever. The order of the lines is the order
-//! in time. Every world that runs a workload writes these, and every checker of histories reads them.
+//! An unknown outcome is never reported as failed, because the operation may have taken effect. Lines are in time
+//! order. Every world that runs a workload writes this format, and every history checker reads it.
 
 use crate::sim::workload::Step;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ pub enum EventKind {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Line {
     pub index: u64,
-    /// Since the start of the run.
+    /// The time since the start of the run.
     pub time_us: u64,
     pub client: u64,
     pub kind: EventKind,
@@ -26,10 +27,10 @@ pub struct Line {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub request: Option<String>,
     pub step: Step,
-    /// What came of it, with an `ok`; why not, with the others.
+    /// The result of an `ok`, or the reason for another outcome.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub result: Option<String>,
-    /// (epoch, version) that the answer named.
+    /// The log position (epoch, version) in the response.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pair: Option<String>,
 }
@@ -41,7 +42,7 @@ pub struct History {
 }
 
 impl History {
-    /// Adds the line and gives it its index.
+    /// Appends the line and assigns its index.
     pub fn push(&mut self, mut line: Line) {
         line.index = self.lines.len() as u64;
         self.lines.push(line);
@@ -55,11 +56,11 @@ impl History {
         self.lines.iter().filter(|line| line.kind == kind).count()
     }
 
-    /// One JSON document a line.
+    /// Serializes the history as JSON Lines.
     pub fn to_json_lines(&self) -> String {
         let mut text = String::new();
         for line in &self.lines {
-            text += &serde_json::to_string(line).expect("a line holds nothing that JSON cannot");
+            text += &serde_json::to_string(line).expect("a line is serializable");
             text.push('\n');
         }
         text
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_survives_its_lines() {
+    fn a_history_round_trips_through_json_lines() {
         let mut history = History::default();
         history.push(Line {
             index: 9,

@@ -1,9 +1,13 @@
-//! The simulated cluster: real replicas, tables and controllers under virtual time, on modelled disks and a modelled network.
+//! The simulated cluster: the real replicas, tables and controllers under virtual time, on modelled disks and a
+//! modelled network.
 //!
-//! `world` says what can happen, drawn from the seed, and `setup` how the cluster begins; `simulation` runs it. `node`, `managers` and
-//! `client` are the twins of the real ones; `workload` is what clients do, and `programs` what others do; `network`, `node/disk.rs`,
-//! `faults`, `lasting`, `stop` and `recovery` make it hard; `checks` and `rest` look, `patience` says for how long, and `history` is what
-//! clients saw. `seeds` runs many worlds.
+//! - `world` draws a run's parameters from the seed, `setup` builds the initial cluster, `simulation` runs it, and
+//!   `seeds` runs many seeds.
+//! - `node`, `managers` and `client` are the simulated counterparts of the real processes.
+//! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
+//! - `network`, `node/disk.rs`, `faults`, `lasting`, `stop` and `recovery` inject faults.
+//! - `checks` verifies invariants, `rest` verifies that an idle cluster changes nothing, `timeout` limits the wait for
+//!   convergence, and `history` records what clients observed.
 
 mod agent;
 mod checks;
@@ -19,7 +23,6 @@ mod lasting;
 mod managers;
 mod network;
 mod node;
-mod patience;
 mod programs;
 mod recovery;
 mod releases;
@@ -30,6 +33,7 @@ mod setup;
 mod simulation;
 mod sites;
 mod stop;
+mod timeout;
 mod trace;
 mod workload;
 mod world;

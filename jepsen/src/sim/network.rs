@@ -1,27 +1,27 @@
-//! The network between all endpoints: what is sent arrives late, twice, in another order, or not at all.
+//! The simulated network, which delays, duplicates, reorders and drops packets.
 //!
-//! Cuts are counted for each direction of each pair, so that faults may overlap and heal one by one.
+//! Partitions are reference-counted for each direction of each link, so faults can overlap and end independently.
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Who sends and receives.
+/// A sender or receiver of packets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Endpoint {
     Node(usize),
     Manager(usize),
-    /// A manager from before a recovery, at the address of that one.
+    /// A manager from before a recovery, at the address of the manager with this index.
     Former(usize),
     Client(usize),
-    /// Of a distribution.
+    /// Subscribers, publishers and relays belong to the distribution.
     Subscriber(usize),
     Publisher(usize),
     Relay(usize),
 }
 
 impl Endpoint {
-    /// Whether it is no server of the cluster.
+    /// Returns whether the endpoint is neither a node nor a manager.
     pub fn is_client(self) -> bool {
         !matches!(
             self,
@@ -44,7 +44,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// How bad the whole network is.
+/// Loss, duplication and delay on all links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noise {
     pub loss_permille: u32,
@@ -54,11 +54,11 @@ pub struct Noise {
 
 #[derive(Debug)]
 pub struct Network {
-    dice: Dice,
-    cuts: BTreeMap<(Endpoint, Endpoint), u32>,
-    /// Links that lose much by themselves, in thousandths.
+    rng: SeededRng,
+    partitions: BTreeMap<(Endpoint, Endpoint), u32>,
+    /// The loss rate of single lossy links, in permille.
     flaky: BTreeMap<(Endpoint, Endpoint), u32>,
-    /// What single links take longer, for each reason that there is.
+    /// The extra delays of single links, one for each active cause.
     slow: BTreeMap<(Endpoint, Endpoint), Vec<u64>>,
     /// Bytes a second of the links whose bandwidth is limited. The sending node applies the limit (`node/links.rs`).
     bandwidths: BTreeMap<(Endpoint, Endpoint), u64>,
@@ -69,12 +69,12 @@ pub struct Network {
 
 impl Network {
     pub fn new(seed: u64) -> Network {
-        let mut dice = Dice::new(seed, Purpose::Network, 0);
-        let delay_min_us = dice.between(50, 500);
-        let delay_max_us = delay_min_us + dice.between(100, 5_000);
+        let mut rng = SeededRng::new(seed, Purpose::Network, 0);
+        let delay_min_us = rng.between(50, 500);
+        let delay_max_us = delay_min_us + rng.between(100, 5_000);
         Network {
-            dice,
-            cuts: BTreeMap::new(),
+            rng,
+            partitions: BTreeMap::new(),
             flaky: BTreeMap::new(),
             slow: BTreeMap::new(),
             bandwidths: BTreeMap::new(),
@@ -84,21 +84,21 @@ impl Network {
         }
     }
 
-    /// What comes next is left to other dice.
-    pub fn draw_anew(&mut self, seed: u64) {
-        self.dice = Dice::new(seed, Purpose::Network, 0);
+    /// Replaces the random stream, for an alternative future.
+    pub fn reseed(&mut self, seed: u64) {
+        self.rng = SeededRng::new(seed, Purpose::Network, 0);
     }
 
-    /// The delays after which the message arrives: none when it is lost, two when it is repeated.
+    /// Returns the delays after which a packet arrives: none if it is lost, two if it is duplicated.
     pub fn send(&mut self, from: Endpoint, to: Endpoint) -> [Option<u64>; 2] {
-        // Always the same number of draws, so that a cut does not shift what follows.
-        let (loss, repeat) = (self.dice.below(1_000), self.dice.below(1_000));
-        let first = self.dice.between(self.delay_min_us, self.delay_max_us);
-        let longer = self.slow.get(&(from, to));
-        let first = first + longer.map_or(0, |longer| longer.iter().sum());
-        let (extra, second) = (self.dice.word(), self.dice.word());
+        // The number of draws is constant, so that a partition does not shift later draws.
+        let (loss, repeat) = (self.rng.below(1_000), self.rng.below(1_000));
+        let first = self.rng.between(self.delay_min_us, self.delay_max_us);
+        let extra_delays = self.slow.get(&(from, to));
+        let first = first + extra_delays.map_or(0, |extra_delays| extra_delays.iter().sum());
+        let (extra, second) = (self.rng.next_u64(), self.rng.next_u64());
         let noise = self.noises.last().copied();
-        let slow = |word: u64| noise.map_or(0, |noise| word % (noise.delay_max_us + 1));
+        let slow = |random: u64| noise.map_or(0, |noise| random % (noise.delay_max_us + 1));
         let flaky = self.flaky.get(&(from, to)).copied().unwrap_or(0);
         if loss < u64::from(flaky) {
             return [None, None];
@@ -106,31 +106,31 @@ impl Network {
         if !self.reaches(from, to) || noise.is_some_and(|n| loss < u64::from(n.loss_permille)) {
             return [None, None];
         }
-        let again = noise.is_some_and(|n| repeat < u64::from(n.repeat_permille));
+        let duplicated = noise.is_some_and(|n| repeat < u64::from(n.repeat_permille));
         [
             Some(first + slow(extra)),
-            again.then(|| first + slow(second)),
+            duplicated.then(|| first + slow(second)),
         ]
     }
 
     pub fn reaches(&self, from: Endpoint, to: Endpoint) -> bool {
-        !self.cuts.contains_key(&(from, to))
+        !self.partitions.contains_key(&(from, to))
     }
 
-    pub fn cut(&mut self, from: Endpoint, to: Endpoint) {
-        *self.cuts.entry((from, to)).or_default() += 1;
+    pub fn disconnect(&mut self, from: Endpoint, to: Endpoint) {
+        *self.partitions.entry((from, to)).or_default() += 1;
     }
 
-    pub fn mend(&mut self, from: Endpoint, to: Endpoint) {
-        if let Some(count) = self.cuts.get_mut(&(from, to)) {
+    pub fn reconnect(&mut self, from: Endpoint, to: Endpoint) {
+        if let Some(count) = self.partitions.get_mut(&(from, to)) {
             *count -= 1;
             if *count == 0 {
-                self.cuts.remove(&(from, to));
+                self.partitions.remove(&(from, to));
             }
         }
     }
 
-    /// From now on the link loses so much; `None`: nothing by itself.
+    /// Sets the link's loss rate, or removes it for `None`.
     pub fn set_flaky(&mut self, from: Endpoint, to: Endpoint, loss_permille: Option<u32>) {
         match loss_permille {
             Some(loss) => self.flaky.insert((from, to), loss),
@@ -143,10 +143,10 @@ impl Network {
     }
 
     pub fn speed_up(&mut self, from: Endpoint, to: Endpoint, by_us: u64) {
-        if let Some(longer) = self.slow.get_mut(&(from, to))
-            && let Some(at) = longer.iter().position(|us| *us == by_us)
+        if let Some(delays) = self.slow.get_mut(&(from, to))
+            && let Some(at) = delays.iter().position(|us| *us == by_us)
         {
-            longer.remove(at);
+            delays.remove(at);
         }
     }
 
@@ -162,15 +162,15 @@ impl Network {
         self.noises.push(noise);
     }
 
-    pub fn take_noise(&mut self, noise: Noise) {
+    pub fn remove_noise(&mut self, noise: Noise) {
         if let Some(at) = self.noises.iter().position(|n| *n == noise) {
             self.noises.remove(at);
         }
     }
 
-    /// Everything works from now on.
+    /// Removes all network faults.
     pub fn heal(&mut self) {
-        self.cuts.clear();
+        self.partitions.clear();
         self.flaky.clear();
         self.slow.clear();
         self.bandwidths.clear();

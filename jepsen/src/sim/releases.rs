@@ -1,13 +1,13 @@
-//! Which version the members of a world run. In some worlds a part of them begins with the first release, and comes back with
-//! this version when it is started again, so that the feature level rises on the way, or never.
+//! The release that each member runs. In some worlds, some members begin with the first release and come back with the
+//! current one after a restart, so the feature level rises during the run, or never.
 //!
-//! Worlds without versions stay what they were: nobody tells what it knows, and all go on as with the first release.
+//! In worlds without `Releases`, no member reports its feature level, and all behave as in the first release.
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use understudy_protocol::features::FeatureLevel;
 
 const VERSIONS_PERMILLE: u32 = 150;
-/// Managers' bits are behind those of the nodes.
+/// The managers' bits follow those of the nodes.
 const FIRST_MANAGER: usize = 32;
 
 #[derive(Clone, Copy, Debug)]
@@ -17,30 +17,31 @@ pub struct Releases {
 }
 
 impl Releases {
-    /// In so many of a thousand worlds: nobody, a quarter or half of the members are old at first.
+    /// Returns `Some` for `VERSIONS_PERMILLE` of the worlds. In those, none, a quarter or half of the members begin
+    /// with the first release.
     pub fn draw(seed: u64) -> Option<Releases> {
-        let mut dice = Dice::new(seed, Purpose::Versions, 0);
-        let some = dice.permille(VERSIONS_PERMILLE);
-        let half = dice.word();
-        let old = *dice.pick(&[0, half & half.rotate_left(7), half]);
-        some.then_some(Releases { old })
+        let mut rng = SeededRng::new(seed, Purpose::Versions, 0);
+        let enabled = rng.permille(VERSIONS_PERMILLE);
+        let half = rng.next_u64();
+        let old = *rng.pick(&[0, half & half.rotate_left(7), half]);
+        enabled.then_some(Releases { old })
     }
 
-    /// All members begin with this version.
+    /// All members begin with the current release.
     pub fn newest() -> Releases {
         Releases { old: 0 }
     }
 
-    /// `run`: how many processes the node had with this one.
+    /// Returns the feature level of a node's process. `run` counts the node's processes, including this one.
     pub fn of_node(self, node: usize, run: u64) -> FeatureLevel {
-        self.of(node, run)
+        self.level(node, run)
     }
 
     pub fn of_manager(self, manager: usize, run: u64) -> FeatureLevel {
-        self.of(FIRST_MANAGER + manager, run)
+        self.level(FIRST_MANAGER + manager, run)
     }
 
-    fn of(self, bit: usize, run: u64) -> FeatureLevel {
+    fn level(self, bit: usize, run: u64) -> FeatureLevel {
         match run == 1 && self.old >> bit & 1 == 1 {
             true => FeatureLevel::RELEASED,
             false => FeatureLevel::KNOWN,

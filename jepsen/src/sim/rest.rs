@@ -1,38 +1,39 @@
-//! A healthy cluster in which nobody does anything stays as it is: no copy leaves a set, the tables' clock keeps time, nothing grows.
+//! Checks that an idle, healthy cluster is stable: no replica leaves an in-sync or witness set, the tables' clock keeps
+//! time, and the tables do not grow.
 
 use super::simulation::Simulation;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, Epoch, ShardId};
 use understudy_protocol::invariants::Violation;
 use understudy_protocol::tables::{Command, SettingsChange};
 use understudy_protocol::time::Duration;
 
-/// What was under way ends within this.
+/// The time allowed for work in progress to finish.
 const SETTLE_US: u64 = 5_000_000;
-/// Between two looks.
-const LOOK_US: u64 = 50_000;
-/// So many of a thousand rests last a day.
+/// The interval between two checks.
+const POLL_US: u64 = 50_000;
+/// The share of idle phases that last a day.
 const DAY_PERMILLE: u32 = 10;
-/// Two clocks may run apart by this much in a thousand, and the tables' is read in steps.
+/// The tolerance for the tables' clock: the allowed drift, and the size of the steps in which it advances.
 const CLOCK_PERMILLE: u64 = 30;
 const CLOCK_STEP_MS: u64 = 2_500;
 
-/// The tables keep the answers to so many commands, and each takes some bytes.
+/// The number of command results that the tables keep, and the size of each.
 const ANSWERS_KEPT: usize = 4_096;
 const ANSWER_BYTES: usize = 500;
 
 #[derive(Clone, Debug)]
 pub struct Rest {
-    /// A person sets these before.
+    /// Settings that the operator changes before the idle phase.
     pub interval: Option<Duration>,
     pub lease: Option<Duration>,
     pub lasts_us: u64,
-    /// Of this many ticks one comes: a day would take long otherwise.
+    /// The factor by which tick intervals are stretched, so that a simulated day runs quickly.
     pub ticks: u64,
 }
 
-/// Who is in which set of a shard.
+/// The members of a shard's replica, in-sync and witness sets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Sets {
     shard: ShardId,
@@ -43,27 +44,29 @@ struct Sets {
 }
 
 impl Sets {
-    /// A copy that stays one and left a set, while the primary stayed, too.
-    fn lost(&self, before: &Sets) -> Option<CopyId> {
+    /// Returns a replica that left the in-sync or witness set, although it is still a replica and the epoch is
+    /// unchanged.
+    fn evicted(&self, before: &Sets) -> Option<CopyId> {
         let members = before.in_sync.difference(&self.in_sync);
         let witnesses = before.witnesses.difference(&self.witnesses);
-        let mut left = members.chain(witnesses);
+        let mut removed = members.chain(witnesses);
         let same = self.shard == before.shard && self.epoch == before.epoch;
-        left.find(|copy| same && self.copies.contains(copy))
+        removed
+            .find(|copy| same && self.copies.contains(copy))
             .copied()
     }
 }
 
 impl Rest {
-    pub fn draw(dice: &mut Dice) -> Rest {
-        if dice.permille(DAY_PERMILLE) {
+    pub fn draw(rng: &mut SeededRng) -> Rest {
+        if rng.permille(DAY_PERMILLE) {
             return Rest::a_day();
         }
-        let lease = *dice.pick(&[None, Some(4_000), Some(15_000), Some(60_000)]);
+        let lease = *rng.pick(&[None, Some(4_000), Some(15_000), Some(60_000)]);
         Rest {
             interval: None,
             lease: lease.map(Duration::from_millis),
-            lasts_us: *dice.pick(&[20_000_000, 20_000_000, 120_000_000]),
+            lasts_us: *rng.pick(&[20_000_000, 20_000_000, 120_000_000]),
             ticks: 1,
         }
     }
@@ -79,7 +82,7 @@ impl Rest {
 }
 
 impl Simulation {
-    pub(super) fn rest(&mut self, rest: &Rest) {
+    pub(super) fn run_idle(&mut self, rest: &Rest) {
         let change = SettingsChange {
             heartbeat_interval: rest.interval,
             lease: rest.lease,
@@ -88,39 +91,40 @@ impl Simulation {
         self.managers
             .command(Command::SetSettings(change), &mut self.env);
         self.run_until(self.env.now_us() + SETTLE_US);
-        let (bytes, began_us, behind_ms) = (self.bytes(), self.env.now_us(), self.clock_behind());
+        let (bytes, began_us, behind_ms) =
+            (self.table_bytes(), self.env.now_us(), self.clock_lag_ms());
         self.env.note(format_args!("EVERYBODY RESTS"));
-        self.env.ticks = rest.ticks;
+        self.env.tick_factor = rest.ticks;
         let end_us = began_us + rest.lasts_us;
         let mut before = self.sets();
         while self.env.now_us() < end_us && !self.is_over() {
-            self.run_until(self.env.now_us() + LOOK_US * rest.ticks);
-            let now = self.sets();
-            let lost = |(old, new): (&Sets, &Sets)| Some((new.shard, new.lost(old)?));
-            if let Some((shard, copy)) = before.iter().zip(&now).find_map(lost) {
-                return self.is_not_calm(format!("{copy} left a set of shard {shard}"));
+            self.run_until(self.env.now_us() + POLL_US * rest.ticks);
+            let current = self.sets();
+            let evicted = |(old, new): (&Sets, &Sets)| Some((new.shard, new.evicted(old)?));
+            if let Some((shard, copy)) = before.iter().zip(&current).find_map(evicted) {
+                return self.report_unstable(format!("{copy} left a set of shard {shard}"));
             }
-            before = now;
+            before = current;
         }
         if self.is_over() {
             return;
         }
-        self.env.ticks = 1;
+        self.env.tick_factor = 1;
         let lasted_ms = (self.env.now_us() - began_us) / 1_000;
-        let more_ms = self.clock_behind().abs_diff(behind_ms);
-        if more_ms > lasted_ms * CLOCK_PERMILLE / 1_000 + CLOCK_STEP_MS {
-            self.is_not_calm(format!(
-                "the tables' clock is {more_ms} ms off after {lasted_ms} ms"
+        let drift_ms = self.clock_lag_ms().abs_diff(behind_ms);
+        if drift_ms > lasted_ms * CLOCK_PERMILLE / 1_000 + CLOCK_STEP_MS {
+            self.report_unstable(format!(
+                "the tables' clock is {drift_ms} ms off after {lasted_ms} ms"
             ));
         }
-        let kept = self.managers.commands().min(ANSWERS_KEPT);
-        let grown = self.bytes();
-        if grown > bytes * 2 + kept * ANSWER_BYTES {
-            self.is_not_calm(format!("{bytes} bytes of tables became {grown}"));
+        let results = self.managers.commands().min(ANSWERS_KEPT);
+        let new_bytes = self.table_bytes();
+        if new_bytes > bytes * 2 + results * ANSWER_BYTES {
+            self.report_unstable(format!("{bytes} bytes of tables became {new_bytes}"));
         }
     }
 
-    fn is_not_calm(&mut self, what: String) {
+    fn report_unstable(&mut self, what: String) {
         let invariant = "REST";
         let what = format!("while all was well and nobody did anything, {what}");
         self.env.check(Err(Violation { invariant, what }));
@@ -131,18 +135,18 @@ impl Simulation {
         let sets = rows.map(|(shard, row)| Sets {
             shard: *shard,
             epoch: row.epoch,
-            copies: row.full_copies().collect(),
+            copies: row.complete_copies().collect(),
             in_sync: row.in_sync.clone(),
             witnesses: row.witnesses.clone(),
         });
         sets.collect()
     }
 
-    fn bytes(&self) -> usize {
+    fn table_bytes(&self) -> usize {
         self.managers.tables().encode().len()
     }
 
-    fn clock_behind(&self) -> i64 {
+    fn clock_lag_ms(&self) -> i64 {
         let wall_ms = super::env::wall_ms(self.env.now_us());
         wall_ms as i64 - self.managers.tables().clock_ms() as i64
     }

@@ -1,8 +1,8 @@
-//! What came of one seed.
+//! The result and statistics of one seed.
 
 use super::history::History;
 
-/// How it ended; the numbers are the exit codes.
+/// The outcome of a seed. Each variant has its own exit code.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SeedResult {
     Clean,
@@ -15,7 +15,7 @@ pub enum SeedResult {
     Panicked {
         what: String,
     },
-    /// Faults stopped and it did not converge.
+    /// The cluster did not converge after the faults had ended.
     NotConverged {
         what: String,
     },
@@ -24,38 +24,38 @@ pub enum SeedResult {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Statistics {
     pub events: u64,
-    /// Carried out; what was planned and could not be done is not counted.
+    /// The faults that were executed. Skipped ones are not counted.
     pub faults: u64,
     pub acknowledged: u64,
-    /// Left in orphan logs at the end.
+    /// The records left in orphan logs at the end.
     pub orphans: u64,
-    /// Recorded again after a failover had cut it off.
+    /// The orphans that were applied again after a failover.
     pub recorded_again: u64,
     pub conflicts: u64,
     /// Conflicts that a client resolved.
     pub decided: u64,
-    /// Dedup entries that expired, and conflicts because of that.
+    /// The dedup entries that expired, and the conflicts that this caused.
     pub forgotten: u64,
     pub may_have_run: u64,
-    /// Acknowledged when no manager had led for longer than a lease.
+    /// The writes acknowledged when no manager had led for longer than a lease.
     pub without_managers: u64,
-    /// Writes and reads refused for want of a lease.
+    /// The writes and reads refused for lack of a lease.
     pub no_lease: u64,
-    /// Coalesced deltas that were switched in.
+    /// The coalesced deltas that replicas installed.
     pub deltas: u64,
-    /// Records that were sent as operations, and with the objects that they left.
+    /// The records sent as operations, and those sent with the resulting objects.
     pub operations: u64,
     pub with_objects: u64,
-    /// Promotions that a person forced.
+    /// The promotions that the operator forced.
     pub forced: u64,
-    /// Copies that were found the same as their primary, each page counted.
+    /// The scrubbed pages in which a replica matched its primary.
     pub compared: u64,
-    /// Updates that took effect with the consent of subscribers, and that were declined.
+    /// The updates that took effect with the subscribers' consent, and those that were declined.
     pub consented: u64,
     pub declined: u64,
-    /// Copies that could not go on with what they read.
+    /// The replicas that failed because of what they read.
     pub broken: u64,
-    /// Requests of which a client was told that nobody has them and that they never run.
+    /// The requests of which a client learned that they never run.
     pub never: u64,
     pub virtual_us: u64,
 }
@@ -66,9 +66,9 @@ pub struct SeedReport {
     pub hash: u64,
     pub statistics: Statistics,
     /// The newest lines of the trace.
-    pub last: Vec<String>,
+    pub last_lines: Vec<String>,
     pub history: History,
-    /// When it last came near to a loss.
+    /// The last time at which an acknowledged write came close to being lost.
     pub near_miss_us: Option<u64>,
 }
 
@@ -82,7 +82,7 @@ impl SeedResult {
         }
     }
 
-    /// One line for people.
+    /// Formats the outcome on one line.
     pub fn describe(&self) -> String {
         match self {
             SeedResult::Clean => "clean".to_string(),

@@ -1,4 +1,5 @@
-//! Running seeds: one, many in threads, each twice. A panic in the code under test ends its seed, not the run.
+//! Runs one seed, or many in parallel, optionally twice each. A panic in the code under test ends only its seed. A
+//! *future* is an alternative continuation of a seed's run, and a *world* is the set of parameters that a seed draws.
 
 use super::history::History;
 use super::world::World;
@@ -13,73 +14,73 @@ thread_local! {
     static PANICKED: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Panics are told with their seed instead of being printed when they happen.
+/// Installs a panic hook that keeps the message for the seed's report instead of printing it.
 pub fn catch_panics() {
     std::panic::set_hook(Box::new(|info| {
-        PANICKED.with(|told| *told.borrow_mut() = Some(info.to_string()));
+        PANICKED.with(|message| *message.borrow_mut() = Some(info.to_string()));
     }));
 }
 
-/// One seed.
+/// Runs one seed.
 pub fn run(seed: u64, mode: TraceMode) -> SeedReport {
     run_future(seed, None, mode)
 }
 
-/// One seed, up to some moment, and then another future.
+/// Runs one seed, switching to an alternative future if one is given.
 pub fn run_future(seed: u64, future: Option<Future>, mode: TraceMode) -> SeedReport {
     let simulate = || Simulation::new(seed, future, mode).run();
     let run = catch_unwind(AssertUnwindSafe(simulate));
     run.unwrap_or_else(|_| {
-        let what = PANICKED.with(|told| told.borrow_mut().take());
+        let what = PANICKED.with(|message| message.borrow_mut().take());
         SeedReport {
             result: SeedResult::Panicked {
                 what: what.unwrap_or_default(),
             },
             hash: 0,
             statistics: Statistics::default(),
-            last: Vec::new(),
+            last_lines: Vec::new(),
             history: History::default(),
             near_miss_us: None,
         }
     })
 }
 
-/// Fewer seeds may have none by chance.
-const TELLING_SEEDS_MIN: u64 = 100;
-/// Each is expected at least once in so many seeds; there are some times as many.
+/// The minimum number of seeds for the coverage check. Fewer seeds could miss a situation by chance.
+const COVERAGE_SEEDS_MIN: u64 = 100;
+/// Each situation must occur at least once per this number of seeds. The actual rates are several times higher.
 const SEEDS_PER_DELTA: u64 = 4;
 const SEEDS_PER_BREAK: u64 = 16;
 const SEEDS_PER_NEVER: u64 = 16;
 const SEEDS_PER_CONSENT: u64 = 2;
 
-/// Which seeds, and how.
+/// The seeds to run, and how to run them.
 #[derive(Clone, Copy, Debug)]
 pub struct Options<'a> {
     pub start: u64,
-    /// No end: until the time is up.
+    /// The number of seeds, or `None` to run until `time` is up.
     pub count: Option<u64>,
     pub time: Option<Duration>,
     pub threads: usize,
     pub twice: bool,
-    /// Whether the summary gets the hash of each trace.
+    /// True if the summary should include the hash of each trace.
     pub hashes: bool,
     pub keep_going: bool,
-    /// How many other futures a clean seed gets that came near to a loss.
+    /// The number of alternative futures for a clean seed that came close to losing a write.
     pub futures: u64,
-    /// Worlds are passed over whose description lacks one of these.
+    /// A world is skipped unless its description contains all of these strings.
     pub only: &'a [String],
 }
 
-/// What came of many seeds.
+/// The combined result of many seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
     pub seeds: u64,
     pub statistics: Statistics,
     /// The fewest events, and the fewest faults, that a clean seed had.
-    pub least: Option<(u64, u64)>,
-    /// Seeds that did not end clean, in the order of their numbers, and in which future.
+    pub minima: Option<(u64, u64)>,
+    /// The failed seeds in ascending order, each with its alternative future, if any.
     pub failed: Vec<(u64, Option<Future>, SeedResult)>,
-    /// Of the trace of each seed, in the order of their numbers, if the options say so.
+    /// The trace hash of each seed in ascending order of seeds, if the options request hashes.
     pub hashes: Vec<(u64, u64)>,
     pub took: Duration,
 }
@@ -91,18 +92,19 @@ impl Summary {
             .map_or(0, |(_, _, result)| result.exit_code())
     }
 
-    /// Many clean seeds in which something hardly happened tell nothing about it.
-    pub fn too_few(&self) -> Option<String> {
+    /// Reports a situation that occurred too rarely. Clean seeds prove nothing about a situation that they hardly
+    /// reach.
+    pub fn coverage_gap(&self) -> Option<String> {
         let (seeds, sum) = (self.seeds, &self.statistics);
-        let wanted = [
+        let required = [
             ("deltas", sum.deltas, SEEDS_PER_DELTA),
             ("broken copies", sum.broken, SEEDS_PER_BREAK),
             ("requests that never ran", sum.never, SEEDS_PER_NEVER),
             ("updates with consent", sum.consented, SEEDS_PER_CONSENT),
         ];
-        let few = |(_, count, each): &(&str, u64, u64)| *count < seeds / each;
-        let few = wanted.into_iter().find(few);
-        let (what, count, _) = few.filter(|_| seeds >= TELLING_SEEDS_MIN)?;
+        let is_rare = |(_, count, seeds_per): &(&str, u64, u64)| *count < seeds / seeds_per;
+        let rare = required.into_iter().find(is_rare);
+        let (what, count, _) = rare.filter(|_| seeds >= COVERAGE_SEEDS_MIN)?;
         Some(format!(
             "only {count} {what} in {seeds} seeds: the worlds lead to too few"
         ))
@@ -139,19 +141,19 @@ impl Summary {
             self.failed.push((seed, future, report.result.clone()));
             return;
         }
-        let (events, faults) = self.least.unwrap_or((u64::MAX, u64::MAX));
-        self.least = Some((events.min(one.events), faults.min(one.faults)));
+        let (events, faults) = self.minima.unwrap_or((u64::MAX, u64::MAX));
+        self.minima = Some((events.min(one.events), faults.min(one.faults)));
     }
 }
 
-/// Runs the chosen seeds; stops at the first that is not clean, unless it is to keep going.
+/// Runs the chosen seeds, and stops at the first failure unless `keep_going` is set.
 pub fn run_many(options: Options) -> Summary {
     let began = Instant::now();
     let next = AtomicU64::new(options.start);
     let stop = AtomicBool::new(false);
     let summary = Mutex::new(Summary::default());
     let futures = Mutex::new(Vec::new());
-    let take_future = || futures.lock().expect("no thread panics with it").pop();
+    let take_future = || futures.lock().expect("the mutex is not poisoned").pop();
     let work = || {
         while !stop.load(Ordering::Relaxed) {
             if options.time.is_some_and(|time| began.elapsed() >= time) {
@@ -161,8 +163,8 @@ pub fn run_many(options: Options) -> Summary {
                 Some((number, future)) => (number, Some(future)),
                 None => (next.fetch_add(1, Ordering::Relaxed), None),
             };
-            let past = |count| number >= options.start + count;
-            if future.is_none() && options.count.is_some_and(past) {
+            let is_past_end = |count| number >= options.start + count;
+            if future.is_none() && options.count.is_some_and(is_past_end) {
                 return;
             }
             if !World::draw(number).mentions(options.only) {
@@ -174,12 +176,12 @@ pub fn run_many(options: Options) -> Summary {
                 let all = (1..=options.futures).map(|n| (number, Future { number: n, at_us }));
                 futures
                     .lock()
-                    .expect("no thread panics with it")
+                    .expect("the mutex is not poisoned")
                     .extend(all);
             }
             summary
                 .lock()
-                .expect("no thread panics with it")
+                .expect("the mutex is not poisoned")
                 .add(number, future, &report);
             if !clean && !options.keep_going {
                 stop.store(true, Ordering::Relaxed);
@@ -191,7 +193,7 @@ pub fn run_many(options: Options) -> Summary {
             scope.spawn(work);
         }
     });
-    let mut summary = summary.into_inner().expect("no thread panics with it");
+    let mut summary = summary.into_inner().expect("the mutex is not poisoned");
     summary.failed.sort_by_key(|(seed, _, _)| *seed);
     summary.hashes.sort_unstable();
     summary.took = began.elapsed();
@@ -205,12 +207,12 @@ fn run_once_or_twice(seed: u64, future: Option<Future>, options: Options) -> See
     };
     let mut report = run_future(seed, future, mode);
     if options.twice && report.result == SeedResult::Clean {
-        let again = run_future(seed, future, mode);
-        if again.hash != report.hash {
+        let second = run_future(seed, future, mode);
+        if second.hash != report.hash {
             let invariant = "determinism".to_string();
             let what = format!(
                 "the traces are {:016x} and {:016x}",
-                report.hash, again.hash
+                report.hash, second.hash
             );
             report.result = SeedResult::InvariantBroken { invariant, what };
         }

@@ -1,7 +1,7 @@
-//! How a world begins: the members of its cluster, its settings and its two namespaces.
+//! The initial cluster of a world: its members, its settings and its two namespaces.
 
 use super::sites::Sites;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use understudy_protocol::policy::{ConflictPolicy, DedupRetention, ReplicationFormat};
 use understudy_protocol::shard::Steps;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode, SettingsChange};
@@ -12,68 +12,69 @@ pub struct Cluster {
     pub nodes: usize,
     pub managers: usize,
     pub clients: usize,
-    /// Half of them are the first namespace's, half the second's.
+    /// The total number of shards. Each namespace has half of them.
     pub shards: u32,
     pub copies: usize,
-    /// For each of the two namespaces.
+    /// Whether each of the two namespaces has the mode `in_sync`.
     pub in_sync: [bool; 2],
     pub min_in_sync: u32,
     pub conflicts: [ConflictPolicy; 2],
     pub formats: [ReplicationFormat; 2],
     pub near_writers: bool,
-    /// Of nodes to managers, and of primaries to copies.
+    /// The heartbeat interval, from nodes to managers and from primaries to replicas.
     pub interval: Duration,
     pub lease: Option<Duration>,
     pub replace_after: Duration,
     pub election_timeout_max: Duration,
-    /// Which outcomes are kept.
+    /// The retention of dedup entries.
     pub keep: DedupRetention,
-    /// Logs are kept for so many bytes, and for so long.
+    /// The retention of logs, by size and by age.
     pub log_bytes: u64,
     pub log_age: Duration,
+    /// The sizes of log trims, chunks and replication messages.
     pub steps: Steps,
 }
 
-/// The namespace that is made again.
-pub const AGAIN: &str = "again";
+/// The name of the namespace that is deleted and recreated.
+pub const RECREATED: &str = "again";
 
 /// Small, so that logs are trimmed and full copies happen.
 const LOG_BYTES: u64 = 4_000;
 const LOG_AGE: Duration = Duration::from_millis(1_000);
 
 impl Cluster {
-    /// A usual one, and for how many microseconds faults begin.
+    /// Draws an ordinary cluster, and the length of the fault phase in microseconds.
     pub fn draw(seed: u64) -> (Cluster, u64) {
-        let mut dice = Dice::new(seed, Purpose::Setup, 0);
-        let nodes = dice.between(3, 5) as usize;
-        let managers = if dice.permille(700) { 3 } else { 5 };
-        let clients = dice.between(4, 6) as usize;
-        let copies = dice.between(2, 3) as usize;
-        let faults_us = dice.between(5_000_000, 12_000_000);
-        let election_timeout_max = Duration::from_millis(*dice.pick(&[300, 300, 600, 1_000]));
-        let replace_after = if dice.permille(500) {
-            dice.between(1_500, 6_000)
+        let mut rng = SeededRng::new(seed, Purpose::Setup, 0);
+        let nodes = rng.between(3, 5) as usize;
+        let managers = if rng.permille(700) { 3 } else { 5 };
+        let clients = rng.between(4, 6) as usize;
+        let copies = rng.between(2, 3) as usize;
+        let faults_us = rng.between(5_000_000, 12_000_000);
+        let election_timeout_max = Duration::from_millis(*rng.pick(&[300, 300, 600, 1_000]));
+        let replace_after = if rng.permille(500) {
+            rng.between(1_500, 6_000)
         } else {
             30_000
         };
-        // Not drawn, so that every other seed stays the run that it was.
+        // The interval uses no random draw, so that all other seeds replay unchanged.
         let interval = Duration::from_millis(match seed % 7 {
             3 => 50,
             5 => 400,
             _ => 100,
         });
-        let least = least_lease(election_timeout_max, interval);
-        let drawn = dice.permille(500);
-        let drawn = drawn.then(|| dice.between(least, least + 1_000));
-        let lease = drawn.or((least > 1_000).then_some(least));
-        // In three of five worlds one half of the shards is in_sync; any minimum that all copies together can meet.
-        let (mixed, first) = (dice.permille(600), dice.permille(500));
-        let min_in_sync = dice.between(1, copies as u64) as u32;
+        let min_lease = lease_min_ms(election_timeout_max, interval);
+        let drawn = rng.permille(500);
+        let drawn = drawn.then(|| rng.between(min_lease, min_lease + 1_000));
+        let lease = drawn.or((min_lease > 1_000).then_some(min_lease));
+        // In three of five worlds, half of the shards are `in_sync`, with any minimum that the replica count allows.
+        let (mixed, first) = (rng.permille(600), rng.permille(500));
+        let min_in_sync = rng.between(1, copies as u64) as u32;
         let mut keep = DedupRetention::default();
-        if dice.permille(600) {
+        if rng.permille(600) {
             keep = DedupRetention {
-                entries: dice.between(3, 12) as u32,
-                age: Duration::from_millis(dice.between(500, 6_000)),
+                entries: rng.between(3, 12) as u32,
+                age: Duration::from_millis(rng.between(500, 6_000)),
             };
         }
         let cluster = Cluster {
@@ -99,11 +100,12 @@ impl Cluster {
         (cluster, faults_us)
     }
 
-    /// Few shards, which get more writes each, more copies, other modes, longer leases and smaller limits.
-    pub fn go_to_extremes(&mut self, dice: &mut Dice) {
-        self.shards = *dice.pick(&[2, 2, 4, 8]);
-        self.copies = *dice.pick(&[2, 3, 3, 3, 3, self.nodes]);
-        self.in_sync = *dice.pick(&[
+    /// Draws extreme values: few shards with more writes each, more replicas, other modes, longer leases and smaller
+    /// limits.
+    pub fn make_extreme(&mut self, rng: &mut SeededRng) {
+        self.shards = *rng.pick(&[2, 2, 4, 8]);
+        self.copies = *rng.pick(&[2, 3, 3, 3, 3, self.nodes]);
+        self.in_sync = *rng.pick(&[
             [true, true],
             [true, true],
             [true, false],
@@ -111,25 +113,28 @@ impl Cluster {
             [false, false],
             [false, false],
         ]);
-        self.min_in_sync = (*dice.pick(&[1, 2, 2, 2, 3])).min(self.copies as u32);
-        let least = least_lease(self.election_timeout_max, self.interval).max(1_000);
-        if dice.permille(500) {
-            self.lease = Some(Duration::from_millis(dice.between(least, least.max(5_000))));
+        self.min_in_sync = (*rng.pick(&[1, 2, 2, 2, 3])).min(self.copies as u32);
+        let min_lease = lease_min_ms(self.election_timeout_max, self.interval).max(1_000);
+        if rng.permille(500) {
+            self.lease = Some(Duration::from_millis(
+                rng.between(min_lease, min_lease.max(5_000)),
+            ));
         }
-        self.log_bytes = *dice.pick(&[200, 1_000, LOG_BYTES, 100_000]);
-        self.log_age = *dice.pick(&[LOG_AGE, Duration::from_millis(60_000)]);
-        let usual = Steps::default();
-        let trim_bytes = *dice.pick(&[1, 500]);
-        let chunk_bytes = *dice.pick(&[100, 1_000, usual.chunk_bytes]);
+        self.log_bytes = *rng.pick(&[200, 1_000, LOG_BYTES, 100_000]);
+        self.log_age = *rng.pick(&[LOG_AGE, Duration::from_millis(60_000)]);
+        let defaults = Steps::default();
+        let trim_bytes = *rng.pick(&[1, 500]);
+        let chunk_bytes = *rng.pick(&[100, 1_000, defaults.chunk_bytes]);
         self.steps = Steps {
             trim_bytes,
             chunk_bytes,
-            records_bytes: chunk_bytes.min(usual.records_bytes),
-            catch_up_bytes: usual.catch_up_bytes.min(16 * chunk_bytes as u64),
+            records_bytes: chunk_bytes.min(defaults.records_bytes),
+            catch_up_bytes: defaults.catch_up_bytes.min(16 * chunk_bytes as u64),
         };
     }
 
-    /// Two shards of one mode with tiny logs, and the usual timing: what breaks is mended within seconds, and then something else can.
+    /// Uses two shards of one mode with tiny logs and default timing, so that the cluster recovers within seconds and
+    /// the next fault can hit.
     pub fn make_dense(&mut self) {
         (self.shards, self.log_bytes) = (2, self.log_bytes.min(1_000));
         self.in_sync[1] = self.in_sync[0];
@@ -137,11 +142,11 @@ impl Cluster {
         self.election_timeout_max = Duration::from_millis(300);
     }
 
-    /// What a person would do first.
+    /// Returns the operator's commands that set up the cluster.
     pub fn commands(&self) -> Vec<Command> {
-        let usual = Duration::from_millis(100);
+        let default = Duration::from_millis(100);
         let change = SettingsChange {
-            heartbeat_interval: (self.interval != usual).then_some(self.interval),
+            heartbeat_interval: (self.interval != default).then_some(self.interval),
             replace_after: Some(self.replace_after),
             election_timeout_max: Some(self.election_timeout_max),
             lease: self.lease,
@@ -154,13 +159,13 @@ impl Cluster {
         ]
     }
 
-    /// One that nobody uses, and that is made again when it was deleted.
-    pub fn again(&self) -> Command {
-        small_namespace(AGAIN, 1)
+    /// Returns the command that creates an unused namespace, which a fault deletes and recreates.
+    pub fn recreated_namespace(&self) -> Command {
+        small_namespace(RECREATED, 1)
     }
 
-    /// One that is made while something is broken.
-    pub fn later(&self) -> Command {
+    /// Returns the command that creates a namespace while a node is broken.
+    pub fn late_namespace(&self) -> Command {
         small_namespace("later", 2)
     }
 
@@ -196,33 +201,33 @@ fn small_namespace(name: &str, shards: u32) -> Command {
     }
 }
 
-/// In milliseconds.
-fn least_lease(election_timeout_max: Duration, interval: Duration) -> u64 {
+/// Returns the shortest allowed lease in milliseconds.
+fn lease_min_ms(election_timeout_max: Duration, interval: Duration) -> u64 {
     election_timeout_max.as_millis() * 2 + interval.as_millis() * 2
 }
 
-/// In two of five worlds one of the namespaces, or both, do not have orphans applied.
+/// In two of five worlds, one or both namespaces do not reapply orphans.
 fn conflict_policies(seed: u64) -> [ConflictPolicy; 2] {
-    let mut dice = Dice::new(seed, Purpose::Policies, 0);
+    let mut rng = SeededRng::new(seed, Purpose::Policies, 0);
     let reapply = ConflictPolicy::ReapplyIfUnchanged;
     let mut policies = [reapply; 2];
-    if dice.permille(400) {
+    if rng.permille(400) {
         let others = [ConflictPolicy::Discard, ConflictPolicy::HoldForAPerson];
-        policies[dice.index(2)] = *dice.pick(&others);
-        if dice.permille(300) {
-            policies = [policies[0], *dice.pick(&others)];
+        policies[rng.index(2)] = *rng.pick(&others);
+        if rng.permille(300) {
+            policies = [policies[0], *rng.pick(&others)];
         }
     }
     policies
 }
 
-/// In which format each of the namespaces sends its records to the copies: each as often as the others.
+/// Draws each namespace's replication format uniformly.
 fn replication_formats(seed: u64) -> [ReplicationFormat; 2] {
-    let mut dice = Dice::new(seed, Purpose::ReplicationFormat, 0);
+    let mut rng = SeededRng::new(seed, Purpose::ReplicationFormat, 0);
     let forms = [
         ReplicationFormat::Components,
         ReplicationFormat::Operation,
         ReplicationFormat::Object,
     ];
-    [0; 2].map(|_| *dice.pick(&forms))
+    [0; 2].map(|_| *rng.pick(&forms))
 }

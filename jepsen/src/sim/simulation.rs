@@ -1,8 +1,15 @@
-//! One simulated cluster from a seed: the safety phase with its faults, perhaps one that stays while the others serve, then everything
-//! heals and has to converge, and perhaps to rest.
+//! Runs one simulated cluster from a seed. The seed draws a *world*: the cluster's size, settings and optional
+//! situations. A run has these phases:
 //!
-//! One event at a time changes one place; after each the checks look at what it touched, now and then and at the
-//! end at everything. The same seed gives the same events in the same order.
+//! 1. The fault phase.
+//! 2. Optionally a permanent fault of one node (`lasting`), during which the other nodes must serve.
+//! 3. Healing and convergence.
+//! 4. Optionally a full restart (`stop`), a second group of managers with older tables (`former`), and an idle phase
+//!    (`rest`).
+//!
+//! Each event changes one component, and the checks then examine what it touched. Everything is checked periodically
+//! and at the end. The same seed gives the same events in the same order. A run can switch to an alternative *future*,
+//! which continues with other random choices from a given time.
 
 use super::checks::{Disturbances, ExpectedFailover};
 use super::client::{Client, ClusterLayout};
@@ -10,33 +17,33 @@ use super::distribution::{self, Distribution};
 use super::env::Env;
 use super::event::{CallResult, Event, Packet, Wake};
 use super::faults::{
-    ClusterSize, Fault, FaultKind, FaultPlan, FollowUpDice, ForcedPromotion, Undo,
+    ClusterSize, Fault, FaultKind, FaultPlan, FollowUpState, ForcedPromotion, Undo,
 };
 use super::future::Future;
 use super::history::History;
 use super::managers::Managers;
 use super::network::Endpoint;
 use super::node::Host;
-use super::patience::{CONVERGE_US, Patience};
 use super::programs::Programs;
 use super::releases::Releases;
 use super::seed_report::{SeedReport, SeedResult, Statistics};
+use super::timeout::{CONVERGE_US, ConvergenceTimeout};
 use super::trace::{Trace, TraceMode};
 use super::workload::{Operation, Step};
 use super::world::World;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClusterId, CopyId, ShardId};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::tables::Command;
 
-/// Faults begin after the cluster had this time to start.
+/// The time that the cluster gets to start before faults begin.
 pub(super) const START_US: u64 = 2_500_000;
-/// Between two looks whether it is.
-const LOOK_US: u64 = 200_000;
-/// No seed needs so many; beyond it something asks again and again without end.
+/// The interval between two checks for convergence.
+const POLL_US: u64 = 200_000;
+/// No seed needs this many events. Reaching the limit indicates an endless retry loop.
 const EVENTS_MAX: u64 = 2_000_000;
-/// Events between two full checks.
+/// The number of events between two full checks.
 const FULL_CHECK_EVENTS: u64 = 5_000;
 
 #[derive(Debug)]
@@ -47,24 +54,30 @@ pub struct Simulation {
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
     pub(super) plan: FaultPlan,
+    /// The action that ends each active fault, by the fault's index in the plan.
     pub(super) undos: BTreeMap<usize, Undo>,
     pub(super) layout: ClusterLayout,
     pub(super) copies: usize,
     pub(super) events: u64,
     pub(super) faults_done: u64,
     pub(super) disturbances: Disturbances,
+    /// The failovers that must have happened when a fault ends, by the fault's index.
     pub(super) expected: BTreeMap<usize, ExpectedFailover>,
     pub(super) forced_promotions: BTreeMap<usize, ForcedPromotion>,
-    without_managers: u64,
-    no_lease: u64,
-    pub(super) agents: Dice,
-    pub(super) follow_ups: FollowUpDice,
-    /// Stores that a person declared lost though they are there.
-    pub(super) given_up: BTreeSet<CopyId>,
-    /// No planned fault begins any more.
+    /// The number of writes acknowledged long after the managers last had a quorum.
+    unmanaged_acks: u64,
+    lease_refusals: u64,
+    /// The random stream of the agents, which report process exits.
+    pub(super) agent_rng: SeededRng,
+    pub(super) follow_ups: FollowUpState,
+    /// The intact stores that the operator has declared lost.
+    pub(super) declared_lost: BTreeSet<CopyId>,
+    /// True once the fault phase is over, so that no planned fault begins any more.
     pub(super) healed: bool,
-    /// The first of the planned faults that still count.
+    /// The index of the first planned fault that still applies. Earlier ones were planned before the switch to an
+    /// alternative future.
     pub(super) first_fault: usize,
+    /// The alternative future that the run has yet to switch to.
     pub(super) future: Option<Future>,
     pub(super) faults_until_us: u64,
     pub(super) distribution: Option<Distribution>,
@@ -101,32 +114,33 @@ impl Simulation {
             env.replication_formats.insert(shard, cluster.formats[half]);
             env.invariants.set_policy(shard, policy);
         }
-        if env.world.needs_newest() {
+        if env.world.needs_new_release() {
             env.releases = Some(Releases::newest());
         }
         if env.world.former.is_some() {
             let cluster = ClusterId(1);
+            // `Found` founds the cluster, which gives the cluster its id.
             setup.insert(0, Command::Found { cluster });
         }
-        let distribution = (distribution::is_in(seed) && !env.world.dense).then(|| {
-            // Its shard comes after all others.
+        let distribution = (distribution::is_enabled(seed) && !env.world.dense).then(|| {
+            // The distribution's shard comes after all others.
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
             env.distribution = Some(shard);
             env.releases.get_or_insert(Releases::newest());
             let copies = cluster.copies;
             setup.push(distribution::command(copies, copies.min(2) as u32));
             if plan.faults.len() > 1 {
-                // Where there is one only, its effect is to be told from that of others.
+                // A plan with a single fault gets no more, so that its effect can be checked in isolation.
                 let faults = distribution::faults(seed, shards, faults_us);
                 plan.faults.extend(faults);
                 plan.faults.sort_by_key(|fault| fault.at_us);
             }
             Distribution::new(seed, shard, nodes)
         });
-        if env.world.made_again > 0 {
-            setup.push(cluster.again());
-            for number in 0..env.world.made_again {
-                let part_us = faults_us / u64::from(env.world.made_again);
+        if env.world.recreations > 0 {
+            setup.push(cluster.recreated_namespace());
+            for number in 0..env.world.recreations {
+                let part_us = faults_us / u64::from(env.world.recreations);
                 plan.faults.push(Fault {
                     at_us: part_us * u64::from(number) + part_us / 2,
                     lasts_us: 0,
@@ -135,7 +149,7 @@ impl Simulation {
             }
             plan.faults.sort_by_key(|fault| fault.at_us);
         }
-        let before = env.world.programs.as_ref().map(Programs::before);
+        let initial_log = env.world.programs.as_ref().map(Programs::initial_log);
         let election_timeout_max = cluster.election_timeout_max;
         let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
         Simulation {
@@ -147,7 +161,7 @@ impl Simulation {
             managers: Managers::new(
                 seed,
                 managers,
-                before.unwrap_or_default(),
+                initial_log.unwrap_or_default(),
                 setup,
                 election_timeout_max,
             ),
@@ -161,11 +175,11 @@ impl Simulation {
             disturbances: Disturbances::default(),
             expected: BTreeMap::new(),
             forced_promotions: BTreeMap::new(),
-            without_managers: 0,
-            no_lease: 0,
-            agents: Dice::new(seed, Purpose::Agents, 1),
-            follow_ups: FollowUpDice::new(seed),
-            given_up: BTreeSet::new(),
+            unmanaged_acks: 0,
+            lease_refusals: 0,
+            agent_rng: SeededRng::new(seed, Purpose::Agents, 1),
+            follow_ups: FollowUpState::new(seed),
+            declared_lost: BTreeSet::new(),
             healed: false,
             first_fault: 0,
             future,
@@ -174,14 +188,14 @@ impl Simulation {
         }
     }
 
-    /// With that of the distribution, if there is one.
+    /// Returns all shards, including the distribution's if there is one.
     pub(super) fn all_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         let first = self.layout.first_shard.0;
         let shards = first..first + u64::from(self.layout.shards);
         shards.map(ShardId).chain(self.env.distribution)
     }
 
-    /// Runs to the end and tells what came of it.
+    /// Runs the simulation to its end and returns the report.
     pub fn run(mut self) -> SeedReport {
         self.start();
         let converged = self.run_phases();
@@ -190,22 +204,23 @@ impl Simulation {
             events: self.events,
             acknowledged: self.env.invariants.acknowledged() as u64,
             orphans: self.env.invariants.orphans() as u64,
+            // `reconciled`, `forgotten` and `consents` each return two counters.
             recorded_again: self.env.invariants.reconciled().0 as u64,
             conflicts: self.env.invariants.reconciled().1 as u64,
-            decided: self.env.invariants.decided() as u64,
-            forgotten: self.env.invariants.forgotten().0 as u64,
-            may_have_run: self.env.invariants.forgotten().1 as u64,
-            without_managers: self.without_managers,
-            no_lease: self.no_lease,
+            decided: self.env.invariants.resolved_conflicts() as u64,
+            forgotten: self.env.invariants.expiry_counts().0 as u64,
+            may_have_run: self.env.invariants.expiry_counts().1 as u64,
+            without_managers: self.unmanaged_acks,
+            no_lease: self.lease_refusals,
             deltas: self.env.invariants.deltas() as u64,
             operations: self.env.operations,
             with_objects: self.env.with_objects,
             forced: self.env.forced,
-            never: self.env.never,
-            compared: self.env.compared,
+            never: self.env.never_ran,
+            compared: self.env.pages_matched,
             consented: self.env.invariants.consents().0 as u64,
             declined: self.env.invariants.consents().1 as u64,
-            broken: self.env.broken,
+            broken: self.env.failed_replicas,
             virtual_us: self.env.now_us(),
         };
         let result = match (self.env.violation.take(), converged) {
@@ -220,7 +235,7 @@ impl Simulation {
             result,
             hash: self.env.trace.hash(),
             statistics,
-            last: self.env.trace.last().map(str::to_string).collect(),
+            last_lines: self.env.trace.last().map(str::to_string).collect(),
             history: self.history,
             near_miss_us: self.env.near_miss_us,
         }
@@ -252,18 +267,19 @@ impl Simulation {
         }
     }
 
-    /// Faults; then healing and convergence; then each shard has to take a write, and all copies have to get it.
+    /// Runs the fault phase, healing and convergence. Then each shard must take a write, and all replicas must receive
+    /// it.
     fn run_phases(&mut self) -> Result<(), String> {
         while self.env.now_us() < self.faults_until_us && !self.is_over() {
-            // Another future may bring more of them.
+            // An alternative future may extend the fault phase.
             self.run_until(self.faults_until_us);
         }
         if self.is_over() {
-            return self.too_many_events();
+            return self.check_event_limit();
         }
         self.heal();
         if let Some(lasting) = self.env.world.lasting.clone() {
-            self.serve_without(&lasting)?;
+            self.run_with_broken_node(&lasting)?;
             self.heal();
         }
         self.converge(true)?;
@@ -272,16 +288,16 @@ impl Simulation {
             self.converge(true)?;
         }
         if let Some(former) = self.env.world.former.clone().filter(|_| !self.is_over()) {
-            let tables = self.leave_former_managers(&former)?;
+            let tables = self.replace_managers(&former)?;
             self.converge(true)?;
-            self.meet_former_managers(tables);
+            self.run_former_managers(tables);
             self.converge(true)?;
         }
         let all: Vec<u32> = (0..self.layout.shards).collect();
         self.run_probes(&all)?;
         self.converge(false)?;
         if let Some(rest) = self.env.world.rest.clone().filter(|_| !self.is_over()) {
-            self.rest(&rest);
+            self.run_idle(&rest);
         }
         if self.env.violation.is_none() {
             self.check_everything();
@@ -290,7 +306,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Clients that rested go on working.
+    /// Makes idle clients resume their workloads.
     pub(super) fn wake_clients(&mut self) {
         for client in 0..self.clients.len() {
             self.clients[client].resting = false;
@@ -299,7 +315,7 @@ impl Simulation {
         }
     }
 
-    /// While there are faults some links and disks are slow.
+    /// Slows down the links and disks that the world makes slow during the fault phase.
     fn slow_down(&mut self) {
         for link in &self.env.world.slow_links {
             let (from, to) = (Endpoint::Node(link.from), Endpoint::Node(link.to));
@@ -319,14 +335,14 @@ impl Simulation {
     pub(super) fn run_until(&mut self, end_us: u64) {
         while self.env.now_us() < end_us && !self.is_over() {
             let Some(event) = self.env.pop() else { return };
-            self.turn_when_due();
+            self.switch_future_if_due();
             self.events += 1;
             self.on_event(event);
-            for happened in std::mem::take(&mut self.env.happened) {
-                self.follow_up(happened);
+            for trigger in std::mem::take(&mut self.env.triggers) {
+                self.follow_up(trigger);
             }
             for (node, shard) in std::mem::take(&mut self.env.refused) {
-                self.no_lease += 1;
+                self.lease_refusals += 1;
                 self.check_refusal(node, shard);
             }
             if self.events.is_multiple_of(FULL_CHECK_EVENTS) {
@@ -335,7 +351,7 @@ impl Simulation {
         }
     }
 
-    fn too_many_events(&self) -> Result<(), String> {
+    fn check_event_limit(&self) -> Result<(), String> {
         let endless = self.events >= self.events_max() && self.env.violation.is_none();
         if endless {
             Err(format!("{EVENTS_MAX} events were not enough"))
@@ -348,46 +364,49 @@ impl Simulation {
         self.env.violation.is_some() || self.events >= self.events_max()
     }
 
-    /// Who rests for a day has more of them.
+    /// Returns the event limit. It grows with the factor by which tick intervals are stretched, which exceeds 1 only in
+    /// an idle phase that lasts a simulated day.
     fn events_max(&self) -> u64 {
-        EVENTS_MAX * self.env.ticks
+        EVENTS_MAX * self.env.tick_factor
     }
 
+    /// Runs until the cluster has converged, or returns why it did not. With `working`, the clients keep writing for
+    /// the first second.
     fn converge(&mut self, working: bool) -> Result<(), String> {
-        let mut patience = Patience::new(self.env.now_us());
-        let mut missing = None;
+        let mut timeout = ConvergenceTimeout::new(self.env.now_us());
+        let mut pending = None;
         while !self.is_over() {
-            // Some more work at first; then the clients rest, or nothing would ever be equal.
-            let rest = !working || self.env.now_us() - patience.began_us > 1_000_000;
+            // The clients work a little longer and then stop, because the replicas could never be equal otherwise.
+            let idle = !working || self.env.now_us() - timeout.began_us > 1_000_000;
             self.clients
                 .iter_mut()
-                .for_each(|client| client.resting = rest);
+                .for_each(|client| client.resting = idle);
             if let Some(distribution) = &mut self.distribution {
-                distribution.calm_down(rest, &mut self.env);
+                distribution.stop_faults(idle, &mut self.env);
             }
-            self.keep_all_in_use();
-            self.take_stores_back();
-            self.say_that_lost_primaries_stopped();
-            self.choose_beside_destroyed_stores();
-            self.run_until(self.env.now_us() + LOOK_US);
-            let before = std::mem::replace(&mut missing, self.missing());
-            if let Some(what) = missing.as_ref().filter(|_| missing != before) {
+            self.undrain_all();
+            self.revoke_lost_stores();
+            self.declare_lost_primaries_stopped();
+            self.promote_despite_lost_stores();
+            self.run_until(self.env.now_us() + POLL_US);
+            let previous = std::mem::replace(&mut pending, self.pending_reason());
+            if let Some(what) = pending.as_ref().filter(|_| pending != previous) {
                 self.env.note(format_args!("MISSING {what}"));
             }
-            if rest && missing.is_none() {
+            if idle && pending.is_none() {
                 return Ok(());
             }
-            if patience.is_over(self) {
+            if timeout.poll_expired(self) {
                 break;
             }
         }
-        match missing {
+        match pending {
             Some(what) if self.env.violation.is_none() => Err(what),
-            _ => self.too_many_events(),
+            _ => self.check_event_limit(),
         }
     }
 
-    /// A put to each of these shards, which has to succeed.
+    /// Writes to each of these shards, and fails unless every write succeeds.
     pub(super) fn run_probes(&mut self, shards: &[u32]) -> Result<(), String> {
         let tags: Vec<String> = shards.iter().map(|shard| self.tag_of(*shard)).collect();
         let client = &mut self.clients[0];
@@ -404,7 +423,7 @@ impl Simulation {
         self.env.after(0, Event::Client { client: 0, wake });
         let deadline = self.env.now_us() + CONVERGE_US;
         while self.env.now_us() < deadline && !self.is_over() {
-            self.run_until(self.env.now_us() + LOOK_US);
+            self.run_until(self.env.now_us() + POLL_US);
             let client = &self.clients[0];
             if client.probes.is_empty() && client.is_idle() {
                 break;
@@ -418,18 +437,18 @@ impl Simulation {
 
     fn tag_of(&self, shard: u32) -> String {
         let shards = self.layout.shards;
-        let hits = |tag: &u32| {
+        let is_in_shard = |tag: &u32| {
             let tag = tag.to_string();
             understudy_proto::shard_of_key::shard_index(tag.as_bytes(), shards) == shard
         };
         (0..)
-            .find(hits)
+            .find(is_in_shard)
             .expect("some number hashes to every shard")
             .to_string()
     }
 
     fn on_event(&mut self, event: Event) {
-        if self.defers(&event) {
+        if self.defer_if_paused(&event) {
             return;
         }
         match event {
@@ -447,11 +466,11 @@ impl Simulation {
             Event::Client { client, wake } => {
                 self.clients[client].on_wake(wake, &mut self.env, &mut self.history);
             }
-            Event::FaultBegins { fault } => self.fault_is_due(fault),
-            Event::FaultEnds { fault } => self.fault_ends(fault),
-            Event::AgentReports { node, report, more } => self.agent_reports(node, report, more),
+            Event::FaultBegins { fault } => self.on_fault_due(fault),
+            Event::FaultEnds { fault } => self.end_fault(fault),
+            Event::AgentReports { node, report, more } => self.send_exit_report(node, report, more),
             Event::ConsiderForcing { fault } => self.consider_forcing(fault),
-            Event::Program { number } => self.program_comes(number),
+            Event::Program { number } => self.start_program(number),
             Event::Distribution(event) => {
                 if let Some(distribution) = &mut self.distribution {
                     distribution.on_event(event, &mut self.env);
@@ -460,10 +479,10 @@ impl Simulation {
         }
     }
 
-    /// What comes to a paused process waits for it.
-    fn defers(&mut self, event: &Event) -> bool {
+    /// Queues an event for a paused process, and returns whether it did.
+    fn defer_if_paused(&mut self, event: &Event) -> bool {
         let (node, manager) = match event {
-            // The agent is another process, which nobody paused.
+            // The agent is a separate process, which is not paused.
             Event::Deliver { packet, .. } if matches!(**packet, Packet::Restart(_)) => {
                 return false;
             }
@@ -483,10 +502,10 @@ impl Simulation {
         if let Some(node) = node
             && self.hosts[node].is_paused()
         {
-            self.hosts[node].wait_with(event.clone());
+            self.hosts[node].defer(event.clone());
             return true;
         }
-        manager.is_some_and(|manager| self.managers.defers(manager, event))
+        manager.is_some_and(|manager| self.managers.defer_if_paused(manager, event))
     }
 
     fn deliver(&mut self, from: Endpoint, to: Endpoint, packet: Packet) {
@@ -497,7 +516,7 @@ impl Simulation {
         }
         self.env
             .note(format_args!("{from} -> {to} {}", packet.brief()));
-        let granted = matches!(packet, Packet::HeartbeatAnswer(_) | Packet::Rows { .. });
+        let may_grant = matches!(packet, Packet::HeartbeatAnswer(_) | Packet::Rows { .. });
         let witnessed = match &packet {
             Packet::Shard {
                 shard,
@@ -511,25 +530,28 @@ impl Simulation {
         } = &packet
         {
             let lease = self.managers.tables().settings().lease_longest;
-            let alone = self.env.now_us().saturating_sub(self.managers.led_us());
-            self.without_managers += u64::from(alone > lease.0 * 2);
+            let leaderless_us = self
+                .env
+                .now_us()
+                .saturating_sub(self.managers.last_quorum_us());
+            self.unmanaged_acks += u64::from(leaderless_us > lease.0 * 2);
         }
         match to {
             Endpoint::Node(node) if matches!(packet, Packet::Restart(_)) => {
-                self.agent_restarts(node, packet);
+                self.on_restart_request(node, packet);
             }
             Endpoint::Node(node) => {
                 let from = match from {
-                    Endpoint::Former(at) => Endpoint::Manager(at),
+                    Endpoint::Former(index) => Endpoint::Manager(index),
                     from => from,
                 };
                 self.hosts[node].on_packet(from, packet, &mut self.env);
             }
-            Endpoint::Former(at) => {
+            Endpoint::Former(index) => {
                 if let Endpoint::Node(node) = from {
-                    let seen = self.hosts[node].disk.seen;
+                    let version = self.hosts[node].disk.tables_version;
                     self.managers
-                        .on_former_packet(at, seen, packet, &mut self.env);
+                        .on_former_packet(index, version, packet, &mut self.env);
                 }
             }
             Endpoint::Manager(manager) => {
@@ -543,7 +565,7 @@ impl Simulation {
                 }
             }
         }
-        if granted {
+        if may_grant {
             self.check_holders();
         }
         if let Some(shard) = witnessed {

@@ -1,10 +1,11 @@
-//! The sites of a world in which primaries follow their writers: where each node is, and where each client is at the moment.
+//! The sites of a world in which primaries follow their writers: the site of each node, and the current site of each
+//! client.
 //!
-//! Clients move from site to site, so that primaries have somewhere to go. Worlds without sites stay what they were.
+//! Clients move between sites, so that primaries have a reason to move. Worlds without sites are unaffected.
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 
-/// How long a client stays at a site, at least and at most.
+/// The minimum and maximum time that a client stays at a site.
 const STAY_US: (u64, u64) = (2_000_000, 5_000_000);
 const SITES_PERMILLE: u32 = 300;
 
@@ -15,13 +16,13 @@ pub struct Sites {
 }
 
 impl Sites {
-    /// In so many of a thousand worlds there are two or three sites.
+    /// Returns two or three sites for `SITES_PERMILLE` of the worlds.
     pub fn draw(seed: u64) -> Option<Sites> {
-        let mut dice = Dice::new(seed, Purpose::Sites, 0);
-        let some = dice.permille(SITES_PERMILLE);
-        let count = dice.between(2, 3);
-        let stay_us = dice.between(STAY_US.0, STAY_US.1);
-        some.then_some(Sites { count, stay_us })
+        let mut rng = SeededRng::new(seed, Purpose::Sites, 0);
+        let enabled = rng.permille(SITES_PERMILLE);
+        let count = rng.between(2, 3);
+        let stay_us = rng.between(STAY_US.0, STAY_US.1);
+        enabled.then_some(Sites { count, stay_us })
     }
 
     pub fn of_node(self, node: usize) -> String {

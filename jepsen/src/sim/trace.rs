@@ -1,20 +1,20 @@
-//! What happened, line by line, for whoever wants to read it or to compare two runs.
+//! The trace of a run, line by line, for reading or for comparing two runs.
 //!
-//! The hash of a run stands for all its lines: the same seed must give the same one.
+//! The hash of a run covers all its lines, and the same seed must give the same hash.
 
 use crate::say;
 use std::collections::VecDeque;
 use std::fmt::{Arguments, Write};
 
-/// What becomes of the lines.
+/// How the trace is recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TraceMode {
-    /// No line is even formed: most seeds are clean, and nobody reads theirs.
+    /// No line is even formatted, because most seeds are clean and their traces are never read.
     Nothing,
     Hash,
-    /// The newest ones, to show what led to a failure.
+    /// Keeps this number of the newest lines, to show what led to a failure.
     Last(usize),
-    /// All, printed as they come.
+    /// Prints every line immediately.
     Print,
 }
 
@@ -26,7 +26,7 @@ pub struct Trace {
     last: VecDeque<String>,
 }
 
-// FNV-1a, 64 bits: enough to tell two traces apart, and the same on every machine.
+// The hash is 64-bit FNV-1a, which suffices to distinguish two traces and is the same on every machine.
 const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
@@ -40,7 +40,7 @@ impl Trace {
         }
     }
 
-    /// One line at a time in microseconds.
+    /// Adds a line with its time in microseconds.
     pub fn line(&mut self, now_us: u64, line: Arguments<'_>) {
         if self.mode == TraceMode::Nothing {
             return;

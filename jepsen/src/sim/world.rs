@@ -1,11 +1,13 @@
-//! What can happen in one run: drawn from its seed before anything runs, and printed first by `replay`.
+//! A *world* is the set of parameters of one run. It is drawn from the seed before anything runs, and `replay` prints
+//! it first.
 //!
-//! Half of the worlds are *plain*: a cluster of usual size and many kinds of faults. In the others each situation below is switched on
-//! by itself, and then with extreme values: few things that happen again and again lead further than all of them once. Half of these
-//! are *dense*: everything happens to two shards, and faults follow what just happened, so that several meet in one copy.
+//! Half of the worlds are *plain*: an ordinary cluster with many kinds of faults. In the others, each *situation* below
+//! is enabled independently and with extreme values, because repeating a few things reaches deeper states than doing
+//! each once. Half of those are *dense*: there are only two shards, and faults follow protocol events, so that several
+//! faults meet in one replica.
 //!
-//! A new situation is a field of [`World`] that says what it means, a line in [`World::draw`] with dice of its own, so that all others
-//! stay as they are, and the place where the run looks at it.
+//! A new situation needs a documented field in [`World`], a line in [`World::draw`] with its own random stream, so that
+//! the other situations stay unchanged, and the code that acts on it.
 
 use super::faults::{FaultMix, FollowUps};
 use super::lasting::{Brokenness, Lasting};
@@ -14,50 +16,50 @@ use super::recovery::FormerManagers;
 use super::rest::Rest;
 use super::setup::Cluster;
 use super::stop::StopAll;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::fmt;
 
-/// So many worlds of a thousand are plain.
+/// The share of plain worlds.
 const PLAIN_PERMILLE: u32 = 500;
-/// So many of the others are dense.
+/// The share of dense worlds among those that are not plain.
 const DENSE_PERMILLE: u32 = 500;
-/// How often a situation is switched on in the others: in some worlds there are few, in some many.
+/// The chance that a situation is enabled. Each world picks one value, so some have few situations and some have many.
 const SITUATION_PERMILLE: [u32; 2] = [120, 400];
 
 #[derive(Clone, Debug)]
 pub struct World {
     pub seed: u64,
-    /// Its members, shards and settings.
+    /// The cluster's members, shards and settings.
     pub cluster: Cluster,
-    /// For so long faults begin.
+    /// The length of the phase in which faults begin.
     pub faults_us: u64,
-    /// Which faults are planned.
+    /// The kinds of planned faults.
     pub faults: FaultMix,
-    /// Between these nodes, from the first to the second, everything takes longer while there are faults.
+    /// One-way links between nodes that have extra latency during the fault phase.
     pub slow_links: Vec<SlowLink>,
-    /// Between these nodes, from the first to the second, bandwidth is limited while there are faults.
+    /// One-way links between nodes that have limited bandwidth during the fault phase.
     pub narrow_links: Vec<NarrowLink>,
-    /// The longest sync of some disks, by the number of the node.
+    /// The nodes with slow disks, each with its longest sync time.
     pub slow_disks: Vec<(usize, u64)>,
-    /// Faults that begin just after something happened.
+    /// Faults that are triggered by protocol events.
     pub follow_ups: Option<FollowUps>,
-    /// When all else has healed one node stays broken, and the others have to serve.
+    /// After healing, one node stays broken and the others must serve.
     pub lasting: Option<Lasting>,
-    /// Others than the nodes use the managers, some with wrong clocks.
+    /// Other programs use the managers, some with wrong clocks.
     pub programs: Option<Programs>,
-    /// A namespace that nobody uses is deleted and made again, so often while there are faults.
-    pub made_again: u32,
-    /// When all has healed everything is stopped, and started again.
+    /// The number of times that an unused namespace is deleted and recreated during the fault phase.
+    pub recreations: u32,
+    /// After healing, the whole cluster is stopped and restarted.
     pub stop: Option<StopAll>,
-    /// When all has healed there are two groups of managers.
+    /// After healing, there are two groups of managers.
     pub former: Option<FormerManagers>,
-    /// A node numbers the writes of all clients but the first as those of one.
+    /// All clients but the first share one client id, as behind a gateway node.
     pub gateway: bool,
-    /// Some clients only read, and allow for hardly any staleness.
+    /// Some clients mostly read, and allow very little staleness.
     pub fresh_readers: bool,
-    /// Everything happens to two shards.
+    /// The load and the faults are concentrated on two shards.
     pub dense: bool,
-    /// At the end nobody does anything for long, and everything has to stay as it is.
+    /// The run ends with a long idle phase, in which nothing may change.
     pub rest: Option<Rest>,
 }
 
@@ -75,7 +77,7 @@ pub struct NarrowLink {
     pub bytes_per_second: u64,
 }
 
-/// The dice of each situation.
+/// The random stream of each situation.
 #[repr(u64)]
 #[derive(Clone, Copy)]
 enum Part {
@@ -98,28 +100,28 @@ enum Part {
 
 impl World {
     pub fn draw(seed: u64) -> World {
-        let dice = |part: Part| Dice::new(seed, Purpose::Worlds, part as u64);
-        let mut first = dice(Part::Plain);
+        let rng = |part: Part| SeededRng::new(seed, Purpose::Worlds, part as u64);
+        let mut first = rng(Part::Plain);
         let plain = first.permille(PLAIN_PERMILLE);
         let share = *first.pick(&SITUATION_PERMILLE);
         let dense = first.permille(DENSE_PERMILLE) && !plain;
-        let on = |part: Part| {
+        let enabled = |part: Part| {
             let share = match part {
                 _ if !dense => share,
                 Part::Cluster | Part::FollowUps => 1_000,
                 Part::Faults | Part::FreshReaders | Part::Lasting => 300,
                 Part::SlowLinks | Part::NarrowLinks | Part::SlowDisks | Part::Gateway => 200,
-                // The others would only take time.
+                // In a dense world, the other situations would only cost time.
                 _ => 0,
             };
-            let mut dice = dice(part);
-            let on = dice.permille(share) && !plain;
-            on.then_some(dice)
+            let mut rng = rng(part);
+            let is_on = rng.permille(share) && !plain;
+            is_on.then_some(rng)
         };
         let (mut cluster, mut faults_us) = Cluster::draw(seed);
-        if let Some(mut dice) = on(Part::Cluster) {
-            cluster.go_to_extremes(&mut dice);
-            faults_us = *dice.pick(&[3_000_000, 8_000_000, 8_000_000, 20_000_000]);
+        if let Some(mut rng) = enabled(Part::Cluster) {
+            cluster.make_extreme(&mut rng);
+            faults_us = *rng.pick(&[3_000_000, 8_000_000, 8_000_000, 20_000_000]);
         }
         if dense {
             cluster.make_dense();
@@ -135,60 +137,62 @@ impl World {
         World {
             seed,
             faults_us,
-            faults: on(Part::Faults).map_or(planned, |mut dice| FaultMix::draw(&mut dice)),
-            slow_links: on(Part::SlowLinks)
-                .map_or_else(Vec::new, |mut dice| slow_links(&mut dice, nodes)),
-            narrow_links: on(Part::NarrowLinks)
-                .map_or_else(Vec::new, |mut dice| narrow_links(&mut dice, nodes)),
-            slow_disks: on(Part::SlowDisks)
-                .map_or_else(Vec::new, |mut dice| slow_disks(&mut dice, nodes)),
-            follow_ups: on(Part::FollowUps).map(|mut dice| FollowUps::draw(&mut dice)),
-            lasting: on(Part::Lasting).map(|mut dice| Lasting::draw(&mut dice, nodes)),
-            programs: on(Part::Programs).map(|mut dice| Programs::draw(&mut dice)),
-            made_again: on(Part::MadeAgain).map_or(0, |mut dice| dice.between(1, 4) as u32),
-            stop: on(Part::Stop).map(|mut dice| StopAll::draw(&mut dice)),
-            former: on(Part::Former).map(|mut dice| FormerManagers::draw(&mut dice, nodes, spare)),
-            gateway: on(Part::Gateway).is_some(),
-            fresh_readers: on(Part::FreshReaders).is_some(),
+            faults: enabled(Part::Faults).map_or(planned, |mut rng| FaultMix::draw(&mut rng)),
+            slow_links: enabled(Part::SlowLinks)
+                .map_or_else(Vec::new, |mut rng| slow_links(&mut rng, nodes)),
+            narrow_links: enabled(Part::NarrowLinks)
+                .map_or_else(Vec::new, |mut rng| narrow_links(&mut rng, nodes)),
+            slow_disks: enabled(Part::SlowDisks)
+                .map_or_else(Vec::new, |mut rng| slow_disks(&mut rng, nodes)),
+            follow_ups: enabled(Part::FollowUps).map(|mut rng| FollowUps::draw(&mut rng)),
+            lasting: enabled(Part::Lasting).map(|mut rng| Lasting::draw(&mut rng, nodes)),
+            programs: enabled(Part::Programs).map(|mut rng| Programs::draw(&mut rng)),
+            recreations: enabled(Part::MadeAgain).map_or(0, |mut rng| rng.between(1, 4) as u32),
+            stop: enabled(Part::Stop).map(|mut rng| StopAll::draw(&mut rng)),
+            former: enabled(Part::Former)
+                .map(|mut rng| FormerManagers::draw(&mut rng, nodes, spare)),
+            gateway: enabled(Part::Gateway).is_some(),
+            fresh_readers: enabled(Part::FreshReaders).is_some(),
             dense,
-            rest: on(Part::Rest).map(|mut dice| Rest::draw(&mut dice)),
+            rest: enabled(Part::Rest).map(|mut rng| Rest::draw(&mut rng)),
             cluster,
         }
     }
 
-    /// Whether its description has all of these words.
+    /// Returns whether the world's description contains all of these strings.
     pub fn mentions(&self, words: &[String]) -> bool {
         words.iter().all(|word| self.to_string().contains(word))
     }
 
-    /// Whether a situation is about rules that members of the first release do not have.
-    pub fn needs_newest(&self) -> bool {
+    /// Returns whether a situation depends on rules that the first release lacks.
+    pub fn needs_new_release(&self) -> bool {
         let given_up = |lasting: &Lasting| lasting.how == Brokenness::GivenUp;
         let given_up = self.lasting.as_ref().is_some_and(given_up);
-        let people = given_up || self.faults.gives_up() || self.former.is_some();
-        people || self.dense || self.programs.is_some() || self.made_again > 0
+        let needs_operator =
+            given_up || self.faults.declares_stores_lost() || self.former.is_some();
+        needs_operator || self.dense || self.programs.is_some() || self.recreations > 0
     }
 }
 
-fn slow_links(dice: &mut Dice, nodes: usize) -> Vec<SlowLink> {
-    let share = *dice.pick(&[200, 500]);
-    let longest_us = *dice.pick(&[50_000, 300_000, 900_000]);
+fn slow_links(rng: &mut SeededRng, nodes: usize) -> Vec<SlowLink> {
+    let share = *rng.pick(&[200, 500]);
+    let longest_us = *rng.pick(&[50_000, 300_000, 900_000]);
     let mut slow = Vec::new();
     for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
-        let delay_us = dice.between(10_000, longest_us);
-        if from != to && dice.permille(share) {
+        let delay_us = rng.between(10_000, longest_us);
+        if from != to && rng.permille(share) {
             slow.push(SlowLink { from, to, delay_us });
         }
     }
     slow
 }
 
-fn narrow_links(dice: &mut Dice, nodes: usize) -> Vec<NarrowLink> {
-    let share = *dice.pick(&[300, 1_000]);
+fn narrow_links(rng: &mut SeededRng, nodes: usize) -> Vec<NarrowLink> {
+    let share = *rng.pick(&[300, 1_000]);
     let mut narrow = Vec::new();
     for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
-        let bytes_per_second = *dice.pick(&[30_000, 125_000, 1_000_000]);
-        if from != to && dice.permille(share) {
+        let bytes_per_second = *rng.pick(&[30_000, 125_000, 1_000_000]);
+        if from != to && rng.permille(share) {
             narrow.push(NarrowLink {
                 from,
                 to,
@@ -199,13 +203,13 @@ fn narrow_links(dice: &mut Dice, nodes: usize) -> Vec<NarrowLink> {
     narrow
 }
 
-fn slow_disks(dice: &mut Dice, nodes: usize) -> Vec<(usize, u64)> {
-    let longest_us = *dice.pick(&[30_000, 150_000, 600_000]);
-    let some = (0..nodes).filter(|_| dice.permille(500));
-    some.map(|node| (node, longest_us)).collect()
+fn slow_disks(rng: &mut SeededRng, nodes: usize) -> Vec<(usize, u64)> {
+    let longest_us = *rng.pick(&[30_000, 150_000, 600_000]);
+    let slow = (0..nodes).filter(|_| rng.permille(500));
+    slow.map(|node| (node, longest_us)).collect()
 }
 
-/// One line for each part that is not as usual.
+/// Prints one line for each part that differs from the default.
 impl fmt::Display for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dense = if self.dense { "dense " } else { "" };
@@ -237,8 +241,8 @@ impl fmt::Display for World {
         if let Some(programs) = &self.programs {
             write!(f, "\n{programs:?}")?;
         }
-        if self.made_again > 0 {
-            write!(f, "\na namespace is made again {} times", self.made_again)?;
+        if self.recreations > 0 {
+            write!(f, "\na namespace is made again {} times", self.recreations)?;
         }
         if let Some(stop) = &self.stop {
             write!(f, "\n{stop:?}")?;
@@ -264,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_situation_comes_often_and_alone() {
+    fn each_situation_occurs_often_and_also_alone() {
         let worlds: Vec<World> = (0..4_000).map(World::draw).collect();
         let on = |world: &World| {
             [
@@ -274,7 +278,7 @@ mod tests {
                 world.follow_ups.is_some(),
                 world.lasting.is_some(),
                 world.programs.is_some(),
-                world.made_again > 0,
+                world.recreations > 0,
                 world.stop.is_some(),
                 world.rest.is_some(),
                 world.former.is_some(),

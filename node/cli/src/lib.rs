@@ -1,4 +1,4 @@
-//! What a person types, the page for browsers, and what only these need.
+//! The command line, the web page of the admin port, and the code that only these two use.
 //!
 //! An `async fn` is compiled in each crate that awaits it. To keep builds short, functions that start a process return a boxed future.
 

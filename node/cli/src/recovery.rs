@@ -1,7 +1,8 @@
-//! The way back when a majority of the managers is lost: one manager's folder and all nodes are asked what they have, and the
-//! folder gets new contents with which one manager goes on. Nothing changes before [`Recovery::carry_out`].
+//! Recovery from the loss of a majority of the managers. It reads one manager's data directory and the inventories of
+//! all nodes, then rewrites that directory so that a single manager can continue. Nothing changes before
+//! [`Recovery::apply`].
 //!
-//! What the new tables are is decided by `understudy_protocol::tables::recovery`; how they are stored, by `raft`.
+//! `understudy_protocol::tables::recovery` computes the new tables, and `raft` stores them.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,85 +11,86 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use understudy_managers::raft::{LostManager, ManagerNode};
-use understudy_ports::channels::Channels;
-use understudy_ports::clock;
-use understudy_ports::connector::Connector;
-use understudy_ports::data_folder::{DataFolder, Role, replacement};
-use understudy_ports::identity::ServerId;
-use understudy_ports::process::RoleError;
-use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::{ControlRequest, ManagersVersion};
 use understudy_proto::{ClusterId, NodeId};
 use understudy_protocol::tables::recovery::{Inventory, Recovered, recover};
 use understudy_protocol::tables::{NodeState, Tables};
-use understudy_server::data_node::inventory::{Holder, remembered};
+use understudy_runtime::channels::Channels;
+use understudy_runtime::clock;
+use understudy_runtime::connector::Connector;
+use understudy_runtime::data_dir::{DataDir, Role, replacement};
+use understudy_runtime::identity::ServerId;
+use understudy_runtime::process::RoleError;
+use understudy_server::data_node::inventory::{InventorySource, load_tables};
 use understudy_server::data_node::services::inventory;
 use understudy_store::storage::{Database, Options};
+use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
 pub use understudy_protocol::tables::recovery::{
     CopyFound, NodeResponse, RecoveryAction, RecoveryReport,
 };
 
 /// How long a node may take to read the ends of its logs and to send its tables.
-const NODE_LIMIT: Duration = Duration::from_secs(20);
-/// For what it has in memory.
-const HEARD_LIMIT: Duration = Duration::from_secs(2);
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to return its list of managers, which it has in memory.
+const MANAGER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a person says.
+/// The operator's input to a recovery.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryOptions {
-    /// Of the manager whose tables are gone on with; its process is stopped.
+    /// The data directory of the stopped manager whose tables are the starting point.
     pub data_dir: PathBuf,
-    /// The new manager's; `None`: the next one that was never given.
+    /// The new manager's id. `None` takes the next unused id.
     pub id: Option<u64>,
-    /// `None`: where the folder's manager was reached.
+    /// The new manager's addresses. `None` keeps those of the old manager.
     pub internal: Option<String>,
     pub public: Option<String>,
-    /// Internal addresses of nodes beside those that the tables name.
+    /// The internal addresses of nodes in addition to those in the tables.
     pub nodes: Vec<String>,
-    /// Data folders of nodes that are stopped.
+    /// The data directories of stopped nodes.
     pub node_dirs: Vec<PathBuf>,
-    /// How nodes and managers are reached.
+    /// The connector for calls to nodes and managers.
     pub connector: Connector,
 }
 
-/// Everything that was found, and what would be made of it.
+/// A planned recovery: everything that was found, and the resulting tables.
 #[derive(Debug)]
 pub struct Recovery {
-    folder: DataFolder,
+    dir: DataDir,
     lost: LostManager,
     tables: Tables,
     pub cluster: ClusterId,
     pub report: RecoveryReport,
-    /// The new manager, which is the whole group.
+    /// The id of the new manager, which is the only member of the new group.
     pub id: u64,
     pub node: ManagerNode,
-    /// Managers of the old group that run: they are not lost.
+    /// The managers of the old group that are running, and so are not lost.
     pub running: Vec<(u64, String)>,
-    /// Addresses that gave no inventory, and why.
-    pub silent: Vec<(String, String)>,
+    /// The addresses that returned no inventory, each with the error.
+    pub unreachable: Vec<(String, String)>,
 }
 
 impl Recovery {
-    /// Reads the folder, and asks everybody.
-    pub async fn look(wanted: &RecoveryOptions) -> Result<Recovery, RoleError> {
-        let folder = open(&wanted.data_dir, Role::Manager)?;
-        let old = folder
+    /// Reads the directory, queries all nodes and managers, and computes the new tables. Changes nothing.
+    pub async fn plan(options: &RecoveryOptions) -> Result<Recovery, RoleError> {
+        let dir = open(&options.data_dir, Role::Manager)?;
+        let old = dir
             .identity()
             .id
-            .ok_or_else(|| unusable(folder.path(), "its manager never belonged to a cluster"))?;
-        let lost = LostManager::read(folder.path(), old).await;
-        let lost = lost.map_err(|error| unusable(folder.path(), &error.to_string()))?;
+            .ok_or_else(|| unusable(dir.path(), "its manager never belonged to a cluster"))?;
+        let lost = LostManager::read(dir.path(), old).await;
+        let lost = lost.map_err(|error| unusable(dir.path(), &error.to_string()))?;
         let cluster = lost.tables.cluster();
         let cluster = cluster.ok_or_else(|| {
             unusable(
-                folder.path(),
+                dir.path(),
                 "its tables are of a cluster that was never founded",
             )
         })?;
-        let (mut inventories, silent) = ask_all(&lost.tables, cluster, wanted).await;
-        for path in &wanted.node_dirs {
+        let (mut inventories, unreachable) =
+            fetch_inventories(&lost.tables, cluster, options).await;
+        for path in &options.node_dirs {
             inventories.push(read_node(path)?);
         }
         let Recovered { tables, report } = recover(
@@ -98,40 +100,44 @@ impl Recovery {
             clock::unix_ms(),
         )
         .map_err(RoleError::Failed)?;
-        let id = new_id(wanted.id, &lost, &inventories)?;
-        let was = lost.managers.get(&old).cloned().unwrap_or_default();
-        let heard = heard_of(&report, cluster, &wanted.connector).await;
+        let id = new_id(options.id, &lost, &inventories)?;
+        let previous = lost.managers.get(&old).cloned().unwrap_or_default();
+        let known = managers_known_to_nodes(&report, cluster, &options.connector).await;
         Ok(Recovery {
-            running: lost.that_run(heard, &wanted.connector).await,
+            running: lost.find_running(known, &options.connector).await,
             node: ManagerNode {
-                internal_address: wanted.internal.clone().unwrap_or(was.internal_address),
-                public_address: wanted.public.clone().unwrap_or(was.public_address),
+                internal_address: options
+                    .internal
+                    .clone()
+                    .unwrap_or(previous.internal_address),
+                public_address: options.public.clone().unwrap_or(previous.public_address),
             },
-            folder,
+            dir,
             lost,
             tables,
             cluster,
             report,
             id,
-            silent,
+            unreachable,
         })
     }
 
-    /// Entries at the end of the folder's log that may never have counted. They are left out, unless a node has followed them.
+    /// Returns the number of entries at the end of the log that may never have been committed. They are dropped unless
+    /// a node has seen them.
     pub fn uncommitted(&self) -> u64 {
         self.lost.uncommitted
     }
 
-    /// Nodes that did not answer: a person has to say that their processes do not run.
+    /// Returns the nodes that did not respond. The operator has to confirm that their processes are stopped.
     pub fn missing(&self) -> BTreeSet<u64> {
         let nodes = self.report.nodes.iter();
-        let missing = nodes.filter(|node| node.answered == NodeResponse::No);
+        let missing = nodes.filter(|node| node.response == NodeResponse::No);
         missing.map(|node| node.node.0).collect()
     }
 
-    /// Gives the folder its new contents, and tells where the old ones are kept.
-    pub async fn carry_out(self) -> Result<PathBuf, RoleError> {
-        let path = self.folder.path().to_path_buf();
+    /// Replaces the directory's contents, and returns the path at which the old contents are kept.
+    pub async fn apply(self) -> Result<PathBuf, RoleError> {
+        let path = self.dir.path().to_path_buf();
         let written = self.write(&path).await;
         written.map_err(|error| {
             let path = path.display();
@@ -142,80 +148,84 @@ impl Recovery {
     }
 
     async fn write(&self, path: &Path) -> io::Result<PathBuf> {
-        let place = replacement::begin(path)?;
+        let staging = replacement::begin(path)?;
         let lost = &self.lost;
-        lost.write_new(&place, self.id, &self.node, &self.tables)
+        lost.write_new(&staging, self.id, &self.node, &self.tables)
             .await?;
-        self.folder.write_for(self.id, self.cluster, &place)?;
-        replacement::carry_out(path)
+        self.dir.write_for(self.id, self.cluster, &staging)?;
+        replacement::commit(path)
     }
 }
 
-/// A folder that is there already.
-fn open(path: &Path, role: Role) -> Result<DataFolder, RoleError> {
+/// Opens an existing data directory.
+fn open(path: &Path, role: Role) -> Result<DataDir, RoleError> {
     if !path.join("CLUSTER").exists() && !replacement::is_complete(path) {
-        return Err(unusable(path, &format!("it is no data folder of a {role}")));
+        return Err(unusable(
+            path,
+            &format!("it is not the data directory of a {role}"),
+        ));
     }
-    DataFolder::open(path, role)
+    DataDir::open(path, role)
 }
 
 fn unusable(path: &Path, why: &str) -> RoleError {
-    RoleError::FolderUnusable(format!("{}: {why}", path.display()))
+    RoleError::DirUnusable(format!("{}: {why}", path.display()))
 }
 
-/// Asks the nodes of the tables and of the list, then those that the tables of those name.
-async fn ask_all(
+/// Fetches the inventories of the nodes in the tables and in the options, and then of any further nodes that those
+/// nodes' tables list.
+async fn fetch_inventories(
     tables: &Tables,
     cluster: ClusterId,
-    wanted: &RecoveryOptions,
+    options: &RecoveryOptions,
 ) -> (Vec<Inventory>, Vec<(String, String)>) {
-    let channels = Channels::new(wanted.connector.clone());
-    let of_tables = tables
+    let channels = Channels::new(options.connector.clone());
+    let listed = tables
         .nodes()
         .filter(|node| node.state != NodeState::Removed);
-    let of_tables = of_tables.map(|node| node.internal.inside.clone());
-    let mut next: BTreeSet<String> = of_tables.chain(wanted.nodes.iter().cloned()).collect();
-    let mut asked = BTreeSet::new();
-    let mut found: BTreeMap<(Option<NodeId>, _), Inventory> = BTreeMap::new();
-    let mut silent = Vec::new();
+    let listed = listed.map(|node| node.internal.inside.clone());
+    let mut next: BTreeSet<String> = listed.chain(options.nodes.iter().cloned()).collect();
+    let mut queried = BTreeSet::new();
+    let mut inventories: BTreeMap<(Option<NodeId>, _), Inventory> = BTreeMap::new();
+    let mut unreachable = Vec::new();
     while !next.is_empty() {
         let channels = &channels;
-        let asking = next.iter().map(|address| async move {
+        let calls = next.iter().map(|address| async move {
             let channel = channels.get(address, ServerId::any_member(cluster));
             let answer = match channel {
-                Ok(channel) => inventory::ask(channel, cluster, NODE_LIMIT).await,
+                Ok(channel) => inventory::fetch(channel, cluster, INVENTORY_TIMEOUT).await,
                 Err(why) => Err(why),
             };
             (address.clone(), answer)
         });
-        let answers = futures::future::join_all(asking).await;
-        asked.append(&mut next);
+        let answers = futures::future::join_all(calls).await;
+        queried.append(&mut next);
         for (address, answer) in answers {
             match answer {
                 Ok(inventory) => {
                     let known = inventory.tables.iter().flat_map(|tables| &tables.nodes);
                     let known = known.filter(|node| node.state != NodeState::Removed);
                     next.extend(known.map(|node| node.internal.inside.clone()));
-                    found.insert((inventory.node, inventory.store), inventory);
+                    inventories.insert((inventory.node, inventory.store), inventory);
                 }
-                Err(why) => silent.push((address, why)),
+                Err(why) => unreachable.push((address, why)),
             }
         }
-        next.retain(|address| !asked.contains(address));
+        next.retain(|address| !queried.contains(address));
     }
-    (found.into_values().collect(), silent)
+    (inventories.into_values().collect(), unreachable)
 }
 
-/// The managers of which the nodes that run heard last, by id and internal address.
-async fn heard_of(
+/// Returns the managers that the running nodes last knew, by id and internal address.
+async fn managers_known_to_nodes(
     report: &RecoveryReport,
     cluster: ClusterId,
     connector: &Connector,
 ) -> BTreeSet<(u64, String)> {
     let channels = Channels::new(connector.clone());
     let running = report.nodes.iter();
-    let running = running.filter(|node| node.answered == NodeResponse::Runs);
-    let asking = running.map(|node| {
+    let running = running.filter(|node| node.response == NodeResponse::Running);
+    let calls = running.map(|node| {
         let channel = channels.get(&node.address, ServerId::node(cluster, node.node));
         async move {
             let request = ControlRequest {
@@ -224,25 +234,27 @@ async fn heard_of(
                 ..ControlRequest::default()
             };
             let mut client = ReplicaClient::new(channel.ok()?);
-            let answer = tokio::time::timeout(HEARD_LIMIT, client.managers(request)).await;
+            let answer = tokio::time::timeout(MANAGER_LIST_TIMEOUT, client.managers(request)).await;
             answer.ok()?.ok()?.into_inner().managers
         }
     });
-    let lists = futures::future::join_all(asking).await;
+    let lists = futures::future::join_all(calls).await;
     let managers = lists.into_iter().flatten().flat_map(|list| list.managers);
-    managers.map(|found| (found.id, found.address)).collect()
+    managers
+        .map(|manager| (manager.id, manager.address))
+        .collect()
 }
 
-/// What a node that is stopped would tell.
+/// Reads the inventory of a stopped node from its data directory.
 fn read_node(path: &Path) -> Result<Inventory, RoleError> {
-    let folder = open(path, Role::Node)?;
-    let identity = folder.identity();
+    let dir = open(path, Role::Node)?;
+    let identity = dir.identity();
     let store = identity.store.filter(|_| identity.to_set_aside.is_none());
     let store =
         store.ok_or_else(|| unusable(path, "its store was damaged: start the node once"))?;
     let database = Database::open(path, &Options::default());
     let database = database.map_err(|error| unusable(path, &error.to_string()))?;
-    let holder = Holder {
+    let source = InventorySource {
         cluster: identity.cluster,
         node: identity.id.map(NodeId),
         store,
@@ -250,23 +262,25 @@ fn read_node(path: &Path) -> Result<Inventory, RoleError> {
         registration: None,
         process: None,
         directory: None,
-        remembered: remembered(path),
+        saved_tables: load_tables(path),
     };
-    let read = holder.inventory();
+    let read = source.inventory();
     read.map_err(|error| unusable(path, &error.to_string()))
 }
 
-/// Ids are never used again.
+/// Chooses the new manager's id. Ids are never reused.
 fn new_id(
-    wanted: Option<u64>,
+    requested: Option<u64>,
     lost: &LostManager,
     inventories: &[Inventory],
 ) -> Result<u64, RoleError> {
-    let told = inventories.iter().filter_map(|found| found.tables.as_ref());
-    let told = told.flat_map(|tables| tables.managers.iter().copied());
-    let used: BTreeSet<u64> = lost.ever.iter().copied().chain(told).collect();
+    let reported = inventories
+        .iter()
+        .filter_map(|inventory| inventory.tables.as_ref());
+    let reported = reported.flat_map(|tables| tables.managers.iter().copied());
+    let used: BTreeSet<u64> = lost.ever.iter().copied().chain(reported).collect();
     let next = used.last().copied().unwrap_or(0) + 1;
-    match wanted {
+    match requested {
         None => Ok(next),
         Some(id) if id > 0 && !used.contains(&id) => Ok(id),
         Some(id) => Err(RoleError::Config(format!(

@@ -1,44 +1,46 @@
-//! Alarms: a list that clients keep. They have no effect, and no node raises one: a full disk is refused by itself.
+//! etcd's alarms, as a list that clients maintain. Alarms have no effect, and no node raises one: a node with a full
+//! disk refuses writes on its own.
 
 use crate::messages::etcdserverpb::alarm_request::AlarmAction;
 use crate::messages::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use crate::namespace::ALARMS;
-use crate::refusal::Stop;
-use crate::state::Working;
+use crate::refusal::Abort;
+use crate::state::Overlay;
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 
-/// Each kind for more members than anybody has.
+/// Enough for every alarm type on more members than any real cluster has.
 const ALARMS_MAX: usize = 256;
 
-/// The answer has those that were asked for, raised or cleared.
-pub fn alarm(state: &mut Working<'_>, asked: &AlarmRequest) -> Result<AlarmResponse, Stop> {
+/// Lists, raises or clears alarms. The response has the alarms concerned.
+pub fn alarm(state: &mut Overlay<'_>, request: &AlarmRequest) -> Result<AlarmResponse, Abort> {
     let key = Bytes::from_static(ALARMS);
-    let mut kept: AlarmResponse = state.own_message(&key)?.unwrap_or_default();
-    let named = AlarmMember {
-        member_id: asked.member_id,
-        alarm: asked.alarm,
+    let mut stored: AlarmResponse = state.read_message(&key)?.unwrap_or_default();
+    let requested = AlarmMember {
+        member_id: request.member_id,
+        alarm: request.alarm,
     };
-    let has_kind = asked.alarm() != AlarmType::None;
-    let alarms = match (asked.action(), kept.alarms.contains(&named)) {
+    let has_kind = request.alarm() != AlarmType::None;
+    let alarms = match (request.action(), stored.alarms.contains(&requested)) {
         (AlarmAction::Get, _) => {
-            kept.alarms
-                .retain(|each| !has_kind || each.alarm == asked.alarm);
-            kept.alarms
+            stored
+                .alarms
+                .retain(|each| !has_kind || each.alarm == request.alarm);
+            stored.alarms
         }
-        (AlarmAction::Activate, true) => vec![named],
+        (AlarmAction::Activate, true) => vec![requested],
         (AlarmAction::Activate, false) if has_kind => {
-            kept.alarms.push(named);
-            if kept.alarms.len() > ALARMS_MAX {
-                return Err(Failure::too_large("alarms", kept.alarms.len(), ALARMS_MAX).into());
+            stored.alarms.push(requested);
+            if stored.alarms.len() > ALARMS_MAX {
+                return Err(Failure::too_large("alarms", stored.alarms.len(), ALARMS_MAX).into());
             }
-            state.write_message(key, &kept);
-            vec![named]
+            state.write_message(key, &stored);
+            vec![requested]
         }
         (AlarmAction::Deactivate, true) => {
-            kept.alarms.retain(|each| *each != named);
-            state.write_message(key, &kept);
-            vec![named]
+            stored.alarms.retain(|each| *each != requested);
+            state.write_message(key, &stored);
+            vec![requested]
         }
         (_, false) => Vec::new(),
     };

@@ -1,8 +1,9 @@
-//! A key as etcd's clients see it, and the object that keeps it.
+//! The mapping between a key as etcd's clients see it and the object that stores it.
 //!
-//! The value is the object's plain value. What else etcd tells of a key is in the component `m`: create revision, version and lease, as
-//! varints. The mod revision is the object's log position. A key that was written once and has no lease needs no `m`: it was made where
-//! it was written last. So is what a native client puts.
+//! The value is the object's plain value. The component `m` holds the create revision, version and lease, as varints.
+//! The mod revision is the version of the object's log position. A key that was written once and has no lease needs no
+//! `m`, because its create revision equals its mod revision. An object that a native client puts is read in the same
+//! way.
 
 use crate::messages::mvccpb::KeyValue;
 use crate::namespace::to_user_key;
@@ -12,10 +13,10 @@ use understudy_protocol::codec::{Malformed, Put, Reader};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::request::Op;
 
-/// The component with what is told beside the value.
-pub const FACTS: &[u8] = b"m";
+/// The name of the component with a key's metadata.
+pub const METADATA: &[u8] = b"m";
 
-/// A key that is there.
+/// An existing key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub value: Bytes,
@@ -26,10 +27,10 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Of the plain value and the component `m`, if there is one, as a record left them. `None`: `m` is not this package's.
-    pub fn of_parts(value: Bytes, facts: Option<&Bytes>, modified: i64) -> Option<Entry> {
-        let (created, version, lease) = match facts {
-            Some(facts) => read(facts).ok()?,
+    /// Builds an entry from the plain value and the component `m`, if any. Returns `None` if `m` is malformed.
+    pub fn from_parts(value: Bytes, metadata: Option<&Bytes>, modified: i64) -> Option<Entry> {
+        let (created, version, lease) = match metadata {
+            Some(metadata) => read_metadata(metadata).ok()?,
             None => (0, 1, 0),
         };
         Some(Entry {
@@ -41,9 +42,11 @@ impl Entry {
         })
     }
 
+    /// Reads the entry from an object.
+    ///
     /// # Errors
-    /// A native client keeps a counter there, or something else that is no plain value.
-    pub fn of(key: &Bytes, object: &Object) -> Result<Entry, Failure> {
+    /// A native client stored a counter or something else that is not a plain value.
+    pub fn from_object(key: &Bytes, object: &Object) -> Result<Entry, Failure> {
         let modified = object.last.pair.version.0 as i64;
         let refused = |why: &str| {
             let key = String::from_utf8_lossy(key);
@@ -58,15 +61,15 @@ impl Entry {
             }
             None => return Err(refused("has no plain value, which etcd's clients need")),
         };
-        let facts = match object.component(FACTS).map(|facts| &facts.value) {
-            Some(Value::Data(facts)) => Some(facts),
+        let metadata = match object.component(METADATA).map(|metadata| &metadata.value) {
+            Some(Value::Data(metadata)) => Some(metadata),
             _ => None,
         };
-        let entry = Entry::of_parts(value, facts, modified);
+        let entry = Entry::from_parts(value, metadata, modified);
         entry.ok_or_else(|| refused("has a component m that no etcd client wrote"))
     }
 
-    /// The operations that leave it as the object under that key.
+    /// Appends the operations that store this entry under `key`.
     pub fn write(&self, key: &Bytes, ops: &mut Vec<Op>) {
         ops.push(Op::Put {
             key: key.clone(),
@@ -75,23 +78,23 @@ impl Entry {
         if self.version == 1 && self.lease == 0 {
             return;
         }
-        let mut facts = Vec::with_capacity(12);
-        // One that was just made stands where its record stands, wherever that comes to stand.
-        facts.put_varint(if self.version == 1 {
+        let mut metadata = Vec::with_capacity(12);
+        // A new key stores 0 and derives its create revision from its record, whose log position can still change.
+        metadata.put_varint(if self.version == 1 {
             0
         } else {
             self.created as u64
         });
-        facts.put_varint(self.version as u64);
-        facts.put_varint(self.lease as u64);
+        metadata.put_varint(self.version as u64);
+        metadata.put_varint(self.lease as u64);
         ops.push(Op::SetComponent {
             key: key.clone(),
-            name: Bytes::from_static(FACTS),
-            value: facts.into(),
+            name: Bytes::from_static(METADATA),
+            value: metadata.into(),
         });
     }
 
-    pub fn told(self, key: &Bytes) -> KeyValue {
+    pub fn into_key_value(self, key: &Bytes) -> KeyValue {
         KeyValue {
             key: to_user_key(key).unwrap_or_default(),
             create_revision: self.created,
@@ -103,32 +106,36 @@ impl Entry {
     }
 }
 
-/// What stands as decimal digits in an object.
-pub fn number(object: &Object) -> Option<i64> {
+/// Parses an object's plain value as a decimal number.
+pub fn parse_number(object: &Object) -> Option<i64> {
     match &object.component(b"")?.value {
         Value::Data(digits) => std::str::from_utf8(digits).ok()?.parse().ok(),
         Value::Counter(_) => None,
     }
 }
 
-/// The message that stands in an object of this package's own.
-pub fn message<M: prost::Message + Default>(key: &Bytes, object: &Object) -> Result<M, Failure> {
+/// Decodes the message in one of this package's internal objects.
+pub fn decode_message<M: prost::Message + Default>(
+    key: &Bytes,
+    object: &Object,
+) -> Result<M, Failure> {
     let decoded = match object.component(b"").map(|plain| &plain.value) {
         Some(Value::Data(bytes)) => M::decode(bytes.clone()).ok(),
         _ => None,
     };
     decoded.ok_or_else(|| {
         let key = key.escape_ascii();
-        let why =
-            format!("{key} holds what no etcd client wrote; delete it with `understudy delete`");
+        let why = format!(
+            "{key} holds a value that no etcd client wrote; delete it with `understudy delete`"
+        );
         Failure::no(Reason::NotAllowed, why)
     })
 }
 
-fn read(facts: &Bytes) -> Result<(i64, i64, i64), Malformed> {
-    let mut reader = Reader::new(facts.clone());
+fn read_metadata(metadata: &Bytes) -> Result<(i64, i64, i64), Malformed> {
+    let mut reader = Reader::new(metadata.clone());
     let mut next = || reader.varint().map(|number| number as i64);
-    let facts = (next()?, next()?, next()?);
+    let metadata = (next()?, next()?, next()?);
     reader.finish()?;
-    Ok(facts)
+    Ok(metadata)
 }

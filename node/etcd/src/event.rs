@@ -1,4 +1,4 @@
-//! What watchers are told of a change that a record made.
+//! Converts a record's change of an object into an event for watchers.
 
 use crate::entry::Entry;
 use crate::messages::mvccpb::event::EventType;
@@ -6,31 +6,32 @@ use crate::messages::mvccpb::{Event, KeyValue};
 use crate::namespace::to_user_key;
 use bytes::Bytes;
 
-/// An object before or after the record: its plain value, the component [`FACTS`](crate::FACTS), and the version that wrote it.
+/// An object before or after the record: its plain value, the component [`METADATA`](crate::METADATA), and the version
+/// that wrote it.
 #[derive(Clone, Debug)]
-pub struct Side {
+pub struct ObjectState {
     pub value: Bytes,
-    pub facts: Option<Bytes>,
+    pub metadata: Option<Bytes>,
     pub modified: i64,
 }
 
-impl Side {
-    fn told(&self, key: &Bytes) -> Option<KeyValue> {
-        let entry = Entry::of_parts(self.value.clone(), self.facts.as_ref(), self.modified);
-        entry.map(|entry| entry.told(key))
+impl ObjectState {
+    fn to_key_value(&self, key: &Bytes) -> Option<KeyValue> {
+        let entry = Entry::from_parts(self.value.clone(), self.metadata.as_ref(), self.modified);
+        entry.map(|entry| entry.into_key_value(key))
     }
 }
 
-/// `None`: it concerns no key of etcd's clients. `revision`: of the record.
+/// Returns the event, or `None` if the change concerns no key of etcd's clients. `revision` is the record's.
 pub fn event(
     key: &Bytes,
-    before: Option<&Side>,
-    after: Option<&Side>,
+    before: Option<&ObjectState>,
+    after: Option<&ObjectState>,
     revision: i64,
 ) -> Option<Event> {
     let user_key = to_user_key(key)?;
     let kv = match after {
-        Some(after) => after.told(key)?,
+        Some(after) => after.to_key_value(key)?,
         None => KeyValue {
             key: user_key,
             mod_revision: revision,
@@ -44,6 +45,6 @@ pub fn event(
     Some(Event {
         r#type: kind.into(),
         kv: Some(kv),
-        prev_kv: before.and_then(|before| before.told(key)),
+        prev_kv: before.and_then(|before| before.to_key_value(key)),
     })
 }

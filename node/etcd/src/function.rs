@@ -1,12 +1,16 @@
-//! The function that a primary calls for a request of an etcd client.
+//! The function that a primary calls for a request of an etcd client. It reads the shard's state, and returns the
+//! operations to log and the response.
+//!
+//! `Kind` is the kind of request, `Answered` the kind of response, and `Shown` holds the credentials that the caller
+//! presented.
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::command::Kind;
 use crate::messages::{Answer, Command, Shown};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use crate::transaction::{check as check_transaction, transaction};
-use crate::write::{check_lease, check_put, delete_range, may_put, put};
+use crate::write::{check_lease, check_put, check_put_state, delete_range, put};
 use crate::{alarm, auth, lease, range};
 use bytes::Bytes;
 use prost::Message;
@@ -15,12 +19,12 @@ use understudy_proto::limits::COMPUTED_ANSWER_BYTES_MAX;
 use understudy_protocol::computed::{BuiltIn, Computed, Functions, State};
 use understudy_protocol::request::Op;
 
-/// The function's name.
+/// The name of the function for etcd requests.
 pub const ETCD: &str = "etcd";
-/// The same for what is about leases: the primary's node looks at these, too.
+/// The name of the same function for lease requests, which the primary's node also observes.
 pub const ETCD_LEASE: &str = "etcd-lease";
 
-/// All functions of a node: etcd's beside those that are built in.
+/// All functions of a node: etcd's and the built-in ones.
 #[derive(Clone, Copy, Debug)]
 pub struct EtcdFunctions;
 
@@ -41,19 +45,19 @@ impl Functions for EtcdFunctions {
 fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     let malformed = |why: &str| Failure::field("call.input", why);
     let command = Command::decode(input.clone()).map_err(|error| malformed(&error.to_string()))?;
-    let asked = command.kind.ok_or_else(|| {
+    let request = command.kind.ok_or_else(|| {
         malformed(
-            "this node has an older version, which does not know what is asked; ask another one",
+            "this node has an older version, which does not know this request; try another node",
         )
     })?;
-    let shown = command.shown.unwrap_or_default();
-    let (kind, ops) = match work_out(Working::new(state), &shown, &asked) {
-        Ok(worked_out) => worked_out,
-        Err(Stop::Refused(refused)) => (Answered::Refusal(refused.into()), Vec::new()),
-        Err(Stop::Failed(failure)) => return Err(failure),
+    let credentials = command.shown.unwrap_or_default();
+    let (kind, ops) = match execute(Overlay::new(state), &credentials, &request) {
+        Ok(result) => result,
+        Err(Abort::Refused(refused)) => (Answered::Refusal(refused.into()), Vec::new()),
+        Err(Abort::Failed(failure)) => return Err(failure),
     };
     let answer = Answer { kind: Some(kind) };
-    // The same value may be in it many times: no buffer is made for more than may be answered.
+    // The response may repeat a value many times, so check its size before allocating a buffer.
     let size = answer.encoded_len();
     if size > COMPUTED_ANSWER_BYTES_MAX {
         return Err(Failure::too_large(
@@ -68,48 +72,48 @@ fn etcd(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     })
 }
 
-fn work_out(
-    mut state: Working<'_>,
-    shown: &Shown,
-    asked: &Kind,
-) -> Result<(Answered, Vec<Op>), Stop> {
-    check_form(asked)?;
-    let caller = auth::check(&mut state, shown, asked)?;
-    let answered = run(&mut state, asked, shown.now_s)?;
+fn execute(
+    mut state: Overlay<'_>,
+    credentials: &Shown,
+    request: &Kind,
+) -> Result<(Answered, Vec<Op>), Abort> {
+    validate(request)?;
+    let caller = auth::check(&mut state, credentials, request)?;
+    let response = run(&mut state, request, credentials.now_s)?;
     let mut ops = state.into_ops();
     ops.extend(caller.renewal);
-    Ok((answered, ops))
+    Ok((response, ops))
 }
 
-/// What is refused whatever the state is, and whoever asks.
-fn check_form(asked: &Kind) -> Result<(), Stop> {
-    match asked {
-        Kind::Range(asked) if asked.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
-        Kind::DeleteRange(asked) if asked.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
-        Kind::Put(asked) => check_put(asked),
-        Kind::Txn(asked) => check_transaction(asked),
+/// Rejects requests that are invalid regardless of the state and the caller.
+fn validate(request: &Kind) -> Result<(), Abort> {
+    match request {
+        Kind::Range(request) if request.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
+        Kind::DeleteRange(request) if request.key.is_empty() => Err(refusal::EMPTY_KEY.into()),
+        Kind::Put(request) => check_put(request),
+        Kind::Txn(request) => check_transaction(request),
         _ => Ok(()),
     }
 }
 
-fn run(state: &mut Working<'_>, asked: &Kind, now_s: u64) -> Result<Answered, Stop> {
-    Ok(match asked {
-        Kind::Range(asked) => Answered::Range(range::range(state, asked)?),
-        Kind::Put(asked) => {
-            // Outside a transaction etcd looks at the lease first.
-            check_lease(state, asked)?;
-            may_put(state, asked)?;
-            Answered::Put(put(state, asked)?)
+fn run(state: &mut Overlay<'_>, request: &Kind, now_s: u64) -> Result<Answered, Abort> {
+    Ok(match request {
+        Kind::Range(request) => Answered::Range(range::range(state, request)?),
+        Kind::Put(request) => {
+            // Outside a transaction, etcd checks the lease first.
+            check_lease(state, request)?;
+            check_put_state(state, request)?;
+            Answered::Put(put(state, request)?)
         }
-        Kind::DeleteRange(asked) => Answered::DeleteRange(delete_range(state, asked)?),
-        Kind::Txn(asked) => Answered::Txn(transaction(state, asked)?),
-        Kind::Auth(asked) => Answered::Auth(auth::run(state, asked, now_s)?),
-        Kind::Compact(asked) => Answered::Compact(lease::compact(state, asked)?),
-        Kind::Alarm(asked) => Answered::Alarm(alarm::alarm(state, asked)?),
-        Kind::Grant(asked) => Answered::Grant(lease::grant(state, asked)?),
-        Kind::Revoke(asked) => lease::revoke(state, asked.id)?,
+        Kind::DeleteRange(request) => Answered::DeleteRange(delete_range(state, request)?),
+        Kind::Txn(request) => Answered::Txn(transaction(state, request)?),
+        Kind::Auth(request) => Answered::Auth(auth::run(state, request, now_s)?),
+        Kind::Compact(request) => Answered::Compact(lease::compact(state, request)?),
+        Kind::Alarm(request) => Answered::Alarm(alarm::alarm(state, request)?),
+        Kind::Grant(request) => Answered::Grant(lease::grant(state, request)?),
+        Kind::Revoke(request) => lease::revoke(state, request.id)?,
         Kind::Expire(expiry) => lease::expire(state, expiry)?,
-        Kind::KeepAlive(asked) => Answered::KeepAlive(lease::keep_alive(state, asked.id)?),
-        Kind::TimeToLive(asked) => Answered::TimeToLive(lease::time_to_live(state, asked)?),
+        Kind::KeepAlive(request) => Answered::KeepAlive(lease::keep_alive(state, request.id)?),
+        Kind::TimeToLive(request) => Answered::TimeToLive(lease::time_to_live(state, request)?),
     })
 }

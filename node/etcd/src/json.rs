@@ -1,5 +1,5 @@
-//! Messages as JSON, as etcd's own gateway has them: numbers of 64 bits are strings, bytes are base64, and what is zero or empty is left
-//! out. Names are those of the `.proto` files; what nobody knows is ignored.
+//! Converts messages to and from JSON as etcd's gateway does: 64-bit numbers are strings, bytes are base64, and zero or
+//! empty fields are omitted. Field names are those of the `.proto` files, and unknown fields are ignored.
 
 use prost::{Message, Name};
 use prost_reflect::{
@@ -15,13 +15,13 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 fn descriptor<M: Name>() -> MessageDescriptor {
     let name = M::full_name();
     POOL.get_message_by_name(&name)
-        .expect("it is of these files")
+        .expect("the message is in the compiled descriptors")
 }
 
 /// Reads a message.
 ///
 /// # Errors
-/// It is no JSON, or a field has a value of another kind.
+/// The text is not JSON, or a field has a value of the wrong type.
 pub fn from_json<M: Message + Name + Default>(text: &[u8]) -> Result<M, String> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     let options = DeserializeOptions::new().deny_unknown_fields(false);
@@ -36,13 +36,13 @@ pub fn to_json<M: Message + Name>(message: &M) -> Vec<u8> {
     let mut dynamic = DynamicMessage::new(descriptor::<M>());
     dynamic
         .transcode_from(message)
-        .expect("both are of the same files");
+        .expect("both come from the same descriptors");
     let options = SerializeOptions::new().use_proto_field_name(true);
     let mut text = Vec::new();
     let mut writer = serde_json::Serializer::new(&mut text);
     dynamic
         .serialize_with_options(&mut writer, &options)
-        .expect("a vector takes everything");
+        .expect("writing to a vector cannot fail");
     text
 }
 
@@ -84,15 +84,18 @@ mod tests {
     #[test]
     fn requests_are_read_as_programs_write_them() {
         let read = |text: &str| from_json::<RangeRequest>(text.as_bytes());
-        let asked = read(
+        let request = read(
             r#"{"key":"YQ","rangeEnd":"Yg==","limit":"2","revision":7,"sort_order":"DESCEND","new":1}"#,
         );
-        let asked = asked.unwrap();
+        let request = request.unwrap();
         assert_eq!(
-            (&asked.key[..], &asked.range_end[..]),
+            (&request.key[..], &request.range_end[..]),
             (&b"a"[..], &b"b"[..])
         );
-        assert_eq!((asked.limit, asked.revision, asked.sort_order), (2, 7, 2));
+        assert_eq!(
+            (request.limit, request.revision, request.sort_order),
+            (2, 7, 2)
+        );
         assert!(read(r#"{"key":{}}"#).is_err() && read("{").is_err() && read("{} {}").is_err());
     }
 }

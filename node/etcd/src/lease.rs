@@ -1,5 +1,5 @@
-//! Leases as far as the objects know them: which there are, for how long, and what keys they have. When one ends the primary's node
-//! knows, and asks for it.
+//! The stored state of etcd leases: which exist, their time to live, and their keys. The primary's node tracks when a
+//! lease expires, and then sends an `Expiry` command.
 
 use crate::messages::answer::Kind as Answered;
 use crate::messages::etcdserverpb::{
@@ -8,29 +8,30 @@ use crate::messages::etcdserverpb::{
 };
 use crate::messages::{Expiry, LeaseEnding};
 use crate::namespace::{COMPACTED, attached_keys, lease_key, to_user_key};
-use crate::range::compacted;
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::range::compacted_revision;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use crate::write::{delete, header};
 use bytes::Bytes;
 use understudy_proto::failure::Reason;
 use understudy_protocol::request::Op;
 
-/// In seconds: etcd's with its default election timeout.
+/// The bounds of a time to live, in seconds, as in etcd with its default election timeout.
 pub const TTL_MIN: i64 = 2;
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// Keys that end with a lease at one moment, and the bytes of these keys. The others follow in the next record.
-const KEYS_AT_ONCE: usize = 1_000;
-const KEY_BYTES_AT_ONCE: usize = 1024 * 1024;
-/// Of their objects, but for the last one: a request may look at four times as much.
-const BYTES_AT_ONCE: usize = 2 * 1024 * 1024;
+/// The number and total size of the keys that one record deletes when a lease ends. Further keys follow in the next
+/// record.
+const STEP_KEYS_MAX: usize = 1_000;
+const STEP_KEY_BYTES: usize = 1024 * 1024;
+/// The size of the objects that one such step reads, not counting the last one. A request may read four times as much.
+const STEP_READ_BYTES: usize = 2 * 1024 * 1024;
 
-/// The time that a lease gets that asks for so much.
+/// Returns the time to live that is granted for a requested one.
 ///
 /// # Errors
-/// It is too long.
-pub fn ttl_within_bounds(ttl: i64) -> Result<i64, Stop> {
+/// The requested time is too long.
+pub fn ttl_within_bounds(ttl: i64) -> Result<i64, Abort> {
     match ttl > TTL_MAX {
         true => Err(refusal::LEASE_TTL_TOO_LARGE.into()),
         false => Ok(ttl.max(TTL_MIN)),
@@ -38,85 +39,88 @@ pub fn ttl_within_bounds(ttl: i64) -> Result<i64, Stop> {
 }
 
 pub fn grant(
-    state: &mut Working<'_>,
-    asked: &LeaseGrantRequest,
-) -> Result<LeaseGrantResponse, Stop> {
-    let granted = ttl_within_bounds(asked.ttl)?;
-    if state.own(&lease_key(asked.id))?.is_some() {
+    state: &mut Overlay<'_>,
+    request: &LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, Abort> {
+    let granted = ttl_within_bounds(request.ttl)?;
+    if state.read_internal(&lease_key(request.id))?.is_some() {
         return Err(refusal::LEASE_EXISTS.into());
     }
-    state.write_own(Op::Put {
-        key: lease_key(asked.id),
+    state.write_internal(Op::Put {
+        key: lease_key(request.id),
         value: granted.to_string().into(),
     });
     Ok(LeaseGrantResponse {
         header: header(state.revision()),
-        id: asked.id,
+        id: request.id,
         ttl: granted,
         error: String::new(),
     })
 }
 
-/// Ends a lease, and deletes its keys. One with much in them ends in several steps, and is gone for everybody with the first.
-pub fn revoke(state: &mut Working<'_>, id: i64) -> Result<Answered, Stop> {
+/// Revokes a lease and deletes its keys. A large lease takes several steps, each of which but the last responds with
+/// `Ending`. The first step sets the time to live to 0, so that clients see the lease as gone.
+pub fn revoke(state: &mut Overlay<'_>, id: i64) -> Result<Answered, Abort> {
     let lease = lease_key(id);
-    if state.own(&lease)?.is_none() {
+    if state.read_internal(&lease)?.is_none() {
         return Err(refusal::LEASE_NOT_FOUND.into());
     }
     let has_ended = delete_keys(state, id)?;
     if !has_ended {
         let value = Bytes::from_static(b"0");
-        state.write_own(Op::Put { key: lease, value });
+        state.write_internal(Op::Put { key: lease, value });
         return Ok(Answered::Ending(LeaseEnding {}));
     }
-    state.write_own(Op::Delete { key: lease });
+    state.write_internal(Op::Delete { key: lease });
     Ok(Answered::Revoke(LeaseRevokeResponse {
-        header: header(state.seen_revision()),
+        header: header(state.visible_revision()),
     }))
 }
 
-/// True: there are no more.
-fn delete_keys(state: &mut Working<'_>, id: i64) -> Result<bool, Stop> {
-    let (from, to, head) = attached_keys(id);
-    let (attached, are_all) = state.own_first(&from, &to, KEYS_AT_ONCE, KEY_BYTES_AT_ONCE)?;
-    let mut looked_at = 0;
+/// Deletes one batch of the lease's keys. Returns true if none are left.
+fn delete_keys(state: &mut Overlay<'_>, id: i64) -> Result<bool, Abort> {
+    let (from, to, prefix_len) = attached_keys(id);
+    let (attached, is_complete) = state.first_keys(&from, &to, STEP_KEYS_MAX, STEP_KEY_BYTES)?;
+    let mut bytes_read = 0;
     for attached in attached {
-        if looked_at > BYTES_AT_ONCE {
+        if bytes_read > STEP_READ_BYTES {
             return Ok(false);
         }
-        let key = attached.slice(head..);
+        let key = attached.slice(prefix_len..);
         let (entry, size) = match state.entry_of_lease(&key, id) {
-            // A native client made this object large. The next step begins with it, and so has room for it.
-            Err(Stop::Failed(failure))
+            // A native client (one that uses Understudy's own API) made this object too large for the rest of this
+            // step's read limit. The next step begins with this object, and so has the full limit.
+            Err(Abort::Failed(failure))
                 if failure.reason == Reason::TooLarge && state.has_written() =>
             {
                 return Ok(false);
             }
-            found => found?,
+            result => result?,
         };
-        looked_at += size;
+        bytes_read += size;
         match entry {
             Some(entry) => delete(state, &key, &entry),
-            None => state.write_own(Op::Delete { key: attached }),
+            None => state.write_internal(Op::Delete { key: attached }),
         }
     }
-    Ok(are_all)
+    Ok(is_complete)
 }
 
-/// Ends a lease that was not renewed in time. Only the primary that counted may say that: the next one gives everybody his whole time.
-pub fn expire(state: &mut Working<'_>, expiry: &Expiry) -> Result<Answered, Stop> {
+/// Revokes a lease that was not renewed in time. Only the primary that timed the lease may do so, because a new primary
+/// restarts all leases with their full time.
+pub fn expire(state: &mut Overlay<'_>, expiry: &Expiry) -> Result<Answered, Abort> {
     match state.epoch() == expiry.epoch {
         true => revoke(state, expiry.lease),
         false => Err(refusal::LEASE_NOT_FOUND.into()),
     }
 }
 
-/// The keys of the shard that it has.
-fn keys_of(state: &mut Working<'_>, id: i64) -> Result<Vec<Bytes>, Stop> {
-    let (from, to, head) = attached_keys(id);
+/// Returns the shard keys that are attached to the lease.
+fn keys_of(state: &mut Overlay<'_>, id: i64) -> Result<Vec<Bytes>, Abort> {
+    let (from, to, prefix_len) = attached_keys(id);
     let mut keys = Vec::new();
-    for (attached, _) in state.own_range(&from, &to)? {
-        let key = attached.slice(head..);
+    for (attached, _) in state.internal_range(&from, &to)? {
+        let key = attached.slice(prefix_len..);
         if state.entry_of_lease(&key, id)?.0.is_some() {
             keys.push(key);
         }
@@ -124,7 +128,7 @@ fn keys_of(state: &mut Working<'_>, id: i64) -> Result<Vec<Bytes>, Stop> {
     Ok(keys)
 }
 
-pub fn keep_alive(state: &mut Working<'_>, id: i64) -> Result<LeaseKeepAliveResponse, Stop> {
+pub fn keep_alive(state: &mut Overlay<'_>, id: i64) -> Result<LeaseKeepAliveResponse, Abort> {
     Ok(LeaseKeepAliveResponse {
         header: header(state.revision()),
         id,
@@ -133,17 +137,17 @@ pub fn keep_alive(state: &mut Working<'_>, id: i64) -> Result<LeaseKeepAliveResp
 }
 
 pub fn time_to_live(
-    state: &mut Working<'_>,
-    asked: &LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse, Stop> {
-    let granted = state.ttl(asked.id)?;
-    let keys = match granted.is_some() && asked.keys {
-        true => keys_of(state, asked.id)?,
+    state: &mut Overlay<'_>,
+    request: &LeaseTimeToLiveRequest,
+) -> Result<LeaseTimeToLiveResponse, Abort> {
+    let granted = state.ttl(request.id)?;
+    let keys = match granted.is_some() && request.keys {
+        true => keys_of(state, request.id)?,
         false => Vec::new(),
     };
     Ok(LeaseTimeToLiveResponse {
         header: header(state.revision()),
-        id: asked.id,
+        id: request.id,
         ttl: granted.unwrap_or(-1),
         granted_ttl: granted.unwrap_or(0),
         keys: keys.iter().filter_map(to_user_key).collect(),
@@ -151,18 +155,18 @@ pub fn time_to_live(
 }
 
 pub fn compact(
-    state: &mut Working<'_>,
-    asked: &CompactionRequest,
-) -> Result<CompactionResponse, Stop> {
-    if asked.revision <= compacted(state)? {
+    state: &mut Overlay<'_>,
+    request: &CompactionRequest,
+) -> Result<CompactionResponse, Abort> {
+    if request.revision <= compacted_revision(state)? {
         return Err(refusal::COMPACTED.into());
     }
-    if asked.revision > state.revision() {
+    if request.revision > state.revision() {
         return Err(refusal::FUTURE_REVISION.into());
     }
-    state.write_own(Op::Put {
+    state.write_internal(Op::Put {
         key: Bytes::from_static(COMPACTED),
-        value: asked.revision.to_string().into(),
+        value: request.revision.to_string().into(),
     });
     Ok(CompactionResponse {
         header: header(state.revision()),

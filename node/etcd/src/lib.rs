@@ -1,14 +1,16 @@
-//! What etcd v3 clients ask and get, as a pure function over the objects of one shard.
+//! The etcd v3 API, as a pure function over the objects of one shard.
 //!
-//! A node hands what a client asks to the shard's primary as a [`Command`](messages::Command); the primary calls
-//! [`EtcdFunctions`] with the newest state, and gets operations and an answer. This package knows neither nodes nor clocks.
+//! A node sends a client's request to the shard's primary as a [`Command`](messages::Command). The primary calls
+//! [`EtcdFunctions`] with the newest state, and gets operations and a response. This package knows neither nodes nor
+//! clocks. A *native client* is one that uses Understudy's own API on the same objects.
 //!
-//! - `namespace` says under which keys what stands, `entry` what an object is for etcd's clients.
-//! - `event` is what watchers are told of a change.
-//! - `range` finds and sorts, `write` puts and deletes, `transaction` compares and puts these together (`overlap` refuses what would
-//!   write a key twice), `lease` has leases and the compacted revision, `alarm` the alarms.
-//! - `auth` has users and roles, and decides who may ask what.
-//! - `refusal` has etcd's errors, to the letter.
+//! - `namespace` defines the key layout, and `entry` maps an object to an etcd key-value.
+//! - `event` builds the events for watchers.
+//! - `range` finds and sorts keys, `write` puts and deletes them, and `transaction` combines these with comparisons.
+//!   `overlap` rejects transactions that write a key twice.
+//! - `lease` has leases and the compacted revision, and `alarm` has alarms.
+//! - `auth` has users, roles and permission checks.
+//! - `refusal` has etcd's exact errors.
 
 mod alarm;
 mod auth;
@@ -29,8 +31,8 @@ mod write;
 mod tests;
 
 pub use auth::is_on as has_users;
-pub use entry::{Entry, FACTS};
-pub use event::{Side, event};
+pub use entry::{Entry, METADATA};
+pub use event::{ObjectState, event};
 pub use function::{ETCD, ETCD_LEASE, EtcdFunctions};
 pub use lease::{TTL_MAX, TTL_MIN, ttl_within_bounds};
 pub use namespace::{
@@ -39,7 +41,7 @@ pub use namespace::{
 pub use range::select;
 pub use transaction::check as check_transaction;
 
-/// Messages, and both ends of the services.
+/// The generated messages, clients and servers.
 #[allow(clippy::all, missing_debug_implementations)]
 pub mod messages {
     pub mod mvccpb {

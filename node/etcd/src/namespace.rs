@@ -1,4 +1,4 @@
-//! Under which keys of the shard what stands.
+//! The layout of etcd's data in the keys of the shard.
 //!
 //! | key | has |
 //! |---|---|
@@ -7,48 +7,49 @@
 //! | `fe k ID KEY` | nothing: the lease has this key |
 //! | `fe c` | the compacted revision, as decimal digits |
 //! | `fe n` | the alarms, as an `AlarmResponse` |
-//! | `fe a` | whether callers have to be users, as an `AuthState` |
+//! | `fe a` | whether authentication is on, as an `AuthState` |
 //! | `fe u NAME`, `fe r NAME`, `fe t HASH` | a `User`, a `Role`, a `Token` |
 //!
-//! So a native client finds what etcd's clients write under the same keys, and these do not see what stands below `fe`.
+//! So a native client finds the values of etcd's clients under the same keys, and etcd's clients do not see the
+//! internal keys under `fe`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Keys from this byte on are escaped.
+/// Client keys that begin with this byte or a higher one are escaped.
 const ESCAPE: u8 = 0xfd;
-const OWN: u8 = 0xfe;
+const INTERNAL: u8 = 0xfe;
 
-/// Where the compacted revision stands.
-pub const COMPACTED: &[u8] = &[OWN, b'c'];
-/// Where it stands whether callers have to be users.
-pub const AUTH: &[u8] = &[OWN, b'a'];
-/// Where the alarms stand.
-pub const ALARMS: &[u8] = &[OWN, b'n'];
-/// Before the ids of all leases.
-const LEASES: &[u8] = &[OWN, b'l'];
-/// After these.
-const LEASES_END: &[u8] = &[OWN, b'm'];
+/// The key of the compacted revision.
+pub const COMPACTED: &[u8] = &[INTERNAL, b'c'];
+/// The key of the authentication state.
+pub const AUTH: &[u8] = &[INTERNAL, b'a'];
+/// The key of the alarms.
+pub const ALARMS: &[u8] = &[INTERNAL, b'n'];
+/// The key prefix of all leases.
+const LEASES: &[u8] = &[INTERNAL, b'l'];
+/// The first key after all leases.
+const LEASES_END: &[u8] = &[INTERNAL, b'm'];
 
 /// The keys that a request names: one, or a range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Keys {
     One(Bytes),
-    /// From the first one on and before the second.
+    /// From the first key up to, but not including, the second.
     Range(Bytes, Bytes),
 }
 
 impl Keys {
-    /// As etcd's requests say it, with a key that is not empty.
+    /// Interprets `key` and `range_end` as etcd's requests do. `key` must not be empty.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Keys {
         match &range_end[..] {
             [] => Keys::One(to_shard_key(key)),
-            [0] if key[..] == [0] => Keys::Range(Bytes::new(), Bytes::from_static(&[OWN])),
-            [0] => Keys::Range(to_shard_key(key), Bytes::from_static(&[OWN])),
+            [0] if key[..] == [0] => Keys::Range(Bytes::new(), Bytes::from_static(&[INTERNAL])),
+            [0] => Keys::Range(to_shard_key(key), Bytes::from_static(&[INTERNAL])),
             _ => Keys::Range(to_shard_key(key), to_shard_key(range_end)),
         }
     }
 
-    /// The first key, and the one after the last.
+    /// Returns the first key and the exclusive end.
     pub fn bounds(&self) -> (Bytes, Bytes) {
         match self {
             Keys::One(key) => (key.clone(), [&key[..], &[0]].concat().into()),
@@ -56,7 +57,7 @@ impl Keys {
         }
     }
 
-    pub fn has(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Keys::One(one) => one[..] == *key,
             Keys::Range(from, to) => from[..] <= *key && *key < to[..],
@@ -64,27 +65,27 @@ impl Keys {
     }
 }
 
-/// What stands under a name.
+/// The kinds of internal objects that are stored by name.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
-pub enum Named {
+pub enum NamedKind {
     User = b'u',
     Role = b'r',
     Token = b't',
 }
 
-impl Named {
+impl NamedKind {
     pub fn key(self, name: impl AsRef<[u8]>) -> Bytes {
-        [&[OWN, self as u8], name.as_ref()].concat().into()
+        [&[INTERNAL, self as u8], name.as_ref()].concat().into()
     }
 
-    /// Before all of them, and after.
-    pub fn all(self) -> ([u8; 2], [u8; 2]) {
-        ([OWN, self as u8], [OWN, self as u8 + 1])
+    /// Returns the key range of all objects of this kind.
+    pub fn key_range(self) -> ([u8; 2], [u8; 2]) {
+        ([INTERNAL, self as u8], [INTERNAL, self as u8 + 1])
     }
 }
 
-/// The key under which the shard has a client's key.
+/// Returns the shard key that stores a client's key.
 pub fn to_shard_key(key: &Bytes) -> Bytes {
     match key.first() {
         Some(first) if *first >= ESCAPE => [&[ESCAPE], &key[..]].concat().into(),
@@ -92,7 +93,7 @@ pub fn to_shard_key(key: &Bytes) -> Bytes {
     }
 }
 
-/// The client's key that stands under one of the shard. `None`: no client has it.
+/// Returns the client's key for a shard key, or `None` for an internal key.
 pub fn to_user_key(key: &Bytes) -> Option<Bytes> {
     match key.first() {
         Some(&ESCAPE) => Some(key.slice(1..)),
@@ -101,31 +102,31 @@ pub fn to_user_key(key: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// Where a lease stands.
+/// Returns the key of a lease.
 pub fn lease_key(id: i64) -> Bytes {
     with_id(LEASES, id, b"")
 }
 
-/// Where all leases stand.
+/// Returns the key range of all leases.
 pub fn all_leases() -> Keys {
     Keys::Range(Bytes::from_static(LEASES), Bytes::from_static(LEASES_END))
 }
 
-/// The lease that stands there.
+/// Returns the lease id in a lease's key.
 pub fn lease_of(key: &[u8]) -> Option<i64> {
     let id = key.strip_prefix(LEASES)?.try_into().ok()?;
     Some(i64::from_be_bytes(id))
 }
 
-/// Where it stands that a lease has a key of the shard.
+/// Returns the key that records that a shard key is attached to a lease.
 pub fn attached_key(lease: i64, key: &[u8]) -> Bytes {
-    with_id(&[OWN, b'k'], lease, key)
+    with_id(&[INTERNAL, b'k'], lease, key)
 }
 
-/// All of these of one lease, and the length of what stands before each key.
+/// Returns the range of a lease's attachment keys, and the length of the prefix before each attached key.
 pub fn attached_keys(lease: i64) -> (Bytes, Bytes, usize) {
     let from = attached_key(lease, b"");
-    // Keys are shorter than this, and none begins so.
+    // No shard key of a client begins with these bytes, so this is above all of them.
     let to = attached_key(lease, &[0xff; 2]);
     let length = from.len();
     (from, to, length)

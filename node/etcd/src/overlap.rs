@@ -1,13 +1,13 @@
-//! No transaction writes a key twice: etcd refuses that before it looks at any state.
+//! Rejects a transaction that writes a key twice. Like etcd, this check ignores the state.
 
 use crate::messages::etcdserverpb::RequestOp;
 use crate::messages::etcdserverpb::request_op::Request;
 use crate::namespace::{Keys, to_shard_key};
-use crate::refusal::{self, Stop};
+use crate::refusal::{self, Abort};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// What a list of operations may write, in whichever branch of the transactions in it.
+/// The keys that a list of operations may write, in any branch of its nested transactions.
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
@@ -16,19 +16,19 @@ struct Writes {
 
 impl Writes {
     fn deletes(&self, key: &Bytes) -> bool {
-        self.deletes.iter().any(|keys| keys.has(key))
+        self.deletes.iter().any(|keys| keys.contains(key))
     }
 }
 
-pub fn check(ops: &[RequestOp]) -> Result<(), Stop> {
+pub fn check(ops: &[RequestOp]) -> Result<(), Abort> {
     writes(ops).map(drop)
 }
 
-fn writes(ops: &[RequestOp]) -> Result<Writes, Stop> {
+fn writes(ops: &[RequestOp]) -> Result<Writes, Abort> {
     let requests = || ops.iter().filter_map(|op| op.request.as_ref());
     let mut all = Writes::default();
     for request in requests() {
-        // One without an end etcd does not look at.
+        // etcd does not check ranges without an upper bound.
         if let Request::RequestDeleteRange(delete) = request
             && delete.range_end[..] != [0]
         {
@@ -38,7 +38,7 @@ fn writes(ops: &[RequestOp]) -> Result<Writes, Stop> {
     for request in requests() {
         if let Request::RequestTxn(txn) = request {
             let (then, otherwise) = (writes(&txn.success)?, writes(&txn.failure)?);
-            // One branch runs: both may write the same key.
+            // Only one branch runs, so both may write the same key.
             let puts: BTreeSet<Bytes> = then.puts.union(&otherwise.puts).cloned().collect();
             for key in puts {
                 put(&mut all, key)?;
@@ -48,14 +48,14 @@ fn writes(ops: &[RequestOp]) -> Result<Writes, Stop> {
         }
     }
     for request in requests() {
-        if let Request::RequestPut(asked) = request {
-            put(&mut all, to_shard_key(&asked.key))?;
+        if let Request::RequestPut(put_request) = request {
+            put(&mut all, to_shard_key(&put_request.key))?;
         }
     }
     Ok(all)
 }
 
-fn put(all: &mut Writes, key: Bytes) -> Result<(), Stop> {
+fn put(all: &mut Writes, key: Bytes) -> Result<(), Abort> {
     match all.deletes(&key) || !all.puts.insert(key) {
         true => Err(refusal::DUPLICATE_KEY.into()),
         false => Ok(()),

@@ -1,106 +1,108 @@
-//! Finding keys: which, in which order, and how many.
+//! Range requests: selects, sorts and limits keys.
 
-use crate::entry::{Entry, number};
+use crate::entry::{Entry, parse_number};
 use crate::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::messages::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::namespace::{COMPACTED, Keys};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// The revision up to which somebody gave up what was there before.
-pub fn compacted(state: &mut Working<'_>) -> Result<i64, Stop> {
-    let found = state.own(&Bytes::from_static(COMPACTED))?;
-    Ok(found.as_ref().and_then(number).unwrap_or(0))
+/// Returns the revision up to which a client has compacted the history.
+pub fn compacted_revision(state: &mut Overlay<'_>) -> Result<i64, Abort> {
+    let found = state.read_internal(&Bytes::from_static(COMPACTED))?;
+    Ok(found.as_ref().and_then(parse_number).unwrap_or(0))
 }
 
-/// Whether the state at that revision can still be told. 0 is the newest.
+/// Checks that a revision is neither in the future nor compacted. 0 means the newest.
 ///
-/// Here only the newest state is known: what changed since must be taken back by whoever has the log.
-pub fn check_revision(state: &mut Working<'_>, asked: i64) -> Result<(), Stop> {
-    if asked <= 0 {
+/// This package knows only the newest state. For an older one, the caller that has the log must undo the later changes.
+pub fn check_revision(state: &mut Overlay<'_>, revision: i64) -> Result<(), Abort> {
+    if revision <= 0 {
         return Ok(());
     }
-    let newest = state.seen_revision();
-    if asked > newest {
+    let newest = state.visible_revision();
+    if revision > newest {
         return Err(refusal::FUTURE_REVISION.into());
     }
-    if asked < newest && asked < compacted(state)? {
+    if revision < newest && revision < compacted_revision(state)? {
         return Err(refusal::COMPACTED.into());
     }
     Ok(())
 }
 
-pub fn range(state: &mut Working<'_>, asked: &RangeRequest) -> Result<RangeResponse, Stop> {
-    check_revision(state, asked.revision)?;
-    let found = state.entries(&Keys::new(&asked.key, &asked.range_end))?;
+pub fn range(state: &mut Overlay<'_>, request: &RangeRequest) -> Result<RangeResponse, Abort> {
+    check_revision(state, request.revision)?;
+    let entries = state.entries(&Keys::new(&request.key, &request.range_end))?;
     let header = ResponseHeader {
-        revision: state.seen_revision(),
+        revision: state.visible_revision(),
         ..ResponseHeader::default()
     };
-    if asked.revision > 0
-        && found
+    if request.revision > 0
+        && entries
             .iter()
-            .any(|(_, entry)| entry.modified > asked.revision)
+            .any(|(_, entry)| entry.modified > request.revision)
     {
         return Err(refusal::COMPACTED.into());
     }
     Ok(RangeResponse {
         header: Some(header),
-        ..select(found, asked)
+        ..select(entries, request)
     })
 }
 
-/// Of what is in the range, in the order of the keys, what is told.
-pub fn select(mut found: Vec<(Bytes, Entry)>, asked: &RangeRequest) -> RangeResponse {
-    let count = found.len() as i64;
-    if asked.count_only {
+/// Builds the response from the keys in the range, which are in key order.
+pub fn select(mut entries: Vec<(Bytes, Entry)>, request: &RangeRequest) -> RangeResponse {
+    let count = entries.len() as i64;
+    if request.count_only {
         return RangeResponse {
             count,
             ..RangeResponse::default()
         };
     }
-    let limit = usize::try_from(asked.limit).ok().filter(|limit| *limit > 0);
-    let has_bounds = asked.min_mod_revision != 0
-        || asked.max_mod_revision != 0
-        || asked.min_create_revision != 0
-        || asked.max_create_revision != 0;
-    let mut order = asked.sort_order();
+    let limit = usize::try_from(request.limit)
+        .ok()
+        .filter(|limit| *limit > 0);
+    let has_bounds = request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0;
+    let mut order = request.sort_order();
     if let (Some(limit), SortOrder::None, false) = (limit, order, has_bounds) {
-        // With a target and no order etcd sorts what the limit left, and one more.
-        found.truncate(limit + 1);
+        // With a sort target but no order, etcd sorts only the first `limit + 1` keys.
+        entries.truncate(limit + 1);
     }
     let at_least = |bound: i64, value: i64| bound == 0 || value >= bound;
     let at_most = |bound: i64, value: i64| bound == 0 || value <= bound;
-    found.retain(|(_, entry)| {
-        at_least(asked.min_mod_revision, entry.modified)
-            && at_most(asked.max_mod_revision, entry.modified)
-            && at_least(asked.min_create_revision, entry.created)
-            && at_most(asked.max_create_revision, entry.created)
+    entries.retain(|(_, entry)| {
+        at_least(request.min_mod_revision, entry.modified)
+            && at_most(request.max_mod_revision, entry.modified)
+            && at_least(request.min_create_revision, entry.created)
+            && at_most(request.max_create_revision, entry.created)
     });
-    if order == SortOrder::None && asked.sort_target() != SortTarget::Key {
+    if order == SortOrder::None && request.sort_target() != SortTarget::Key {
         order = SortOrder::Ascend;
     }
-    sort(&mut found, order, asked.sort_target());
-    let more = limit.is_some_and(|limit| found.len() > limit);
-    found.truncate(limit.unwrap_or(usize::MAX));
-    let told = found.into_iter().map(|(key, entry)| {
-        let mut told = entry.told(&key);
-        if asked.keys_only {
-            told.value = Bytes::new();
+    sort(&mut entries, order, request.sort_target());
+    let more = limit.is_some_and(|limit| entries.len() > limit);
+    entries.truncate(limit.unwrap_or(usize::MAX));
+    let kvs = entries.into_iter().map(|(key, entry)| {
+        let mut kv = entry.into_key_value(&key);
+        if request.keys_only {
+            kv.value = Bytes::new();
         }
-        told
+        kv
     });
     RangeResponse {
         header: None,
-        kvs: told.collect(),
+        kvs: kvs.collect(),
         more,
         count,
     }
 }
 
-fn sort(found: &mut [(Bytes, Entry)], order: SortOrder, target: SortTarget) {
+fn sort(entries: &mut [(Bytes, Entry)], order: SortOrder, target: SortTarget) {
     let compare = |(a_key, a): &(Bytes, Entry), (b_key, b): &(Bytes, Entry)| -> Ordering {
         match target {
             SortTarget::Key => a_key.cmp(b_key),
@@ -112,7 +114,7 @@ fn sort(found: &mut [(Bytes, Entry)], order: SortOrder, target: SortTarget) {
     };
     match order {
         SortOrder::None => {}
-        SortOrder::Ascend => found.sort_by(compare),
-        SortOrder::Descend => found.sort_by(|a, b| compare(b, a)),
+        SortOrder::Ascend => entries.sort_by(compare),
+        SortOrder::Descend => entries.sort_by(|a, b| compare(b, a)),
     }
 }

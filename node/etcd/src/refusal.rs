@@ -1,33 +1,33 @@
-//! What etcd refuses, with its codes and texts: clients compare these to the letter.
+//! etcd's errors, with their exact codes and texts, which clients compare.
 
 use crate::messages::Refusal;
 use understudy_proto::failure::Failure;
 
-/// Why a request came to nothing.
+/// The reason why a request was aborted.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Stop {
-    /// As etcd would refuse it.
+pub enum Abort {
+    /// etcd would refuse the request with this error.
     Refused(Refused),
-    /// The primary could not work it out.
+    /// The primary could not evaluate the request.
     Failed(Failure),
 }
 
-/// One of etcd's errors: the code of gRPC, and the text.
+/// One of etcd's errors: the gRPC code and the text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused {
     pub code: i32,
     pub text: &'static str,
 }
 
-impl From<Refused> for Stop {
-    fn from(refused: Refused) -> Stop {
-        Stop::Refused(refused)
+impl From<Refused> for Abort {
+    fn from(refused: Refused) -> Abort {
+        Abort::Refused(refused)
     }
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Stop {
-        Stop::Failed(failure)
+impl From<Failure> for Abort {
+    fn from(failure: Failure) -> Abort {
+        Abort::Failed(failure)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Transactions: comparisons with what was there at the beginning, and the operations of the branch that they choose.
+//! etcd transactions: evaluates the comparisons against the state before the transaction, then runs the chosen branch.
 
 use crate::entry::Entry;
 use crate::messages::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -6,40 +6,41 @@ use crate::messages::etcdserverpb::request_op::Request;
 use crate::messages::etcdserverpb::response_op::Response;
 use crate::messages::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use crate::namespace::Keys;
-use crate::refusal::{self, Stop};
-use crate::state::Working;
-use crate::write::{check_put, delete_range, header, may_put, put};
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
+use crate::write::{check_put, check_put_state, delete_range, header, put};
 use crate::{overlap, range};
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-/// Of comparisons, or of operations in a branch, as etcd has it by default. A transaction inside another has what that one left.
+/// The maximum number of comparisons, or of operations in a branch (etcd's default). For a nested transaction, the
+/// limit is reduced by the size of its parent.
 const OPS_MAX: usize = 128;
-/// Of transactions in one another, so that nobody's message takes all of the stack.
+/// The maximum nesting depth of transactions, so that a request cannot overflow the stack.
 const DEPTH_MAX: usize = 32;
 
-/// What is refused whatever the state is.
-pub fn check(asked: &TxnRequest) -> Result<(), Stop> {
-    check_form(asked, 0, OPS_MAX)?;
-    overlap::check(&asked.success)?;
-    overlap::check(&asked.failure)
+/// Runs the checks that do not depend on the state.
+pub fn check(request: &TxnRequest) -> Result<(), Abort> {
+    check_form(request, 0, OPS_MAX)?;
+    overlap::check(&request.success)?;
+    overlap::check(&request.failure)
 }
 
-fn check_form(asked: &TxnRequest, depth: usize, ops_max: usize) -> Result<(), Stop> {
+fn check_form(request: &TxnRequest, depth: usize, ops_max: usize) -> Result<(), Abort> {
     let lengths = [
-        asked.compare.len(),
-        asked.success.len(),
-        asked.failure.len(),
+        request.compare.len(),
+        request.success.len(),
+        request.failure.len(),
     ];
     let ops = lengths.into_iter().max().unwrap_or(0);
     if ops > ops_max || depth > DEPTH_MAX {
         return Err(refusal::TOO_MANY_OPS.into());
     }
-    if asked.compare.iter().any(|compare| compare.key.is_empty()) {
+    if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(refusal::EMPTY_KEY.into());
     }
-    for op in asked.success.iter().chain(&asked.failure) {
+    for op in request.success.iter().chain(&request.failure) {
         match &op.request {
             Some(Request::RequestRange(range)) if range.key.is_empty() => {
                 return Err(refusal::EMPTY_KEY.into());
@@ -56,38 +57,40 @@ fn check_form(asked: &TxnRequest, depth: usize, ops_max: usize) -> Result<(), St
     Ok(())
 }
 
-/// Runs it. Nested comparisons, too, see what was there before the first operation; so they are all made first.
-pub fn transaction(state: &mut Working<'_>, asked: &TxnRequest) -> Result<TxnResponse, Stop> {
+/// Runs a transaction. Nested comparisons also see the state before the first operation, so all comparisons are
+/// evaluated first.
+pub fn transaction(state: &mut Overlay<'_>, request: &TxnRequest) -> Result<TxnResponse, Abort> {
     let mut succeeded = VecDeque::new();
-    compare(state, asked, &mut succeeded)?;
-    may_run(state, &chosen(asked, &mut succeeded.clone()))?;
-    let mut answer = run(state, asked, &mut succeeded)?;
-    answer.header = header(state.seen_revision());
+    compare(state, request, &mut succeeded)?;
+    check_ops(state, &chosen_ops(request, &mut succeeded.clone()))?;
+    let mut answer = run(state, request, &mut succeeded)?;
+    answer.header = header(state.visible_revision());
     Ok(answer)
 }
 
-fn branch(asked: &TxnRequest, succeeded: bool) -> &[RequestOp] {
+fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     match succeeded {
-        true => &asked.success,
-        false => &asked.failure,
+        true => &request.success,
+        false => &request.failure,
     }
 }
 
-/// Notes whether the comparisons hold, of this one first, then of those in the branch that this chooses.
+/// Appends to `succeeded` the result of this transaction's comparisons, then the results of the nested transactions in
+/// the chosen branch.
 fn compare(
-    state: &mut Working<'_>,
-    asked: &TxnRequest,
+    state: &mut Overlay<'_>,
+    request: &TxnRequest,
     succeeded: &mut VecDeque<bool>,
-) -> Result<(), Stop> {
-    let mut all = true;
-    for each in &asked.compare {
-        if !holds(state, each)? {
-            all = false;
+) -> Result<(), Abort> {
+    let mut all_hold = true;
+    for comparison in &request.compare {
+        if !holds(state, comparison)? {
+            all_hold = false;
             break;
         }
     }
-    succeeded.push_back(all);
-    for op in branch(asked, all) {
+    succeeded.push_back(all_hold);
+    for op in branch(request, all_hold) {
         if let Some(Request::RequestTxn(txn)) = &op.request {
             compare(state, txn, succeeded)?;
         }
@@ -95,7 +98,7 @@ fn compare(
     Ok(())
 }
 
-fn holds(state: &mut Working<'_>, compare: &Compare) -> Result<bool, Stop> {
+fn holds(state: &mut Overlay<'_>, compare: &Compare) -> Result<bool, Abort> {
     let found = state.entries_before(&Keys::new(&compare.key, &compare.range_end))?;
     if found.is_empty() {
         let absent = Entry {
@@ -105,16 +108,16 @@ fn holds(state: &mut Working<'_>, compare: &Compare) -> Result<bool, Stop> {
             version: 0,
             lease: 0,
         };
-        return Ok(compare.target() != CompareTarget::Value && is_so(compare, &absent));
+        return Ok(compare.target() != CompareTarget::Value && entry_matches(compare, &absent));
     }
-    Ok(found.iter().all(|(_, entry)| is_so(compare, entry)))
+    Ok(found.iter().all(|(_, entry)| entry_matches(compare, entry)))
 }
 
-fn is_so(compare: &Compare, entry: &Entry) -> bool {
-    let to = compare.target_union.as_ref();
-    // What is not given stands for 0, or for no bytes.
-    let number = |mine: i64| {
-        let other = match to {
+fn entry_matches(compare: &Compare, entry: &Entry) -> bool {
+    let operand = compare.target_union.as_ref();
+    // A missing operand counts as 0, or as empty bytes.
+    let cmp_number = |actual: i64| {
+        let other = match operand {
             Some(
                 TargetUnion::Version(number)
                 | TargetUnion::CreateRevision(number)
@@ -123,14 +126,14 @@ fn is_so(compare: &Compare, entry: &Entry) -> bool {
             ) => *number,
             _ => 0,
         };
-        mine.cmp(&other)
+        actual.cmp(&other)
     };
     let order = match compare.target() {
-        CompareTarget::Version => number(entry.version),
-        CompareTarget::Create => number(entry.created),
-        CompareTarget::Mod => number(entry.modified),
-        CompareTarget::Lease => number(entry.lease),
-        CompareTarget::Value => match to {
+        CompareTarget::Version => cmp_number(entry.version),
+        CompareTarget::Create => cmp_number(entry.created),
+        CompareTarget::Mod => cmp_number(entry.modified),
+        CompareTarget::Lease => cmp_number(entry.lease),
+        CompareTarget::Value => match operand {
             Some(TargetUnion::Value(value)) => entry.value.cmp(value),
             _ => entry.value[..].cmp(&[]),
         },
@@ -143,55 +146,61 @@ fn is_so(compare: &Compare, entry: &Entry) -> bool {
     }
 }
 
-fn next(succeeded: &mut VecDeque<bool>) -> bool {
+fn next_result(succeeded: &mut VecDeque<bool>) -> bool {
     succeeded
         .pop_front()
-        .expect("each was compared, in this order")
+        .expect("each transaction has a comparison result, in this order")
 }
 
-/// The operations that will run, in their order.
-fn chosen<'a>(asked: &'a TxnRequest, succeeded: &mut VecDeque<bool>) -> Vec<&'a Request> {
+/// Returns the operations that will run, in order.
+fn chosen_ops<'a>(request: &'a TxnRequest, succeeded: &mut VecDeque<bool>) -> Vec<&'a Request> {
     let mut ops = Vec::new();
-    for op in branch(asked, next(succeeded)) {
+    for op in branch(request, next_result(succeeded)) {
         match &op.request {
-            Some(Request::RequestTxn(asked)) => ops.extend(chosen(asked, succeeded)),
+            Some(Request::RequestTxn(request)) => ops.extend(chosen_ops(request, succeeded)),
             op => ops.extend(op),
         }
     }
     ops
 }
 
-/// All that is refused is refused before anything is written: as in etcd, puts before ranges.
-fn may_run(state: &mut Working<'_>, ops: &[&Request]) -> Result<(), Stop> {
+/// Runs all checks that depend on the state, before anything is written. As in etcd, puts are checked before ranges.
+fn check_ops(state: &mut Overlay<'_>, ops: &[&Request]) -> Result<(), Abort> {
     for op in ops {
-        if let Request::RequestPut(asked) = op {
-            may_put(state, asked)?;
+        if let Request::RequestPut(request) = op {
+            check_put_state(state, request)?;
         }
     }
     for op in ops {
-        if let Request::RequestRange(asked) = op {
-            range::check_revision(state, asked.revision)?;
+        if let Request::RequestRange(request) = op {
+            range::check_revision(state, request.revision)?;
         }
     }
     Ok(())
 }
 
 fn run(
-    state: &mut Working<'_>,
-    asked: &TxnRequest,
+    state: &mut Overlay<'_>,
+    request: &TxnRequest,
     succeeded: &mut VecDeque<bool>,
-) -> Result<TxnResponse, Stop> {
-    let has_succeeded = next(succeeded);
-    let ops = branch(asked, has_succeeded);
+) -> Result<TxnResponse, Abort> {
+    let has_succeeded = next_result(succeeded);
+    let ops = branch(request, has_succeeded);
     let mut responses = Vec::with_capacity(ops.len());
     for op in ops {
-        let response = match op.request.as_ref().expect("it was looked at") {
-            Request::RequestRange(asked) => Response::ResponseRange(range::range(state, asked)?),
-            Request::RequestPut(asked) => Response::ResponsePut(put(state, asked)?),
-            Request::RequestDeleteRange(asked) => {
-                Response::ResponseDeleteRange(delete_range(state, asked)?)
+        let response = match op
+            .request
+            .as_ref()
+            .expect("check_form rejects empty operations")
+        {
+            Request::RequestRange(request) => {
+                Response::ResponseRange(range::range(state, request)?)
             }
-            Request::RequestTxn(asked) => Response::ResponseTxn(run(state, asked, succeeded)?),
+            Request::RequestPut(request) => Response::ResponsePut(put(state, request)?),
+            Request::RequestDeleteRange(request) => {
+                Response::ResponseDeleteRange(delete_range(state, request)?)
+            }
+            Request::RequestTxn(request) => Response::ResponseTxn(run(state, request, succeeded)?),
         };
         responses.push(ResponseOp {
             response: Some(response),

@@ -1,106 +1,108 @@
-//! Putting and deleting keys.
+//! etcd's put and delete operations.
 
 use crate::entry::Entry;
 use crate::messages::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, ResponseHeader,
 };
 use crate::namespace::{Keys, attached_key, to_shard_key};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use understudy_protocol::request::Op;
 
-/// What is refused whatever the state is.
-pub fn check_put(asked: &PutRequest) -> Result<(), Stop> {
-    if asked.key.is_empty() {
+/// Runs the checks of a put that do not depend on the state.
+pub fn check_put(request: &PutRequest) -> Result<(), Abort> {
+    if request.key.is_empty() {
         return Err(refusal::EMPTY_KEY.into());
     }
-    if asked.ignore_value && !asked.value.is_empty() {
+    if request.ignore_value && !request.value.is_empty() {
         return Err(refusal::VALUE_PROVIDED.into());
     }
-    if asked.ignore_lease && asked.lease != 0 {
+    if request.ignore_lease && request.lease != 0 {
         return Err(refusal::LEASE_PROVIDED.into());
     }
     Ok(())
 }
 
-/// What depends on the state: etcd looks at all puts of a transaction before the first one.
-pub fn may_put(state: &mut Working<'_>, asked: &PutRequest) -> Result<(), Stop> {
-    let is_kept = asked.ignore_value || asked.ignore_lease;
-    if is_kept && state.entry_before(&to_shard_key(&asked.key))?.is_none() {
+/// Runs the checks of a put that depend on the state. etcd checks all puts of a transaction before it runs the first.
+pub fn check_put_state(state: &mut Overlay<'_>, request: &PutRequest) -> Result<(), Abort> {
+    let needs_existing = request.ignore_value || request.ignore_lease;
+    if needs_existing && state.entry_before(&to_shard_key(&request.key))?.is_none() {
         return Err(refusal::KEY_NOT_FOUND.into());
     }
-    check_lease(state, asked)
+    check_lease(state, request)
 }
 
-pub fn check_lease(state: &mut Working<'_>, asked: &PutRequest) -> Result<(), Stop> {
-    if asked.lease != 0 && state.ttl(asked.lease)?.is_none() {
+pub fn check_lease(state: &mut Overlay<'_>, request: &PutRequest) -> Result<(), Abort> {
+    if request.lease != 0 && state.ttl(request.lease)?.is_none() {
         return Err(refusal::LEASE_NOT_FOUND.into());
     }
     Ok(())
 }
 
-pub fn put(state: &mut Working<'_>, asked: &PutRequest) -> Result<PutResponse, Stop> {
-    let key = to_shard_key(&asked.key);
-    let before = state.entry(&key)?;
+pub fn put(state: &mut Overlay<'_>, request: &PutRequest) -> Result<PutResponse, Abort> {
+    let key = to_shard_key(&request.key);
+    let old = state.entry(&key)?;
     let revision = state.next_revision();
     let new = Entry {
-        value: match &before {
-            Some(before) if asked.ignore_value => before.value.clone(),
-            _ => asked.value.clone(),
+        value: match &old {
+            Some(old) if request.ignore_value => old.value.clone(),
+            _ => request.value.clone(),
         },
-        created: before.as_ref().map_or(revision, |before| before.created),
+        created: old.as_ref().map_or(revision, |old| old.created),
         modified: revision,
-        version: before.as_ref().map_or(0, |before| before.version) + 1,
-        lease: match &before {
-            Some(before) if asked.ignore_lease => before.lease,
-            _ => asked.lease,
+        version: old.as_ref().map_or(0, |old| old.version) + 1,
+        lease: match &old {
+            Some(old) if request.ignore_lease => old.lease,
+            _ => request.lease,
         },
     };
-    let lease = before.as_ref().map_or(0, |before| before.lease);
-    attach(state, &key, lease, new.lease);
+    let old_lease = old.as_ref().map_or(0, |old| old.lease);
+    attach(state, &key, old_lease, new.lease);
     state.write(key.clone(), Some(new));
     Ok(PutResponse {
         header: header(revision),
-        prev_kv: before
-            .filter(|_| asked.prev_kv)
-            .map(|before| before.told(&key)),
+        prev_kv: old
+            .filter(|_| request.prev_kv)
+            .map(|old| old.into_key_value(&key)),
     })
 }
 
 pub fn delete_range(
-    state: &mut Working<'_>,
-    asked: &DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, Stop> {
-    let found = state.entries(&Keys::new(&asked.key, &asked.range_end))?;
+    state: &mut Overlay<'_>,
+    request: &DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, Abort> {
+    let found = state.entries(&Keys::new(&request.key, &request.range_end))?;
     for (key, entry) in &found {
         delete(state, key, entry);
     }
     let deleted = found.len() as i64;
-    let told = found.into_iter().filter(|_| asked.prev_kv);
+    let previous = found.into_iter().filter(|_| request.prev_kv);
     Ok(DeleteRangeResponse {
-        header: header(state.seen_revision()),
+        header: header(state.visible_revision()),
         deleted,
-        prev_kvs: told.map(|(key, entry)| entry.told(&key)).collect(),
+        prev_kvs: previous
+            .map(|(key, entry)| entry.into_key_value(&key))
+            .collect(),
     })
 }
 
-pub fn delete(state: &mut Working<'_>, key: &Bytes, entry: &Entry) {
+pub fn delete(state: &mut Overlay<'_>, key: &Bytes, entry: &Entry) {
     attach(state, key, entry.lease, 0);
     state.write(key.clone(), None);
 }
 
-/// Notes which lease has the key.
-fn attach(state: &mut Working<'_>, key: &Bytes, before: i64, lease: i64) {
-    if before == lease {
+/// Moves the key from `old_lease` to `lease` in the index of attached keys. 0 means no lease.
+fn attach(state: &mut Overlay<'_>, key: &Bytes, old_lease: i64, lease: i64) {
+    if old_lease == lease {
         return;
     }
-    if before != 0 {
-        let key = attached_key(before, key);
-        state.write_own(Op::Delete { key });
+    if old_lease != 0 {
+        let key = attached_key(old_lease, key);
+        state.write_internal(Op::Delete { key });
     }
     if lease != 0 {
-        state.write_own(Op::Put {
+        state.write_internal(Op::Put {
             key: attached_key(lease, key),
             value: Bytes::new(),
         });

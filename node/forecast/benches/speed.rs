@@ -1,7 +1,7 @@
-//! How fast forecasts are made here: `cargo bench --package understudy-forecast [-- PART]`.
+//! Measures the speed of forecasts: `cargo bench --package understudy-forecast [-- PART]`.
 //!
-//! Figures for one core say how much the code does in a second. The others say how long somebody waits.
-#![allow(clippy::disallowed_types, clippy::disallowed_methods)] // It is the clock that is wanted here.
+//! The single-core figures show the throughput of the code. The others show how long a user waits.
+#![allow(clippy::disallowed_types, clippy::disallowed_methods)] // A benchmark needs the real clock.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Instant;
@@ -35,9 +35,9 @@ const LARGE: &str = "[site.a]\nservers = 500\nclients = 10\n[site.b]\nservers = 
 fn main() {
     // cargo adds a flag of its own.
     let part = std::env::args().skip(1).find(|part| !part.starts_with('-'));
-    let wanted = |name: &str| part.as_deref().is_none_or(|part| part == name);
+    let selected = |name: &str| part.as_deref().is_none_or(|part| part == name);
     for name in ["lazy", "in_sync"] {
-        if wanted("product") {
+        if selected("product") {
             let text =
                 format!("{THREE}[run]\ntransactions = 2000\n[replication]\nalgorithm = \"{name}\"");
             let (seconds, forecasts) = run(&text, 1);
@@ -57,7 +57,7 @@ fn main() {
         "lazy_everywhere",
         "eager_everywhere",
     ] {
-        if wanted("models") {
+        if selected("models") {
             let text = format!(
                 "{THREE}[run]\ntransactions = 10_000\n[replication]\nalgorithm = \"{name}\""
             );
@@ -74,7 +74,7 @@ fn main() {
         ("many", MANY, 2),
         ("large", LARGE, 1),
     ] {
-        if wanted(name) {
+        if selected(name) {
             let (seconds, forecasts) = run(text, threads);
             let count = forecasts.len();
             println!(
@@ -85,7 +85,7 @@ fn main() {
     }
 }
 
-/// How long all combinations took.
+/// Computes all combinations, and returns the elapsed seconds with the forecasts.
 fn run(text: &str, threads: usize) -> (f64, Vec<Forecast>) {
     let scenarios = Scenario::read("speed", text).unwrap_or_else(|wrong| panic!("{wrong}"));
     let began = Instant::now();
@@ -106,9 +106,9 @@ fn run(text: &str, threads: usize) -> (f64, Vec<Forecast>) {
     (began.elapsed().as_secs_f64(), forecasts)
 }
 
-/// The most that this process had so far.
+/// Returns the peak memory use of this process.
 fn memory() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let most = status.lines().find(|line| line.starts_with("VmHWM"));
-    most.unwrap_or("memory unknown").replace('\t', " ")
+    let peak = status.lines().find(|line| line.starts_with("VmHWM"));
+    peak.unwrap_or("memory unknown").replace('\t', " ")
 }

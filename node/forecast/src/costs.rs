@@ -1,10 +1,11 @@
-//! What the parts of a server take for what they do, and how that stands in a scenario.
+//! The cost model: how much time each part of a server takes. A scenario sets the values in `[costs]`.
 
 use serde::Serialize;
 use std::fmt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Costs {
+    /// The CPU time of one iteration of a thread's loop. `wake_us` is the time that an idle core needs to wake up.
     pub turn_us: f64,
     pub wake_us: f64,
     pub message_us: f64,
@@ -13,6 +14,7 @@ pub struct Costs {
     pub byte_ns: f64,
     pub client_us: f64,
     pub sync_ms: f64,
+    /// The disk's write bandwidth in MB/s.
     pub disk_mbyte: f64,
     pub read_ms: f64,
     pub write_ms: f64,
@@ -36,14 +38,14 @@ impl Costs {
         ]
     }
 
-    /// On one line, for people.
+    /// Formats the costs on one line.
     pub fn summary(&self) -> String {
         let entries = self.entries().map(|(key, value)| format!("{key} {value}"));
         entries.join(", ")
     }
 }
 
-/// The table of a scenario.
+/// Formats the costs as the `[costs]` table of a scenario file.
 impl fmt::Display for Costs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "[costs]")?;

@@ -1,17 +1,17 @@
-//! A scenario's forecast: one run, or as many as it takes until the means are exact enough.
+//! Computes a scenario's forecast from one run, or from as many runs as the requested precision needs.
 
 use crate::algorithm;
 use crate::result::{
     Component, FIGURES, Flow, Forecast, Measured, OverTime, Overload, Response, SiteResponse,
-    SiteTimes, Staleness, Times, Traffic, Traffics, interval,
+    SiteTimes, Staleness, Times, Traffic, TrafficRates, interval,
 };
 use crate::scenario::Scenario;
 
-/// Fewer runs tell nothing of how exact their mean is.
+/// The minimum number of runs from which a confidence interval is computed.
 const RUNS_MIN: usize = 5;
 
 impl Scenario {
-    /// Runs it. The same scenario gives the same forecast.
+    /// Runs the scenario. The same scenario always gives the same forecast.
     pub fn forecast(&self) -> Forecast {
         let run = |number: u64| {
             let seed = self.run.seed.wrapping_add(number);
@@ -19,15 +19,15 @@ impl Scenario {
         };
         let mut runs = vec![run(0)];
         if let Some(within) = self.run.within {
-            while !is_exact(&runs, within) && (runs.len() as u64) < self.run.runs_max {
+            while !is_precise(&runs, within) && (runs.len() as u64) < self.run.runs_max {
                 runs.push(run(runs.len() as u64));
             }
         }
-        let mut forecast = self.put_together(&runs);
+        let mut forecast = self.aggregate(&runs);
         if self
             .run
             .within
-            .is_some_and(|within| !is_exact(&runs, within))
+            .is_some_and(|within| !is_precise(&runs, within))
         {
             let note = format!(
                 "after {} runs the means are not as exact as asked",
@@ -36,22 +36,22 @@ impl Scenario {
             forecast.notes.push(note);
         }
         let bounds = self.want.bounds.iter();
-        let missed = bounds.filter_map(|(name, wanted)| {
+        let missed = bounds.filter_map(|(name, bound)| {
             let mut figures = FIGURES.iter();
             let figure = figures.find(|figure| figure.name == *name)?;
-            figure.misses(&forecast, *wanted)
+            figure.check_bound(&forecast, *bound)
         });
         forecast.missed = missed.collect();
         forecast
     }
 
-    fn put_together(&self, runs: &[Measured]) -> Forecast {
+    fn aggregate(&self, runs: &[Measured]) -> Forecast {
         let first = &runs[0];
         let seconds: f64 = runs.iter().map(|run| run.seconds).sum();
-        let sum = |of: fn(&Measured) -> u64| runs.iter().map(of).sum::<u64>();
-        let per_s = |of: fn(&Measured) -> u64| sum(of) as f64 / seconds;
-        let mean = |of: fn(&Measured) -> f64| {
-            let weighted = runs.iter().map(|run| of(run) * run.seconds);
+        let sum = |field: fn(&Measured) -> u64| runs.iter().map(field).sum::<u64>();
+        let per_s = |field: fn(&Measured) -> u64| sum(field) as f64 / seconds;
+        let mean = |field: fn(&Measured) -> f64| {
+            let weighted = runs.iter().map(|run| field(run) * run.seconds);
             weighted.sum::<f64>() / seconds
         };
         let answered = sum(|run| run.answered);
@@ -67,7 +67,7 @@ impl Scenario {
                 updates: response(times.iter().map(|times| &times.updates).collect()),
             }
         };
-        let shown = overloaded.is_none();
+        let has_times = overloaded.is_none();
         let cpu = Component::NAMES.iter().enumerate().map(|(index, name)| {
             let seconds: f64 = runs.iter().map(|run| run.cpu[index]).sum();
             (*name, seconds * 1e6 / all)
@@ -85,13 +85,14 @@ impl Scenario {
                 transactions_per_s,
             }),
             transactions_per_s,
-            reads: response(runs.iter().map(|run| &run.all.reads).collect()).filter(|_| shown),
-            updates: response(runs.iter().map(|run| &run.all.updates).collect()).filter(|_| shown),
-            sites: match shown {
+            reads: response(runs.iter().map(|run| &run.all.reads).collect()).filter(|_| has_times),
+            updates: response(runs.iter().map(|run| &run.all.updates).collect())
+                .filter(|_| has_times),
+            sites: match has_times {
                 true => (0..self.sites.len()).map(site).collect(),
                 false => Vec::new(),
             },
-            staleness: staleness(runs, mean(|run| run.missing)).filter(|_| shown),
+            staleness: staleness(runs, mean(|run| run.missing)).filter(|_| has_times),
             on_one_disk: mean(|run| run.on_one_disk),
             on_one_disk_most: runs
                 .iter()
@@ -105,14 +106,14 @@ impl Scenario {
             answered_in_outages: (sent > 0).then(|| in_time as f64 / sent as f64),
             resources: first.resources.clone(),
             cpu_us: cpu.collect(),
-            traffic: Traffics {
+            traffic: TrafficRates {
                 between_servers: flow(runs.iter().map(|run| run.between_servers), seconds),
                 with_clients: flow(runs.iter().map(|run| run.with_clients), seconds),
             },
             over_time: OverTime {
-                transactions: first.answers.per_second(first.lasted),
-                packets: first.packets.per_second(first.lasted),
-                bytes: first.bytes.per_second(first.lasted),
+                transactions: first.answers.per_second(first.duration),
+                packets: first.packets.per_second(first.duration),
+                bytes: first.bytes.per_second(first.duration),
             },
             missed: Vec::new(),
             notes: self.notes(first),
@@ -122,9 +123,9 @@ impl Scenario {
         }
     }
 
-    /// What somebody should know who reads the result.
+    /// Returns warnings for the reader of the result.
     fn notes(&self, run: &Measured) -> Vec<String> {
-        let lasted = run.lasted as f64 / 1e9;
+        let lasted = run.duration as f64 / 1e9;
         let late = self.outages.iter().filter(|outage| outage.at_s >= lasted);
         let late = late.map(|outage| {
             let server = self.server_name(outage.server);
@@ -136,23 +137,23 @@ impl Scenario {
     }
 }
 
-/// Whether the mean response times, of reads and of updates, are within that part of themselves.
-fn is_exact(runs: &[Measured], within: f64) -> bool {
+/// Returns whether the confidence intervals of the mean read and update times are at most `within` times the mean.
+fn is_precise(runs: &[Measured], within: f64) -> bool {
     if runs.iter().any(|run| run.overloaded) {
         return true;
     }
-    let exact = |of: fn(&SiteTimes) -> &Times| {
-        let means: Vec<f64> = runs.iter().map(|run| of(&run.all).mean_ms()).collect();
+    let is_tight = |field: fn(&SiteTimes) -> &Times| {
+        let means: Vec<f64> = runs.iter().map(|run| field(&run.all).mean_ms()).collect();
         let mean = means.iter().sum::<f64>() / means.len() as f64;
         interval(&means) <= within * mean
     };
-    runs.len() >= RUNS_MIN && exact(|times| &times.reads) && exact(|times| &times.updates)
+    runs.len() >= RUNS_MIN && is_tight(|times| &times.reads) && is_tight(|times| &times.updates)
 }
 
-/// What was measured in each run, as one.
+/// Merges the response times of all runs.
 fn response(runs: Vec<&Times>) -> Option<Response> {
     let mut all = Times::new();
-    runs.iter().for_each(|run| all.join(run));
+    runs.iter().for_each(|run| all.merge(run));
     if all.count() == 0 {
         return None;
     }
@@ -173,7 +174,7 @@ fn response(runs: Vec<&Times>) -> Option<Response> {
 
 fn staleness(runs: &[Measured], versions: f64) -> Option<Staleness> {
     let mut lag = Times::new();
-    runs.iter().for_each(|run| lag.join(&run.lag));
+    runs.iter().for_each(|run| lag.merge(&run.lag));
     (lag.count() > 0).then(|| Staleness {
         mean_ms: lag.mean_ms(),
         p50_ms: lag.quantile_ms(0.5),

@@ -1,6 +1,6 @@
-//! Servers and shards by their numbers.
+//! Numeric ids of servers and shards.
 
-/// By its number over all sites.
+/// A server's index, counted over all sites.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Server(pub usize);
 

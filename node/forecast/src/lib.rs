@@ -1,8 +1,10 @@
-//! Forecasts what copies, placement, modes and networks do to response times, staleness and throughput.
+//! Forecasts how replicas, placement, modes and networks affect response times, staleness and throughput.
 //!
-//! `scenario` reads a file, `world` runs it with an `algorithm`, `forecast` makes a `result` of the runs. Beside that, `queue` and
-//! `dice` are what every simulation of ours stands on. No clock, file, socket or thread: the command line reads files, and runs several
-//! forecasts on threads. Nothing of `understudy-protocol` shows outside.
+//! `scenario` parses a file, `world` simulates it with an `algorithm`, and `forecast` turns the runs into a `result`.
+//! The event queue and the random number generator are also the base of the project's other simulations.
+//!
+//! The crate uses no clock, file, socket or thread: the command line reads the files, and runs forecasts in parallel.
+//! No type of `understudy-protocol` is part of its API.
 
 pub mod algorithm;
 mod costs;
@@ -17,6 +19,6 @@ mod world;
 
 pub use ids::{Server, Shard};
 pub use result::Forecast;
-pub use scenario::{Mistakes, Scenario};
+pub use scenario::{Scenario, ScenarioErrors};
 pub use transaction::{Operation, Transaction};
-pub use world::{Placement, Turn, Volume, simulate};
+pub use world::{Placement, StepContext, Volume, simulate};

@@ -1,7 +1,7 @@
-//! What is to happen in a simulated world, in its order, and the world's time.
+//! The event queue and virtual clock of a simulation.
 //!
-//! Events at the same time happen in the order in which they were queued, so a run has one order only. The queue does not know
-//! in what unit its world counts time.
+//! Events with the same time are delivered in insertion order, so a run is deterministic. The caller chooses the time
+//! unit.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -9,7 +9,7 @@ use std::collections::BinaryHeap;
 #[derive(Debug)]
 pub struct Queue<E> {
     now: u64,
-    /// So many were queued so far: the number of the newest.
+    /// The number of events queued so far, which is also the newest event's number.
     queued: u64,
     events: BinaryHeap<Queued<E>>,
 }
@@ -51,10 +51,10 @@ impl<E> Queue<E> {
         });
     }
 
-    /// The next event; the time moves to it.
+    /// Removes the next event and advances the clock to its time.
     pub fn pop(&mut self) -> Option<E> {
         let next = self.events.pop()?;
-        assert!(next.at >= self.now, "time goes back");
+        assert!(next.at >= self.now, "virtual time went backwards");
         self.now = next.at;
         Some(next.event)
     }
@@ -67,15 +67,15 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queued<E> {
-    fn place(&self) -> (u64, u64) {
+    fn sort_key(&self) -> (u64, u64) {
         (self.at, self.number)
     }
 }
 
-/// The greatest is the next one.
+/// The order is reversed, so that the max-heap yields the earliest event.
 impl<E> Ord for Queued<E> {
     fn cmp(&self, other: &Queued<E>) -> Ordering {
-        other.place().cmp(&self.place())
+        other.sort_key().cmp(&self.sort_key())
     }
 }
 
@@ -87,7 +87,7 @@ impl<E> PartialOrd for Queued<E> {
 
 impl<E> PartialEq for Queued<E> {
     fn eq(&self, other: &Queued<E>) -> bool {
-        self.place() == other.place()
+        self.sort_key() == other.sort_key()
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_at_the_same_time_as_they_were_queued() {
+    fn events_are_ordered_by_time_then_by_insertion() {
         let mut queue = Queue::new();
         for (delay, event) in [(5, "c"), (3, "a"), (5, "d"), (3, "b")] {
             queue.after(delay, event);

@@ -1,22 +1,22 @@
-//! What a client asks for: some reads and writes of objects that lie in one shard.
+//! A client's transaction: reads and writes of objects in one shard.
 
 use crate::ids::{Server, Shard};
 use std::cell::Cell;
 
-/// It is known to every server that has to do with it, and lives as long as one has.
+/// A transaction. All servers that handle it share one instance through `Rc`.
 #[derive(Debug)]
 pub struct Transaction {
-    /// Counts a client's transactions, from 1.
+    /// The client's sequence number, starting at 1.
     pub sequence: u64,
     pub client: usize,
     pub shard: Shard,
     pub operations: Vec<Operation>,
     /// How many of the operations write.
     pub writes: u64,
-    /// When the client sent it first, in the world's time.
+    /// The simulated time at which the client first sent the transaction.
     pub(crate) sent: u64,
     /// The server that will answer the client.
-    pub(crate) came_to: Cell<Server>,
+    pub(crate) entry_server: Cell<Server>,
     pub(crate) progress: Cell<Progress>,
 }
 
@@ -26,16 +26,16 @@ pub struct Operation {
     pub writes: bool,
 }
 
-/// How far a transaction is, as the one who measures sees it.
+/// A transaction's progress, tracked only for measurement.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Progress {
-    /// When a server acknowledged it.
+    /// The time at which a server acknowledged the transaction.
     pub acknowledged: Option<u64>,
-    /// The client has its answer.
+    /// True once the client has the response.
     pub answered: bool,
-    /// Copies that show the update, that of the server which ran it aside.
+    /// The number of replicas that have applied the update, not counting the one that executed it.
     pub copies: u32,
-    /// A second disk has it.
+    /// True once a second disk has the update.
     pub stored: bool,
 }
 
@@ -44,7 +44,7 @@ impl Transaction {
         self.writes > 0
     }
 
-    /// The objects that it writes.
+    /// Returns the objects that the transaction writes.
     pub fn written(&self) -> impl Iterator<Item = u32> + '_ {
         let written = self.operations.iter().filter(|operation| operation.writes);
         written.map(|operation| operation.object)

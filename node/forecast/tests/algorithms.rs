@@ -1,12 +1,12 @@
-//! What algorithms send and promise, and that the models are like what they are models of.
+//! Tests the message counts and guarantees of each algorithm, and that the models agree with Understudy's real code.
 
 use understudy_forecast::algorithm::ALGORITHMS;
 use understudy_forecast::{Forecast, Placement, Scenario, Server};
 
-/// One after the other.
+/// Computes the forecast of each combination in sequence.
 fn forecasts(text: &str) -> Vec<Forecast> {
     let scenarios = Scenario::read("test", text);
-    let scenarios = scenarios.unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let scenarios = scenarios.unwrap_or_else(|errors| panic!("{errors}"));
     scenarios.iter().map(Scenario::forecast).collect()
 }
 
@@ -15,7 +15,7 @@ fn forecast(text: &str) -> Forecast {
 }
 
 #[test]
-fn a_load_may_be_said_in_updates_a_second() {
+fn a_load_can_be_given_in_updates_per_second() {
     let updates = |load: &str| {
         let forecast = forecast(&format!(
             "[site.a]\nservers = 3\nclients = [5, 10, 15]
@@ -25,12 +25,12 @@ fn a_load_may_be_said_in_updates_a_second() {
         forecast.updates.expect("there are updates").count as f64 / forecast.seconds
     };
     for load in ["", "operations = 3", "operations = 5\nsame_mix = true"] {
-        let made = updates(load);
-        assert!((540.0..660.0).contains(&made), "{load}: {made}");
+        let rate = updates(load);
+        assert!((540.0..660.0).contains(&rate), "{load}: {rate}");
     }
 }
 
-/// Messages between servers in a run of 50 transactions that do not meet each other.
+/// Returns the number of messages between servers in a run of 50 transactions that do not overlap.
 fn messages(load: &str, replication: &str) -> f64 {
     let forecast = forecast(&format!(
         "[site.a]\nservers = 3\nclients = [0, 1, 0]
@@ -54,7 +54,7 @@ fn every_model_sends_exactly_its_messages() {
             16,
         ),
         ("lazy_everywhere\"", 2),
-        // One to the copy that orders, and from there to the others.
+        // One message goes to the sequencer replica, which sends it on to the others.
         ("eager_everywhere\"", 3),
         ("eager_everywhere\"\ninteraction = \"linear\"", 9),
         ("eager_everywhere\"\nvoting = true", 8),
@@ -68,11 +68,12 @@ fn every_model_sends_exactly_its_messages() {
 
 #[test]
 fn the_product_sends_a_record_to_each_copy_and_gets_an_acknowledgement() {
-    // lazy: both copies still gather the last record when the run ends. in_sync: they also acknowledge that they wrote down what is
-    // committed, which the next pulse tells them. After the last update there is none.
+    // lazy: both secondaries are still batching the last record when the run ends. in_sync: they also acknowledge that
+    // they persisted the commit point, which the next replication heartbeat (pulse) carries. None follows the last
+    // update.
     for (algorithm, expected) in [("lazy", 50 * 4 - 2), ("in_sync", 50 * 4 + 49 * 2)] {
         let algorithm = format!("algorithm = \"{algorithm}\"");
-        // What goes anyway, such as pulses, goes without updates too.
+        // A run without updates gives the baseline traffic, such as heartbeats.
         let (with, without) = (
             messages("reads = 0", &algorithm),
             messages("reads = 1", &algorithm),
@@ -90,62 +91,62 @@ fn reads_at_a_copy_send_nothing_and_others_go_to_the_primary_and_back() {
             messages("reads = 1", &format!("algorithm = \"{name}\"\n{at}"))
         };
         let any = sent("any");
-        let more = match entry.name.ends_with("_everywhere") {
+        let extra = match entry.name.ends_with("_everywhere") {
             true => 0.0,
             false => 100.0,
         };
-        assert_eq!(sent("primary") - any, more, "{}", entry.name);
+        assert_eq!(sent("primary") - any, extra, "{}", entry.name);
         if !entry.stores {
             assert_eq!(any, 0.0, "{}", entry.name);
         }
     }
 }
 
-const PLACES: &str = "[site.eu]\nservers = 2\nclients = [30, 10]\n[site.us]\nclients = 10
+const SITES: &str = "[site.eu]\nservers = 2\nclients = [30, 10]\n[site.us]\nclients = 10
     [link.eu-us]\nlatency_ms = 45\nmbit = 200\n";
 
 #[test]
-fn the_models_are_like_the_product() {
+fn the_models_agree_with_the_real_code() {
     let pairs = [("lazy", "lazy_primary"), ("in_sync", "eager_primary")];
     for (product, model) in pairs {
         for every_ms in [500, 20] {
             let both = forecasts(&format!(
-                "{PLACES}[load]\nevery_ms = {every_ms}\nreads = 0.5
+                "{SITES}[load]\nevery_ms = {every_ms}\nreads = 0.5
                 [compare]\nalgorithm = [\"{product}\", \"{model}\"]"
             ));
-            let near = |what: &str, of: fn(&Forecast) -> f64| {
-                let (product, model) = (of(&both[0]), of(&both[1]));
-                let off = (product - model).abs() / product;
+            let assert_near = |what: &str, metric: fn(&Forecast) -> f64| {
+                let (product, model) = (metric(&both[0]), metric(&both[1]));
+                let deviation = (product - model).abs() / product;
                 assert!(
-                    off < 0.1,
+                    deviation < 0.1,
                     "{model} instead of {product}: {what} every {every_ms} ms"
                 );
             };
-            near("reads", |f| f.reads.as_ref().expect("reads").mean_ms);
-            near("updates", |f| f.updates.as_ref().expect("updates").mean_ms);
-            near("throughput", |f| f.transactions_per_s);
+            assert_near("reads", |f| f.reads.as_ref().expect("reads").mean_ms);
+            assert_near("updates", |f| f.updates.as_ref().expect("updates").mean_ms);
+            assert_near("throughput", |f| f.transactions_per_s);
         }
     }
 }
 
 #[test]
-fn who_waits_for_copies_is_slower_and_loses_less() {
+fn eager_replication_is_slower_and_loses_less() {
     for names in [
         "\"lazy\", \"in_sync\"",
         "\"lazy_primary\", \"eager_primary\"",
     ] {
         let both = forecasts(&format!(
-            "{PLACES}[load]\nreads = 0\n[replication]\nprimaries = \"eu\"\n[compare]\nalgorithm = [{names}]"
+            "{SITES}[load]\nreads = 0\n[replication]\nprimaries = \"eu\"\n[compare]\nalgorithm = [{names}]"
         ));
         let [lazy, eager] = &both[..] else {
             panic!("two were asked for");
         };
         let mean = |forecast: &Forecast| forecast.updates.as_ref().expect("updates").mean_ms;
-        // The copy in the other site has to answer, there and back.
+        // The update needs a round trip to the replica at the other site.
         assert!(mean(eager) - mean(lazy) > 85.0);
         assert!(lazy.on_one_disk > 0.0 && eager.on_one_disk == 0.0);
         assert!(lazy.staleness.as_ref().expect("copies").mean_ms > 20.0);
-        // Copies in sync have it all, but show it when they learn that the others have it too.
+        // In-sync replicas store every update, but apply it only when they learn that it is committed.
         let expected = if eager.algorithm == "in_sync" {
             200.0
         } else {
@@ -156,10 +157,10 @@ fn who_waits_for_copies_is_slower_and_loses_less() {
 }
 
 #[test]
-fn another_algorithm_between_sites_takes_its_distance_out_of_the_answer() {
+fn lazy_between_sites_removes_the_wan_latency_from_updates() {
     for algorithm in ["in_sync", "eager_primary"] {
         let both = forecasts(&format!(
-            "{PLACES}[load]\nreads = 0\nlocal = 1
+            "{SITES}[load]\nreads = 0\nlocal = 1
             [replication]\nalgorithm = \"{algorithm}\"\nprimaries = \"eu\"
             [compare]\nlazy_between_sites = [false, true]"
         ));
@@ -178,7 +179,7 @@ fn another_algorithm_between_sites_takes_its_distance_out_of_the_answer() {
 fn updates_everywhere_conflict_or_are_aborted() {
     let hot = "reads = 0\nobjects = 20\nevery_ms = 50";
     let all = forecasts(&format!(
-        "{PLACES}[load]\n{hot}\n[compare]\nalgorithm = [\"lazy_everywhere\", \"eager_everywhere\", \"lazy_primary\"]"
+        "{SITES}[load]\n{hot}\n[compare]\nalgorithm = [\"lazy_everywhere\", \"eager_everywhere\", \"lazy_primary\"]"
     ));
     assert!(all[0].conflicts_per_s > 0.0 && all[0].aborted_share == 0.0);
     assert!(all[1].conflicts_per_s == 0.0 && all[1].aborted_share > 0.0);
@@ -217,7 +218,7 @@ fn copies_are_spread_evenly_over_servers_and_sites() {
             [load]\nshards = 16\n[replication]\ncopies = {copies}"
         );
         let scenarios = Scenario::read("test", &text);
-        let scenarios = scenarios.unwrap_or_else(|mistakes| panic!("{mistakes}"));
+        let scenarios = scenarios.unwrap_or_else(|errors| panic!("{errors}"));
         let placement = Placement::new(&scenarios[0]);
         let copies_at = |server| {
             let shards = placement.shards();
@@ -238,16 +239,16 @@ fn a_shard_may_have_fewer_copies_than_others() {
             entry.name
         ));
         assert_eq!(forecast.failed_share, 0.0, "{}", entry.name);
-        // Little's law, for the half of the updates that others have to get.
+        // Little's law, for the half of the updates that are replicated.
         let staleness = forecast.staleness.expect("one shard has other copies");
         let expected = forecast.transactions_per_s / 2.0 * staleness.mean_ms / 1e3;
-        let off = (staleness.versions - expected).abs();
+        let deviation = (staleness.versions - expected).abs();
         assert!(
-            off < 0.1 * expected + 0.05,
+            deviation < 0.1 * expected + 0.05,
             "{}: {staleness:?}, {expected}",
             entry.name
         );
-        // Nothing else has what is written to the shard without others.
+        // Updates of the shard with one replica never reach a second disk.
         assert!(forecast.on_one_disk > 10.0, "{}", entry.name);
     }
 }
@@ -265,7 +266,7 @@ fn more_copies_answer_more_reads() {
 }
 
 #[test]
-fn who_is_not_the_primary_passes_updates_on_or_names_it() {
+fn a_non_primary_forwards_or_redirects_updates() {
     let all = forecasts(
         "[site.a]\nservers = 3\nclients = [0, 1, 0]
         [link.clients]\nlatency_ms = 5
@@ -273,12 +274,12 @@ fn who_is_not_the_primary_passes_updates_on_or_names_it() {
         [replication]\nalgorithm = \"lazy_primary\"\ncopies = 1
         [compare]\nupdates = [\"direct\", \"forward\", \"reject\"]",
     );
-    let passed_on = all.iter().map(|f| f.traffic.between_servers.messages_per_s);
-    let passed_on: Vec<bool> = passed_on.map(|messages| messages > 0.0).collect();
-    assert_eq!(passed_on, [false, true, false]);
+    let forwarded = all.iter().map(|f| f.traffic.between_servers.messages_per_s);
+    let forwarded: Vec<bool> = forwarded.map(|messages| messages > 0.0).collect();
+    assert_eq!(forwarded, [false, true, false]);
     let mean = |forecast: &Forecast| forecast.updates.as_ref().expect("updates").mean_ms;
-    let [passed_on, named] = [1, 2].map(|way| mean(&all[way]) - mean(&all[0]));
-    // There and back between servers, or once more for the client.
-    assert!((0.2..1.0).contains(&passed_on), "{passed_on}");
-    assert!((10.0..11.0).contains(&named), "{named}");
+    let [forwarded, redirected] = [1, 2].map(|way| mean(&all[way]) - mean(&all[0]));
+    // Forwarding adds a round trip between servers, and a redirect adds one for the client.
+    assert!((0.2..1.0).contains(&forwarded), "{forwarded}");
+    assert!((10.0..11.0).contains(&redirected), "{redirected}");
 }

@@ -1,4 +1,5 @@
-//! docs/forecast.md has every algorithm, and an example that is right; docs/settings.md every key with its default, and every figure.
+//! Checks that docs/forecast.md has every algorithm and a valid example, and that docs/settings.md has every figure and
+//! every key with its default.
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
@@ -13,7 +14,7 @@ fn page(name: &str) -> String {
 }
 
 #[test]
-fn the_example_is_right() {
+fn the_example_is_valid() {
     let manual = page("forecast.md");
     let example = manual
         .split("```toml\n")
@@ -33,7 +34,7 @@ fn every_algorithm_and_every_figure_is_in_the_manual() {
     }
 }
 
-/// The keys of a section of the page, with what stands as their default.
+/// Returns the keys in a section of the page, with their documented defaults.
 fn keys<'m>(manual: &'m str, section: &str) -> Vec<(&'m str, &'m str)> {
     let text = manual.split(&format!("\n### {section}\n")).nth(1);
     let text = text.unwrap_or_else(|| panic!("there is no heading {section}"));
@@ -56,7 +57,7 @@ fn keys<'m>(manual: &'m str, section: &str) -> Vec<(&'m str, &'m str)> {
 fn every_key_is_in_the_manual_with_its_default() {
     let manual = page("settings.md");
     let site = "[site.a]\nservers = 3\n";
-    let usual = Scenario::read("usual", site).expect("it is right");
+    let defaults = Scenario::read("usual", site).expect("it is right");
     let tables = [
         ("link", "link.lan"),
         ("load", "load"),
@@ -67,24 +68,24 @@ fn every_key_is_in_the_manual_with_its_default() {
     ];
     for (section, table) in tables {
         let keys = keys(&manual, section);
-        let given = keys.iter().filter(|(_, default)| !default.is_empty());
-        let given: Vec<String> = given
+        let settings = keys.iter().filter(|(_, default)| !default.is_empty());
+        let settings: Vec<String> = settings
             .map(|(key, default)| format!("{key} = {default}"))
             .collect();
-        let text = format!("{site}[{table}]\n{}", given.join("\n"));
-        let read = Scenario::read(section, &text).unwrap_or_else(|wrong| panic!("{wrong}"));
-        assert_eq!(format!("{read:?}"), format!("{usual:?}"), "{section}");
-        // What looks like no key is answered with the list of all.
+        let text = format!("{site}[{table}]\n{}", settings.join("\n"));
+        let parsed = Scenario::read(section, &text).unwrap_or_else(|errors| panic!("{errors}"));
+        assert_eq!(format!("{parsed:?}"), format!("{defaults:?}"), "{section}");
+        // The error for a key that resembles no known key lists all known keys.
         let text = format!("{site}[{table}]\nqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq = 1");
-        let wrong = Scenario::read(section, &text).expect_err("there is no such key");
-        let (_, known) = wrong.list[0]
+        let errors = Scenario::read(section, &text).expect_err("there is no such key");
+        let (_, known) = errors.list[0]
             .problem
             .split_once("expected ")
             .expect("a list");
-        let mut written: Vec<&str> = keys.iter().map(|(key, _)| *key).collect();
+        let mut documented: Vec<&str> = keys.iter().map(|(key, _)| *key).collect();
         let mut known: Vec<&str> = known.split(", ").collect();
-        written.sort_unstable();
+        documented.sort_unstable();
         known.sort_unstable();
-        assert_eq!(known, written, "{section}");
+        assert_eq!(known, documented, "{section}");
     }
 }

@@ -1,4 +1,4 @@
-//! Scenario files: what is wrong is told, all of it at once, and the same file always gives the same.
+//! Tests scenario files: all errors are reported at once, and the same file always gives the same result.
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
@@ -7,51 +7,54 @@ use std::path::Path;
 use understudy_forecast::Scenario;
 
 #[test]
-fn every_mistake_is_told_with_its_place() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wrong");
-    let mut names = Vec::new();
-    for entry in std::fs::read_dir(&folder).expect("the folder is there") {
+fn every_error_is_reported_with_its_location() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wrong");
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(&dir).expect("the directory is there") {
         let path = entry.expect("it can be read").path();
         if path
             .extension()
             .is_some_and(|extension| extension == "toml")
         {
-            names.push(path);
+            paths.push(path);
         }
     }
-    assert!(names.len() >= 5, "{names:?}");
-    let mut wrong = Vec::new();
-    for path in names {
+    assert!(paths.len() >= 5, "{paths:?}");
+    let mut mismatches = Vec::new();
+    for path in paths {
         let text = std::fs::read_to_string(&path).expect("it can be read");
         let expected = std::fs::read_to_string(path.with_extension("txt")).unwrap_or_default();
         let name = path.file_name().expect("a file").to_string_lossy();
-        let told = match Scenario::read(&name, &text) {
-            Ok(_) => panic!("{name} is taken for right"),
-            Err(mistakes) => format!("{mistakes}\n"),
+        let actual = match Scenario::read(&name, &text) {
+            Ok(_) => panic!("{name} was accepted"),
+            Err(errors) => format!("{errors}\n"),
         };
-        if told != expected {
-            wrong.push(format!("{name} has to say\n{expected}and says\n{told}"));
+        if actual != expected {
+            mismatches.push(format!("{name} has to say\n{expected}and says\n{actual}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
-fn too_many_of_something_are_one_mistake() {
-    let told = |text: &str| {
-        let mistakes = Scenario::read("file", text).expect_err("there are too many");
-        mistakes.to_string()
+fn exceeding_a_count_limit_is_one_error() {
+    let error_of = |text: &str| {
+        let errors = Scenario::read("file", text).expect_err("there are too many");
+        errors.to_string()
     };
     let sites: String = (0..60).map(|site| format!("[site.s{site}]\n")).collect();
     let expected = "file:1: site: expected 1 to 50 sites, such as [site.eu]";
-    assert_eq!(told(&sites), expected);
+    assert_eq!(error_of(&sites), expected);
     let outage = |number: u32| {
         let at_s = number * 100;
         format!("[[outage]]\nserver = \"a-1\"\nat_s = {at_s}\n")
     };
     let outages: String = (0..103).map(outage).collect();
     let expected = "file:303: outage: expected at most 100 outages";
-    assert_eq!(told(&format!("[site.a]\nservers = 2\n{outages}")), expected);
+    assert_eq!(
+        error_of(&format!("[site.a]\nservers = 2\n{outages}")),
+        expected
+    );
 }
 
 const FILE: &str = "
@@ -78,7 +81,7 @@ primaries = [\"eu\", \"near_writers\"]
 
 #[test]
 fn each_combination_is_a_scenario() {
-    let scenarios = Scenario::read("file", FILE).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let scenarios = Scenario::read("file", FILE).unwrap_or_else(|errors| panic!("{errors}"));
     let chosen = scenarios.iter().map(|scenario| {
         let values = scenario.choices.iter().map(|choice| choice.value.as_str());
         values.collect::<Vec<_>>().join(" ")
@@ -93,20 +96,22 @@ fn each_combination_is_a_scenario() {
 
 #[test]
 fn the_same_file_gives_the_same_on_any_number_of_threads() {
-    let scenarios = Scenario::read("file", FILE).unwrap_or_else(|mistakes| panic!("{mistakes}"));
-    let alone: Vec<String> = scenarios
+    let scenarios = Scenario::read("file", FILE).unwrap_or_else(|errors| panic!("{errors}"));
+    let sequential: Vec<String> = scenarios
         .iter()
         .map(|each| format!("{:?}", each.forecast()))
         .collect();
-    let together: Vec<String> = std::thread::scope(|scope| {
+    let parallel: Vec<String> = std::thread::scope(|scope| {
         let threads = scenarios
             .iter()
             .map(|each| scope.spawn(|| format!("{:?}", each.forecast())));
         let threads: Vec<_> = threads.collect();
-        let told = threads.into_iter().map(|thread| thread.join());
-        told.map(|told| told.expect("it does not panic")).collect()
+        let results = threads.into_iter().map(|thread| thread.join());
+        results
+            .map(|results| results.expect("it does not panic"))
+            .collect()
     });
-    assert!(alone == together);
+    assert!(sequential == parallel);
 }
 
 #[test]
@@ -116,7 +121,7 @@ fn runs_are_added_until_the_means_are_exact_or_there_are_enough() {
             "[site.a]\nservers = 2\n[load]\narrivals = \"open\"\nreads = 0.5\n[run]\ntransactions = 20\n{run}"
         );
         let scenarios = Scenario::read("test", &text);
-        scenarios.unwrap_or_else(|mistakes| panic!("{mistakes}"))[0].forecast()
+        scenarios.unwrap_or_else(|errors| panic!("{errors}"))[0].forecast()
     };
     let exact = forecast("within = 0.05");
     assert!(exact.runs >= 5 && exact.notes.is_empty(), "{exact:?}");
@@ -125,19 +130,19 @@ fn runs_are_added_until_the_means_are_exact_or_there_are_enough() {
         let within = times.within_ms.expect("there are enough runs") / times.mean_ms;
         assert!(within < 0.06, "{times:?}");
     }
-    let ended = forecast("within = 0.001\nruns_max = 6");
-    assert_eq!(ended.runs, 6);
-    assert!(ended.notes[0].contains("not as exact as asked"));
+    let capped = forecast("within = 0.001\nruns_max = 6");
+    assert_eq!(capped.runs, 6);
+    assert!(capped.notes[0].contains("not as exact as asked"));
 }
 
 #[test]
-fn more_than_the_servers_can_carry_is_told_with_what_they_can() {
+fn overload_is_reported_with_the_sustainable_throughput() {
     let text = "[site.a]\nservers = 3\nclients = 100
         [load]\nevery_ms = 2\narrivals = \"open\"\nreads = 0
         [replication]\nprimaries = \"a\"
         [want]\nupdate_p99_ms = 100
         [run]\ntransactions = 200";
-    let scenarios = Scenario::read("test", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let scenarios = Scenario::read("test", text).unwrap_or_else(|errors| panic!("{errors}"));
     let forecast = scenarios[0].forecast();
     let overload = forecast
         .overloaded
@@ -150,13 +155,13 @@ fn more_than_the_servers_can_carry_is_told_with_what_they_can() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
-    /// Whatever stands in a file, it is read or refused.
+    /// Any text is either parsed or rejected.
     #[test]
     fn no_text_makes_reading_panic(text in ".{0,200}") {
         let _ = Scenario::read("random", &text);
     }
 
-    /// A file that somebody damaged: some part of it is replaced.
+    /// Replaces a random part of a valid file.
     #[test]
     fn no_damage_makes_reading_panic(
         at in 0..FILE.len(),

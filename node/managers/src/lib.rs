@@ -1,4 +1,4 @@
-//! The managers: their Raft group, and what its leader does for the nodes and answers to clients.
+//! The managers: their Raft group, the leader's control of the data nodes, and the services for clients.
 
 pub mod manager;
 pub mod raft;

@@ -1,4 +1,4 @@
-//! How long the core takes for writes, and for the stored form of a record: `cargo bench --package understudy-protocol --bench core`.
+//! Benchmarks the protocol core's writes and record encoding: `cargo bench --package understudy-protocol --bench core`.
 
 mod work;
 
@@ -15,7 +15,7 @@ fn core(criterion: &mut Criterion) {
             bench.iter(|| trio.round(writes as usize));
         });
         trio.settle();
-        assert!(trio.is_level(), "the copies have everything");
+        assert!(trio.is_caught_up(), "the copies have everything");
     }
     group.finish();
 

@@ -1,5 +1,5 @@
-//! Counts the instructions of a fixed amount of work under valgrind, and compares them with those that are expected. Unlike times,
-//! they are the same on a busy machine. `bash .ci/run instructions` runs this.
+//! Counts the instructions of fixed workloads under valgrind, and compares them with the expected counts. Unlike times,
+//! the counts are stable on a busy machine. `bash .ci/run instructions` runs this.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // The benchmark starts valgrind.
 
@@ -12,7 +12,7 @@ use work::trio::Trio;
 
 struct Work {
     name: &'static str,
-    /// In the profile `ci`, by the newest stable compiler.
+    /// The expected instruction count, in the profile `ci` with the newest stable compiler.
     expected: u64,
     run: fn(),
 }
@@ -30,10 +30,10 @@ const WORKS: [Work; 2] = [
     },
 ];
 
-/// So many hundredths more fail.
-const MORE_MAX: f64 = 10.0;
+/// The allowed excess over the expected count, in per cent.
+const EXCESS_PERCENT_MAX: f64 = 10.0;
 
-/// 32 clients put 256 bytes each, a hundred times, and both copies take it.
+/// 32 clients each put 256 bytes a hundred times, replicated to both secondaries.
 fn puts() {
     const CLIENTS: usize = 32;
     let mut trio = Trio::new();
@@ -41,7 +41,7 @@ fn puts() {
         assert_eq!(trio.round(CLIENTS), CLIENTS, "every write is answered");
     }
     trio.settle();
-    assert!(trio.is_level(), "the copies have everything");
+    assert!(trio.is_caught_up(), "the copies have everything");
 }
 
 fn records() {
@@ -53,16 +53,14 @@ fn records() {
 }
 
 fn main() -> ExitCode {
-    // cargo gives flags of its own.
-    let asked = env::args().nth(1);
-    let asked = WORKS
-        .iter()
-        .find(|work| Some(work.name) == asked.as_deref());
-    if let Some(work) = asked {
+    // cargo passes its own flags, which match no workload.
+    let name = env::args().nth(1);
+    let selected = WORKS.iter().find(|work| Some(work.name) == name.as_deref());
+    if let Some(work) = selected {
         (work.run)();
         return ExitCode::SUCCESS;
     }
-    // Overflow checks and assertions are in the one that the gate builds.
+    // The expected counts are for the CI build, which has overflow checks and assertions.
     let compares = cfg!(debug_assertions) && cfg!(target_arch = "x86_64");
     let mut too_many = false;
     for work in &WORKS {
@@ -73,16 +71,19 @@ fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         };
-        let more = (counted as f64 / work.expected as f64 - 1.0) * 100.0;
+        let excess = (counted as f64 / work.expected as f64 - 1.0) * 100.0;
         match compares {
-            true => println!("{:10} {counted:>14} instructions, {more:+.1} %", work.name),
+            true => println!(
+                "{:10} {counted:>14} instructions, {excess:+.1} %",
+                work.name
+            ),
             false => println!("{:10} {counted:>14} instructions", work.name),
         }
-        too_many |= compares && more > MORE_MAX;
+        too_many |= compares && excess > EXCESS_PERCENT_MAX;
     }
     if too_many {
         eprintln!(
-            "more than {MORE_MAX} % above what {} expects: make it cheaper, or expect more there and say why in the commit",
+            "more than {EXCESS_PERCENT_MAX} % above what {} expects: make it cheaper, or expect more there and say why in the commit",
             file!()
         );
         return ExitCode::FAILURE;
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs this program once more, for one work, and has its instructions counted.
+/// Runs this program under valgrind for one workload, and returns its instruction count.
 fn count(work: &str) -> Result<u64, String> {
     let program = env::current_exe().map_err(|error| error.to_string())?;
     let mut valgrind = Command::new("valgrind");
@@ -98,12 +99,12 @@ fn count(work: &str) -> Result<u64, String> {
     valgrind.arg("--cachegrind-out-file=/dev/null");
     let output = valgrind.arg(program).arg(work).output();
     let output = output.map_err(|error| format!("valgrind cannot be run: {error}"))?;
-    let told = String::from_utf8_lossy(&output.stderr);
-    let line = told.lines().find(|line| line.contains("refs:"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let line = stderr.lines().find(|line| line.contains("refs:"));
     let count = line.and_then(|line| line.rsplit(' ').next());
     let count = count.and_then(|count| count.replace(',', "").parse().ok());
     match count.filter(|_| output.status.success()) {
         Some(count) => Ok(count),
-        None => Err(format!("valgrind counted nothing:\n{told}")),
+        None => Err(format!("valgrind counted nothing:\n{stderr}")),
     }
 }

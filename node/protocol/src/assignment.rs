@@ -1,59 +1,64 @@
-//! A shard's row in the managers' tables, as far as its copies need it.
+//! A shard's *assignment*: the part of its row in the managers' tables that its replicas need.
 
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, Revision};
 
-/// A shard's row in the naming table, as far as a replica needs it.
+/// The epoch, primary and followers of a shard, at one revision of the managers' tables.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Assignment {
     pub revision: Revision,
     pub epoch: Epoch,
-    /// The process that acts; `None`: the shard has no primary at the moment.
+    /// The process that acts as primary, or `None` if the shard has no primary at the moment.
     pub primary: Option<ProcessId>,
     pub secondaries: Vec<CopyId>,
-    /// Copies that follow and are not complete, and those that leave and still give their orphans.
+    /// The followers that cannot be promoted: those that are still catching up, and those that are leaving and still
+    /// submit their orphans.
     pub joining: Vec<CopyId>,
-    /// Those of `joining` that leave: they never become secondaries.
+    /// The members of `joining` that are leaving, and never become secondaries.
     pub leaving: Vec<CopyId>,
-    /// The lowest old epoch of an open cut: nothing logged after its cut may be trimmed.
+    /// The divergence point of the oldest *open cut*: a failover after which some store may still have orphans (records
+    /// that the new primary lacks). No record after this position may be trimmed.
     pub oldest_open_cut: Option<LogPosition>,
-    /// Whether an open cut lists this copy's store.
+    /// Whether an open cut lists this replica's store as one that may have orphans.
     pub open_cut_lists_me: bool,
-    /// Of an `in_sync` shard; `None`: lazy.
+    /// The in-sync set, or `None` for a `lazy` shard.
     pub in_sync: Option<InSyncSet>,
-    /// Whose answers the lease from the witnesses needs; with none there is no such lease.
+    /// The replicas whose responses the primary's witness lease requires. If the set is empty, there is no such lease.
     pub witnesses: BTreeSet<CopyId>,
-    /// The newest epoch that a forced promotion began: what an in_sync copy undoes of earlier epochs may have been acknowledged.
+    /// The newest epoch that began with a forced promotion. Records of earlier epochs that an `in_sync` replica undoes
+    /// may have been acknowledged.
     pub forced: Option<Epoch>,
-    /// There is no such shard any more. A row from before its placement names nobody either, and a manager that is behind may still tell it.
+    /// Whether the shard was deleted. An empty replica list does not imply that: a lagging manager may still send an
+    /// assignment from before the shard was placed.
     pub deleted: bool,
 }
 
-/// Who has to have a record before it is committed.
+/// The replicas that must have a record before it is committed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InSyncSet {
-    /// The primary's copy is one of them.
+    /// The members, including the primary.
     pub members: BTreeSet<CopyId>,
-    /// They left it, have all that was committed, and may be promoted. There are none while it commits.
+    /// Former members that have all committed records, and may be promoted. Empty while the set is large enough to
+    /// commit.
     pub eligible: BTreeSet<CopyId>,
-    /// With fewer members nothing commits.
+    /// The minimum number of members that a commit requires.
     pub min: u32,
 }
 
 impl InSyncSet {
-    pub fn commits(&self) -> bool {
+    pub fn can_commit(&self) -> bool {
         self.members.len() >= self.min as usize
     }
 }
 
 impl Assignment {
-    /// Whether there is no such shard any more.
-    pub fn is_of_nobody(&self) -> bool {
+    /// Whether the shard was deleted.
+    pub fn is_deleted(&self) -> bool {
         self.deleted
     }
 
-    /// Of a shard that was deleted.
-    pub fn of_nobody(revision: Revision) -> Assignment {
+    /// Returns the assignment of a deleted shard.
+    pub fn for_deleted(revision: Revision) -> Assignment {
         Assignment {
             revision,
             epoch: Epoch::ZERO,
@@ -70,18 +75,19 @@ impl Assignment {
         }
     }
 
-    /// Whether it takes the place of the row that is known. Every change of the tables has a higher revision than those before.
+    /// Whether this assignment replaces `known`. Every change of the tables has a higher revision than all earlier
+    /// ones.
     pub fn is_newer_than(&self, known: Option<&Assignment>) -> bool {
         known.is_none_or(|known| known.revision < self.revision)
     }
 
-    /// Whether the copy is one that follows, complete or not.
+    /// Whether the replica is a secondary or a joining replica.
     pub fn has_follower(&self, copy: CopyId) -> bool {
         self.secondaries.contains(&copy) || self.joining.contains(&copy)
     }
 
-    /// Whether the row wants a copy on that store, in whatever role.
-    pub fn names(&self, copy: CopyId) -> bool {
+    /// Whether the assignment lists this replica in any role.
+    pub fn lists(&self, copy: CopyId) -> bool {
         self.primary.is_some_and(|primary| primary.copy() == copy) || self.has_follower(copy)
     }
 }

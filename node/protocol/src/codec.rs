@@ -1,31 +1,33 @@
-//! Writing and reading the stored forms: fixed-width big-endian numbers, varints for lengths, nothing implicit.
+//! Encoding and decoding of the stored formats: fixed-width big-endian integers, varints for lengths, and no implicit
+//! fields.
 //!
-//! A [`Reader`] never panics and never reads past its end: damaged or hostile bytes are a [`Malformed`]. Byte strings are
-//! slices of the input, not copies.
+//! A [`Reader`] never panics and never reads past the end of its input. Corrupt or hostile bytes produce a
+//! [`Malformed`] error. Decoded byte strings share the input buffer.
 //!
-//! # Forms
+//! # Encodings
 //!
-//! | form | bytes |
+//! | type | bytes |
 //! |---|---|
 //! | u8, u32, u64 | fixed width, big-endian |
 //! | varint | LEB128 in its shortest form, at most 10 bytes |
 //! | signed | zigzag, then varint |
 //! | bytes | varint length, then the bytes |
 //! | list | varint count, then the elements |
-//! | pair | a log position: varint epoch, varint version. (0, 0) means *none* or *before the first* |
+//! | position | a log position: varint epoch, varint version. (0, 0) means *none* or *before the first* |
 //! | request id | client id (16), varint sequence |
 //! | flag | one byte, 0 or 1 |
 //! | optional X | flag and, when 1, X |
-//! | last writer | pair and request id of the record that wrote an object last |
+//! | last writer | log position and request id of the record that wrote an object last |
 //!
-//! A reader refuses what it does not know: another format, kind or tag, a longer form of a number, a count beyond the bytes that are left, bytes after the end.
+//! A reader rejects an unknown format, kind or tag, a varint that is longer than necessary, a count that exceeds the
+//! remaining bytes, and trailing bytes.
 
 use bytes::{BufMut, Bytes};
 use std::fmt;
 use understudy_proto::{ClientId, Sequence};
 use understudy_proto::{Epoch, LogPosition, RequestId, Version};
 
-/// Bytes that are not what they should be.
+/// A decoding error. The text names the invalid part of the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub &'static str);
 
@@ -37,9 +39,9 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// Appends the primitive forms to a buffer.
+/// Appends encoded primitives to a buffer.
 pub trait Put: BufMut {
-    /// LEB128, at most 10 bytes.
+    /// Appends a LEB128 varint of at most 10 bytes.
     fn put_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.put_u8(value as u8 | 0x80);
@@ -48,7 +50,7 @@ pub trait Put: BufMut {
         self.put_u8(value as u8);
     }
 
-    /// A signed number, zigzag.
+    /// Appends a signed integer as a zigzag varint.
     fn put_signed(&mut self, value: i64) {
         self.put_varint(((value << 1) ^ (value >> 63)) as u64);
     }
@@ -58,9 +60,9 @@ pub trait Put: BufMut {
         self.put_slice(bytes);
     }
 
-    fn put_log_position(&mut self, pair: LogPosition) {
-        self.put_varint(pair.epoch.0);
-        self.put_varint(pair.version.0);
+    fn put_log_position(&mut self, position: LogPosition) {
+        self.put_varint(position.epoch.0);
+        self.put_varint(position.version.0);
     }
 
     fn put_request_id(&mut self, id: RequestId) {
@@ -71,14 +73,14 @@ pub trait Put: BufMut {
 
 impl Put for Vec<u8> {}
 
-/// For so many things of a list memory is taken before they are read.
-const LIST_AT_ONCE: usize = 16;
+/// The maximum number of list elements to allocate before they are decoded.
+const LIST_PREALLOC_MAX: usize = 16;
 
-/// Reads the primitive forms from shared bytes. Only a byte string that is taken counts as one more user of them.
+/// Decodes primitives from a shared buffer. Only reading a byte string increments the buffer's reference count.
 #[derive(Debug, Clone)]
 pub struct Reader {
     bytes: Bytes,
-    /// What lies before it was read.
+    /// The offset of the next unread byte.
     at: usize,
 }
 
@@ -95,7 +97,7 @@ impl Reader {
         self.bytes.len() - self.at
     }
 
-    /// Everything was read; else the bytes have a tail that nobody wrote.
+    /// Fails if unread bytes remain.
     pub fn finish(self) -> Result<(), Malformed> {
         if self.is_empty() {
             Ok(())
@@ -142,7 +144,7 @@ impl Reader {
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
-                // One number has one form, so that equal content has equal bytes.
+                // Each number has exactly one encoding, so that equal content has equal bytes.
                 return if byte == 0 && shift > 0 {
                     Err(Malformed("number not in its shortest form"))
                 } else {
@@ -158,7 +160,8 @@ impl Reader {
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    /// A count of things that take at least one byte each, so that a hostile count cannot ask for memory.
+    /// Reads an element count. Each element takes at least one byte, so a count above the remaining bytes is rejected
+    /// before it can cause a large allocation.
     pub fn count(&mut self) -> Result<usize, Malformed> {
         let count = self.varint()?;
         if count > self.remaining() as u64 {
@@ -167,14 +170,14 @@ impl Reader {
         Ok(count as usize)
     }
 
-    /// As many things as the number before them says.
+    /// Reads a count, and then that many elements.
     pub fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Reader) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let count = self.count()?;
-        // In memory each may take far more than its byte.
-        let mut list = Vec::with_capacity(count.min(LIST_AT_ONCE));
+        // A decoded element can be far larger than its encoding, so limit the preallocation.
+        let mut list = Vec::with_capacity(count.min(LIST_PREALLOC_MAX));
         for _ in 0..count {
             list.push(read(self)?);
         }
@@ -188,11 +191,11 @@ impl Reader {
 
     pub fn text(&mut self) -> Result<String, Malformed> {
         let bytes = self.bytes_field()?;
-        let text = std::str::from_utf8(&bytes).map_err(|_| Malformed("text that is no UTF-8"))?;
+        let text = std::str::from_utf8(&bytes).map_err(|_| Malformed("text is not valid UTF-8"))?;
         Ok(text.to_string())
     }
 
-    /// A number of at most 32 bits.
+    /// Reads a varint that must fit in 32 bits.
     pub fn u32_varint(&mut self) -> Result<u32, Malformed> {
         u32::try_from(self.varint()?).map_err(|_| Malformed("number over 32 bits"))
     }
@@ -215,7 +218,7 @@ impl Reader {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("a flag is 0 or 1")),
+            _ => Err(Malformed("flag is neither 0 nor 1")),
         }
     }
 }
@@ -245,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_has_one_form_only() {
+    fn overlong_varints_are_rejected() {
         assert!(
             Reader::new(Bytes::from_static(&[0x80, 0]))
                 .varint()

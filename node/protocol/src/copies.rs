@@ -1,13 +1,15 @@
-//! The copies that one driver drives, and what is decided between them and the node's control: which row opens a copy,
-//! what the process claims, asks and reports for each, who is meant by a hand-over.
+//! The shard replicas that one thread runs, and their link to `NodeControl`, which sends the node's heartbeats. This
+//! file decides when a replica is opened or closed, which lease claims, assignment requests and reports the process
+//! sends for it, and which replica a hand-over addresses. The *driver* is the code that does the I/O for the replicas.
+//! A *claim* is a shard and epoch for which the process wants a primary's lease.
 //!
-//! The node's data threads and the simulator's hosts hold one each and only carry out what it returns, so both decide alike.
-//! With rules of its own, the real node could make mistakes that the simulator never sees. So a driver has the clock, the store
-//! and the leases, carries out effects, of which none waits for another, and remembers no claims, requests or reports.
+//! Each data thread of a node and each simulator host owns one [`Copies`], and only carries out what it returns. Logic
+//! in the real driver could have bugs that the simulator never sees. So a driver only provides the clock, the store and
+//! the leases, and executes effects, which never wait for each other. It tracks no claims, requests or reports.
 
 use crate::assignment::Assignment;
 use crate::control::NodeControl;
-use crate::control::message::{Ask, CopyReport, HandOver};
+use crate::control::message::{AssignmentRequest, CopyReport, HandOver};
 use crate::shard::effect::{self, Caller, Context, Effect, Input};
 use crate::shard::{Replica, Settings};
 use crate::store::{Saved, StoreError};
@@ -17,24 +19,25 @@ use crate::writers::{WriterShares, Writers};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, NodeId, ProcessId, ShardId};
 
-/// The copies, each with what was last told of it.
+/// A driver's replicas, with the claims and assignment requests that were passed on for each.
 #[derive(Debug)]
 pub struct Copies {
     me: ProcessId,
     settings: Settings,
     replicas: BTreeMap<ShardId, Replica>,
     claims: BTreeMap<ShardId, Epoch>,
-    asks: BTreeMap<ShardId, BTreeSet<Ask>>,
-    /// Stepped since the last reports.
+    requests: BTreeMap<ShardId, BTreeSet<AssignmentRequest>>,
+    /// The shards that may have changed since the last reports.
     changed: BTreeSet<ShardId>,
     writers: Writers,
-    /// The deltas that each shard makes, if it makes any.
+    /// The number of delta scans that each shard is running, if any.
     delta_scans: BTreeMap<ShardId, usize>,
     catch_ups: CatchUps,
     ticks: Ticks,
 }
 
-/// The streams that have records from the store under way. Those to one node share what may be (`shard/primary/window.rs`).
+/// The replication streams that are sending records from the store. Streams to the same node share one budget
+/// (`shard/primary/window.rs`).
 #[derive(Default, Debug)]
 struct CatchUps {
     nodes: BTreeMap<ShardId, Vec<NodeId>>,
@@ -42,7 +45,7 @@ struct CatchUps {
 }
 
 impl CatchUps {
-    fn note(&mut self, shard: ShardId, nodes: Vec<NodeId>) {
+    fn update(&mut self, shard: ShardId, nodes: Vec<NodeId>) {
         if nodes == self.nodes.get(&shard).map_or(&[][..], Vec::as_slice) {
             return;
         }
@@ -59,31 +62,31 @@ impl CatchUps {
     }
 }
 
-/// What a step came to. The notices come first: a lease must not be claimed later than the process acts.
+/// The output of one step. Apply the notices first, so that a lease is claimed before the process acts as primary.
 #[derive(Default, Debug)]
 pub struct StepOutput {
     pub notices: Vec<Notice>,
-    /// Of the replica that was stepped. [`Effect::Ask`] is not among them; it became a notice.
+    /// The replica's effects. Assignment requests are not included, because they are converted to notices.
     pub effects: Vec<Effect>,
 }
 
-/// Something for the node's control.
+/// A notification for the node's control.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notice {
     Claim(ShardId, Epoch),
-    GiveUp(ShardId),
-    Ask(Ask),
-    Withdraw(Ask),
+    Release(ShardId),
+    Request(AssignmentRequest),
+    Withdraw(AssignmentRequest),
     Report(CopyReport),
 }
 
 impl Notice {
-    pub fn give(self, control: &mut NodeControl) {
+    pub fn apply_to(self, control: &mut NodeControl) {
         match self {
             Notice::Claim(shard, epoch) => control.claim(shard, epoch),
-            Notice::GiveUp(shard) => control.give_up(shard),
-            Notice::Ask(ask) => control.ask(ask),
-            Notice::Withdraw(ask) => control.withdraw(&ask),
+            Notice::Release(shard) => control.release(shard),
+            Notice::Request(request) => control.request(request),
+            Notice::Withdraw(request) => control.withdraw(&request),
             Notice::Report(report) => control.report(report),
         }
     }
@@ -96,7 +99,7 @@ impl Copies {
             settings,
             replicas: BTreeMap::new(),
             claims: BTreeMap::new(),
-            asks: BTreeMap::new(),
+            requests: BTreeMap::new(),
             changed: BTreeSet::new(),
             writers: Writers::default(),
             delta_scans: BTreeMap::new(),
@@ -105,7 +108,7 @@ impl Copies {
         }
     }
 
-    /// The cluster's heartbeat interval, which also paces the primaries' pulses.
+    /// Sets the cluster's heartbeat interval, which also paces the primaries' replication heartbeats (pulses).
     pub fn set_interval(&mut self, interval: Duration) {
         if self.settings.interval != interval {
             self.settings.interval = interval;
@@ -115,37 +118,39 @@ impl Copies {
         }
     }
 
-    /// Takes up a copy as the store has it, perhaps empty.
+    /// Opens a replica from its saved state, which may be empty.
     pub fn open(&mut self, shard: ShardId, saved: Saved, now: Instant) {
         let replica = Replica::open(shard, self.me, saved, self.settings.clone(), now);
-        self.ticks.want(shard, replica.next_tick());
-        let before = self.replicas.insert(shard, replica);
-        assert!(before.is_none(), "{shard}: the copy is open already");
+        self.ticks.schedule(shard, replica.next_tick());
+        let previous = self.replicas.insert(shard, replica);
+        assert!(previous.is_none(), "{shard}: the copy is open already");
         self.changed.insert(shard);
     }
 
-    /// The check at start found that an open copy is damaged: it is treated like one that could not go on.
-    pub fn found_damaged(&mut self, shard: ShardId, error: StoreError, now: Instant) {
+    /// Marks an open replica as failed, because the startup check found damage.
+    pub fn mark_damaged(&mut self, shard: ShardId, error: StoreError, now: Instant) {
         if let Some(copy) = self.replicas.get_mut(&shard) {
-            copy.found_damaged(error, now);
-            self.ticks.want(shard, copy.next_tick());
+            copy.mark_damaged(error, now);
+            self.ticks.schedule(shard, copy.next_tick());
             self.changed.insert(shard);
         }
     }
 
-    /// Whether the row names a copy of this process that is not open yet, or waits for what it has to tell.
-    pub fn lacks(&self, shard: ShardId, row: &Assignment) -> bool {
-        let wanted = row.names(self.me.copy()) || row.open_cut_lists_me;
-        wanted && !self.replicas.contains_key(&shard)
+    /// Returns whether a replica must be opened: it is not open yet, and the assignment names this store or waits for
+    /// its orphans.
+    pub fn must_open(&self, shard: ShardId, assignment: &Assignment) -> bool {
+        let needed = assignment.lists(self.me.copy()) || assignment.open_cut_lists_me;
+        needed && !self.replicas.contains_key(&shard)
     }
 
-    /// Lets go of a copy of which no row here wants anything, so that others may write what its store has of it. The managers hear
-    /// that it is gone. False: a row names it, or waits for what it has to tell.
+    /// Closes a replica, so that other code may write its data in the store, and reports it as gone. Returns false and
+    /// does nothing if the shard is claimed, or if its assignment names this store or waits for its orphans.
     pub fn close(&mut self, shard: ShardId, out: &mut Vec<Notice>) -> bool {
         let me = self.me.copy();
-        let row = self.replicas.get(&shard).and_then(Replica::assignment);
-        let wanted = row.is_some_and(|row| row.names(me) || row.open_cut_lists_me);
-        if wanted || self.claims.contains_key(&shard) {
+        let assignment = self.replicas.get(&shard).and_then(Replica::assignment);
+        let needed = assignment
+            .is_some_and(|assignment| assignment.lists(me) || assignment.open_cut_lists_me);
+        if needed || self.claims.contains_key(&shard) {
             return false;
         }
         if let Some(replica) = self.replicas.get(&shard) {
@@ -160,33 +165,33 @@ impl Copies {
 
     fn forget(&mut self, shard: ShardId) {
         self.replicas.remove(&shard);
-        self.asks.remove(&shard);
+        self.requests.remove(&shard);
         self.changed.remove(&shard);
         self.delta_scans.remove(&shard);
-        self.catch_ups.note(shard, Vec::new());
-        self.ticks.forget(shard);
+        self.catch_ups.update(shard, Vec::new());
+        self.ticks.cancel(shard);
     }
 
-    /// Copies that could not go on and are to be opened again ([`Copies::open_again`]).
-    pub fn to_open_again(&self, now: Instant) -> Vec<ShardId> {
-        let broken = |shard: &ShardId| self.replicas[shard].may_open_again(now);
-        self.ticks.always().filter(broken).collect()
+    /// Returns the failed replicas that are due for [`Copies::reopen`].
+    pub fn due_for_reopen(&self, now: Instant) -> Vec<ShardId> {
+        let is_due = |shard: &ShardId| self.replicas[shard].may_reopen(now);
+        self.ticks.always_due().filter(is_due).collect()
     }
 
-    /// Takes the copy up again as the store has it. What comes back is its row, which it is to be told anew; `None`: it cannot
-    /// be opened, and is left alone for a while.
-    pub fn open_again(
+    /// Reopens a failed replica from its saved state. Returns its assignment, which the caller must deliver to it
+    /// again. Returns `None` if the replica cannot be opened, in which case it is retried after a delay.
+    pub fn reopen(
         &mut self,
         shard: ShardId,
         saved: Result<Saved, StoreError>,
         now: Instant,
     ) -> Option<Assignment> {
         let copy = self.replicas.get_mut(&shard)?;
-        let row = copy.assignment().cloned();
+        let assignment = copy.assignment().cloned();
         self.changed.insert(shard);
-        let opened = copy.open_again(saved, now);
-        self.ticks.want(shard, copy.next_tick());
-        opened.then_some(row).flatten()
+        let opened = copy.reopen(saved, now);
+        self.ticks.schedule(shard, copy.next_tick());
+        opened.then_some(assignment).flatten()
     }
 
     pub fn get(&self, shard: ShardId) -> Option<&Replica> {
@@ -199,13 +204,14 @@ impl Copies {
             .map(|(shard, replica)| (*shard, replica))
     }
 
-    /// The copies that are to be told that time passed, each by an [`Input::Tick`]. For all others a tick changes nothing: a
-    /// thread with thousands of shards that rest has next to nothing to do for them.
+    /// Returns the replicas that are due for an [`Input::Tick`]. A tick would change nothing for the others, so
+    /// thousands of idle shards cost a thread almost nothing.
     pub fn take_due(&mut self, now: Instant) -> Vec<ShardId> {
         self.ticks.take_due(now)
     }
 
-    /// When there is something to do for [`Copies::take_due`] or [`Copies::reports`]; `None`: not before another input.
+    /// Returns the next time at which [`Copies::take_due`] or [`Copies::take_reports`] has work, or `None` if there is
+    /// none before the next input.
     pub fn next_tick(&self) -> Option<Instant> {
         match self.changed.is_empty() {
             true => self.ticks.next(),
@@ -213,12 +219,12 @@ impl Copies {
         }
     }
 
-    /// The epoch in which the process acts as primary of the shard.
+    /// Returns the epoch in which the process acts as the shard's primary.
     pub fn claim(&self, shard: ShardId) -> Option<Epoch> {
         self.claims.get(&shard).copied()
     }
 
-    /// One step of one replica. False: there is no copy of the shard.
+    /// Passes one input to the shard's replica. Returns false if there is no such replica.
     pub fn step(
         &mut self,
         context: &Context<'_>,
@@ -229,60 +235,62 @@ impl Copies {
         let Some(replica) = self.replicas.get_mut(&shard) else {
             return false;
         };
-        if let Input::Assignment(row) = &input
-            && row.is_newer_than(replica.assignment())
+        if let Input::Assignment(assignment) = &input
+            && assignment.is_newer_than(replica.assignment())
         {
-            let answered = self.asks.remove(&shard).unwrap_or_default();
+            let obsolete = self.requests.remove(&shard).unwrap_or_default();
             out.notices
-                .extend(answered.into_iter().map(Notice::Withdraw));
+                .extend(obsolete.into_iter().map(Notice::Withdraw));
         }
-        // What comes again and again leaves a copy as it was, as a rule.
-        let usual = match &input {
+        // Routine inputs usually leave the replica's report unchanged.
+        let is_routine = match &input {
             Input::Tick => true,
-            Input::Message { message, .. } => message.is_usual(),
+            Input::Message { message, .. } => message.is_periodic(),
             _ => false,
         };
-        let before = (usual && !self.changed.contains(&shard)).then(|| report(shard, replica));
+        let old_report =
+            (is_routine && !self.changed.contains(&shard)).then(|| report(shard, replica));
         let delta_scans: usize = self.delta_scans.values().sum();
         let delta_scans = delta_scans - self.delta_scans.get(&shard).unwrap_or(&0);
-        replica.set_elsewhere(delta_scans, &self.catch_ups.streams);
+        replica.set_shared_load(delta_scans, &self.catch_ups.streams);
         replica.step(context, input, &mut out.effects);
         self.catch_ups
-            .note(shard, replica.fed_from_store().collect());
+            .update(shard, replica.catch_up_nodes().collect());
         match replica.delta_scans() {
             0 => self.delta_scans.remove(&shard),
             delta_scans => self.delta_scans.insert(shard, delta_scans),
         };
-        self.ticks.want(shard, replica.next_tick());
-        if before.is_none_or(|before| before != report(shard, replica)) {
+        self.ticks.schedule(shard, replica.next_tick());
+        if old_report.is_none_or(|old| old != report(shard, replica)) {
             self.changed.insert(shard);
         }
-        let (claim, promise) = (replica.claim(), replica.meta().promise);
-        self.follow_claim(shard, claim, out);
-        let is_for_managers = |e: &mut Effect| matches!(e, Effect::Ask(_) | Effect::Unask(_));
+        let (claim, promise) = (replica.primary_epoch(), replica.meta().promise);
+        self.update_claim(shard, claim, out);
+        let is_for_managers =
+            |e: &mut Effect| matches!(e, Effect::Request(_) | Effect::Withdraw(_));
         for effect in out.effects.extract_if(.., is_for_managers) {
-            let asks = self.asks.entry(shard).or_default();
+            let requests = self.requests.entry(shard).or_default();
             match effect {
-                Effect::Ask(ask) => {
-                    let ask = to_managers(ask, shard, promise);
-                    if asks.insert(ask) {
-                        out.notices.push(Notice::Ask(ask));
+                Effect::Request(request) => {
+                    let request = to_managers(request, shard, promise);
+                    if requests.insert(request) {
+                        out.notices.push(Notice::Request(request));
                     }
                 }
-                Effect::Unask(ask) => {
-                    let ask = to_managers(ask, shard, promise);
-                    if asks.remove(&ask) {
-                        out.notices.push(Notice::Withdraw(ask));
+                Effect::Withdraw(request) => {
+                    let request = to_managers(request, shard, promise);
+                    if requests.remove(&request) {
+                        out.notices.push(Notice::Withdraw(request));
                     }
                 }
-                _ => unreachable!("only these were taken out"),
+                _ => unreachable!("only assignment requests were extracted"),
             }
         }
         true
     }
 
-    /// Keeps what the process claims equal to what its replicas act as.
-    fn follow_claim(&mut self, shard: ShardId, claim: Option<Epoch>, out: &mut StepOutput) {
+    /// Updates the shard's lease claim to match the replica's role.
+    fn update_claim(&mut self, shard: ShardId, claim: Option<Epoch>, out: &mut StepOutput) {
         if self.claim(shard) == claim {
             return;
         }
@@ -294,15 +302,16 @@ impl Copies {
             }
             None => {
                 self.claims.remove(&shard);
-                // Whoever gives up asks for nothing any more.
-                self.asks.remove(&shard);
-                out.notices.push(Notice::GiveUp(shard));
+                // Releasing the claim also withdraws all its requests.
+                self.requests.remove(&shard);
+                out.notices.push(Notice::Release(shard));
             }
         }
     }
 
-    /// Tells of every copy that may have changed since the last time. One that is gone with its shard is told of for the last time.
-    pub fn reports(&mut self, out: &mut Vec<Notice>) {
+    /// Reports every replica that may have changed since the last call. A replica of a deleted shard is reported one
+    /// last time.
+    pub fn take_reports(&mut self, out: &mut Vec<Notice>) {
         for shard in std::mem::take(&mut self.changed) {
             let replica = &self.replicas[&shard];
             out.push(Notice::Report(report(shard, replica)));
@@ -312,18 +321,18 @@ impl Copies {
         }
     }
 
-    /// An update of the shard from that site was acknowledged, and not for the second time. Only of shards whose primary follows
-    /// its writers.
-    pub fn wrote(&mut self, shard: ShardId, site: &str, now: Instant) {
+    /// Counts an acknowledged update from `site` that is not a duplicate. Only call this for shards whose primary
+    /// follows its writers.
+    pub fn count_write(&mut self, shard: ShardId, site: &str, now: Instant) {
         if self.claims.contains_key(&shard) {
             self.writers.count(shard, site, now);
         }
     }
 
-    /// Where the updates come from, for each shard of which that is to be told anew.
-    pub fn writers(&mut self, now: Instant) -> Vec<WriterShares> {
+    /// Returns the writer statistics that are due to be reported.
+    pub fn take_writer_stats(&mut self, now: Instant) -> Vec<WriterShares> {
         let due = self.writers.take_due(now).into_iter();
-        let told = due.filter_map(|(shard, sites)| {
+        let shares = due.filter_map(|(shard, sites)| {
             let epoch = self.claim(shard)?;
             Some(WriterShares {
                 shard,
@@ -331,34 +340,35 @@ impl Copies {
                 sites,
             })
         });
-        told.collect()
+        shares.collect()
     }
 
-    /// How a hand-over that the managers want is put to the copy. `None`: this process is not meant, or not any more.
+    /// Converts the managers' hand-over request to an input for the replica. Returns `None` if the request does not
+    /// apply to this process, or no longer does.
     pub fn hand_over(
         &self,
-        wanted: &HandOver,
+        request: &HandOver,
         caller: Caller,
         give_up_at: Instant,
     ) -> Option<Input> {
-        let replica = self.get(wanted.shard)?;
-        let acts = self.claim(wanted.shard) == Some(wanted.epoch);
-        // Asked again after its promise, it tells it once more.
-        let promised = replica.meta().promise == wanted.new_epoch;
-        (acts || promised).then_some(Input::Seal(effect::Seal {
+        let replica = self.get(request.shard)?;
+        let is_primary = self.claim(request.shard) == Some(request.epoch);
+        // If the request is retried after the promise, the replica repeats its response.
+        let promised = replica.meta().promise == request.new_epoch;
+        (is_primary || promised).then_some(Input::Seal(effect::Seal {
             caller,
-            epoch: wanted.new_epoch,
-            hand_over: acts.then_some(effect::HandOver {
-                to: wanted.target,
-                give_up_at,
+            epoch: request.new_epoch,
+            hand_over: is_primary.then_some(effect::HandOver {
+                to: request.target,
+                deadline: give_up_at,
             }),
-            // It is the old primary, which is nobody's witness.
+            // The old primary is not a witness, so it has no grace period.
             grace: None,
         }))
     }
 }
 
-/// What the managers are told of a copy.
+/// Builds the replica's report for the managers.
 fn report(shard: ShardId, replica: &Replica) -> CopyReport {
     let report = replica.report();
     CopyReport {
@@ -373,69 +383,75 @@ fn report(shard: ShardId, replica: &Replica) -> CopyReport {
     }
 }
 
-fn to_managers(ask: effect::Ask, shard: ShardId, promise: Epoch) -> Ask {
-    match ask {
-        effect::Ask::NewEpoch { epoch } => Ask::NewEpoch {
+fn to_managers(
+    request: effect::AssignmentRequest,
+    shard: ShardId,
+    promise: Epoch,
+) -> AssignmentRequest {
+    match request {
+        effect::AssignmentRequest::NewEpoch { epoch } => AssignmentRequest::NewEpoch {
             shard,
             epoch,
             at_least: promise.max(epoch.next()),
         },
-        effect::Ask::Complete {
+        effect::AssignmentRequest::Complete {
             epoch,
             revision,
             copy,
-        } => Ask::Complete {
+        } => AssignmentRequest::Complete {
             shard,
             epoch,
             revision,
             copy,
         },
-        effect::Ask::TooFarBehind {
+        effect::AssignmentRequest::TooFarBehind {
             epoch,
             revision,
             copy,
-        } => Ask::MarkJoining {
+        } => AssignmentRequest::MarkJoining {
             shard,
             epoch,
             revision,
             copy,
         },
-        effect::Ask::HandOver { epoch, to } => Ask::HandOver { shard, epoch, to },
-        effect::Ask::AddInSync {
+        effect::AssignmentRequest::HandOver { epoch, to } => {
+            AssignmentRequest::HandOver { shard, epoch, to }
+        }
+        effect::AssignmentRequest::AddInSync {
             epoch,
             revision,
             copy,
-        } => Ask::AddInSync {
+        } => AssignmentRequest::AddInSync {
             shard,
             epoch,
             revision,
             copy,
         },
-        effect::Ask::DropInSync {
+        effect::AssignmentRequest::DropInSync {
             epoch,
             revision,
             copy,
-        } => Ask::DropInSync {
+        } => AssignmentRequest::DropInSync {
             shard,
             epoch,
             revision,
             copy,
         },
-        effect::Ask::AddWitness {
+        effect::AssignmentRequest::AddWitness {
             epoch,
             revision,
             copy,
-        } => Ask::AddWitness {
+        } => AssignmentRequest::AddWitness {
             shard,
             epoch,
             revision,
             copy,
         },
-        effect::Ask::DropWitness {
+        effect::AssignmentRequest::DropWitness {
             epoch,
             revision,
             copy,
-        } => Ask::DropWitness {
+        } => AssignmentRequest::DropWitness {
             shard,
             epoch,
             revision,

@@ -1,4 +1,5 @@
-//! Why an update with consent did not take effect. It is logged with the outcome, so that every retry is told the same.
+//! The reason why an update that needed its subscribers' consent did not take effect. It is logged with the outcome, so
+//! every retry gets the same response.
 
 use crate::codec::{Malformed, Put, Reader};
 use bytes::BufMut;
@@ -8,18 +9,18 @@ use understudy_proto::SubscriberId;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Declined {
     pub cause: DeclineCause,
-    /// Who declined it, or did not answer in time: the first so many.
+    /// The subscribers that declined or did not respond in time. The list has a size limit.
     pub subscribers: Vec<Refusal>,
-    /// So many are not named.
-    pub more: u64,
+    /// The number of such subscribers that are not listed.
+    pub unlisted: u64,
 }
 
-/// What ended it.
+/// The event that ended the update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeclineCause {
-    /// A subscriber declined it; where one acceptance is enough, all did.
+    /// A subscriber declined. If one acceptance was enough, all subscribers declined.
     Refused,
-    /// Somebody did not answer in time.
+    /// A subscriber did not respond in time.
     TimeOver,
     Cancelled,
 }
@@ -28,9 +29,9 @@ pub enum DeclineCause {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     pub subscriber: SubscriberId,
-    /// As it names itself.
+    /// The subscriber's display name.
     pub name: String,
-    /// Empty: it did not answer.
+    /// Empty if the subscriber did not respond.
     pub reason: String,
 }
 
@@ -56,13 +57,13 @@ impl DeclineCause {
             1 => DeclineCause::Refused,
             2 => DeclineCause::TimeOver,
             3 => DeclineCause::Cancelled,
-            _ => return Err(Malformed("why an update was declined")),
+            _ => return Err(Malformed("unknown decline cause")),
         })
     }
 }
 
 impl Declined {
-    /// About as many bytes as it takes.
+    /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         let size = |refusal: &Refusal| 24 + refusal.name.len() + refusal.reason.len();
         16 + self.subscribers.iter().map(size).sum::<usize>()
@@ -76,7 +77,7 @@ impl Declined {
             out.put_bytes_field(refusal.name.as_bytes());
             out.put_bytes_field(refusal.reason.as_bytes());
         }
-        out.put_varint(self.more);
+        out.put_varint(self.unlisted);
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Declined, Malformed> {
@@ -90,7 +91,7 @@ impl Declined {
                     reason: reader.text()?,
                 })
             })?,
-            more: reader.varint()?,
+            unlisted: reader.varint()?,
         })
     }
 }

@@ -1,22 +1,25 @@
-//! Dedup entries: by which a repeated request is recognised and gets the first outcome.
+//! Dedup entries, by which a primary recognises a retried request and returns its first outcome.
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
 use bytes::{BufMut, Bytes};
 use understudy_proto::LogPosition;
 
-/// Kept for each request above its client's floor.
+/// The dedup entry of one request. It is kept while the request's sequence is above its client's floor, up to which
+/// requests can no longer run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DedupEntry {
-    pub pair: LogPosition,
+    pub position: LogPosition,
+    /// The hash of the request's content.
     pub fingerprint: u64,
     pub outcome: Outcome,
-    /// The records under this id that failovers cut off and that became conflicts here, the first first.
+    /// The positions of records with this request id that a failover orphaned and that became conflicts here, earliest
+    /// first.
     pub conflicts: Vec<LogPosition>,
 }
 
 const FORMAT: u8 = 1;
-/// With conflicts.
+/// The format of an entry that has conflicts.
 const FORMAT_WITH_CONFLICTS: u8 = 2;
 
 impl DedupEntry {
@@ -26,13 +29,13 @@ impl DedupEntry {
             true => FORMAT,
             false => FORMAT_WITH_CONFLICTS,
         });
-        out.put_log_position(self.pair);
+        out.put_log_position(self.position);
         out.put_u64(self.fingerprint);
         self.outcome.encode(&mut out);
         if !self.conflicts.is_empty() {
             out.put_varint(self.conflicts.len() as u64);
-            for pair in &self.conflicts {
-                out.put_log_position(*pair);
+            for position in &self.conflicts {
+                out.put_log_position(*position);
             }
         }
         out.into()
@@ -46,7 +49,7 @@ impl DedupEntry {
             _ => return Err(Malformed("dedup entry of an unknown format")),
         };
         let mut entry = DedupEntry {
-            pair: reader.log_position()?,
+            position: reader.log_position()?,
             fingerprint: reader.u64()?,
             outcome: Outcome::decode(&mut reader)?,
             conflicts: Vec::new(),
@@ -55,7 +58,7 @@ impl DedupEntry {
             entry.conflicts = reader.list(Reader::log_position)?;
             if entry.conflicts.is_empty() {
                 return Err(Malformed(
-                    "a dedup entry with no conflicts has another format",
+                    "dedup entry in the conflict format lists no conflicts",
                 ));
             }
         }

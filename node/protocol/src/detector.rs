@@ -1,9 +1,9 @@
-//! The fault detector: heartbeats in, suspicion out. It knows nothing of shards, leases or the manager.
+//! A failure detector based on heartbeat timeouts. It knows nothing about shards, leases or managers.
 
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 
-/// What silence says about one watched thing.
+/// The state of a watched key, by the time since its last heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Liveness {
     Alive,
@@ -11,36 +11,36 @@ pub enum Liveness {
     Down,
 }
 
-/// When each watched thing was last heard.
+/// The time of the last heartbeat of each watched key.
 #[derive(Clone, Debug, Default)]
 pub struct Detector<K> {
-    heard: BTreeMap<K, Instant>,
+    last_seen: BTreeMap<K, Instant>,
 }
 
 impl<K: Ord + Copy> Detector<K> {
     pub fn new() -> Detector<K> {
         Detector {
-            heard: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
         }
     }
 
-    /// Watches from now on: a thing that is never heard becomes suspect like one that fell silent.
+    /// Starts watching `key`. If no heartbeat ever arrives, the key times out as if it had fallen silent now.
     pub fn watch(&mut self, key: K, now: Instant) {
-        self.heard.entry(key).or_insert(now);
+        self.last_seen.entry(key).or_insert(now);
     }
 
-    pub fn heard(&mut self, key: K, now: Instant) {
-        let last = self.heard.entry(key).or_insert(now);
+    pub fn on_heartbeat(&mut self, key: K, now: Instant) {
+        let last = self.last_seen.entry(key).or_insert(now);
         *last = (*last).max(now);
     }
 
     pub fn forget(&mut self, key: K) {
-        self.heard.remove(&key);
+        self.last_seen.remove(&key);
     }
 
-    /// What is not watched is not suspected.
+    /// Returns the liveness of `key`. A key that is not watched counts as alive.
     pub fn liveness(&self, key: K, now: Instant, suspect: Duration, down: Duration) -> Liveness {
-        let silent = self.heard.get(&key).map(|last| now.since(*last));
+        let silent = self.last_seen.get(&key).map(|last| now.since(*last));
         match silent {
             Some(silent) if silent >= down => Liveness::Down,
             Some(silent) if silent >= suspect => Liveness::Suspect,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_suspected_and_then_taken_for_the_end() {
+    fn silent_key_becomes_suspect_and_then_down() {
         let ms = |ms| Instant::ZERO + Duration::from_millis(ms);
         let mut detector = Detector::new();
         detector.watch('a', ms(0));
@@ -69,12 +69,12 @@ mod tests {
         assert_eq!(at(&detector, 499), Liveness::Alive);
         assert_eq!(at(&detector, 500), Liveness::Suspect);
         assert_eq!(at(&detector, 1_000), Liveness::Down);
-        detector.heard('a', ms(1_200));
-        detector.heard('a', ms(900));
+        detector.on_heartbeat('a', ms(1_200));
+        detector.on_heartbeat('a', ms(900));
         assert_eq!(
             at(&detector, 1_600),
             Liveness::Alive,
-            "an older sign does not count back"
+            "an older heartbeat must not move the time back"
         );
         detector.forget('a');
         assert_eq!(at(&detector, 9_999), Liveness::Alive);

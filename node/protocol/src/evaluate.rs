@@ -1,7 +1,12 @@
-//! Running a request on the newest state: preconditions, operations, outcome, and what changed.
+//! Evaluates a request on the newest state: checks its preconditions, runs its operations, and returns the outcome and
+//! the changes.
 //!
-//! Pure: the state comes through a closure, the changes go out. Nothing changes when a precondition does not hold or an
-//! operation cannot run; what was looked at is noted all the same, because a retry and a reconciliation need it.
+//! Evaluation is pure: it reads state through a closure, and returns the changes. If a precondition or an operation
+//! fails, nothing changes. The objects that were read are still recorded, because retries and reconciliation after a
+//! failover need them.
+//!
+//! A *computed* request calls a function, which returns the operations. A *resolution* is a request that resolves a
+//! conflict. *Reserved* keys hold internal objects, such as conflicts.
 
 use crate::computed::outcome_of;
 use crate::object::{Component, LastWrite, Object, Value};
@@ -18,63 +23,66 @@ use understudy_proto::limits::{
 };
 use understudy_proto::{LogPosition, RequestId};
 
-/// What a request came to.
+/// The result of evaluating a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Evaluated {
     pub outcome: Outcome,
-    /// One for each object that was looked at or written, in the order of their keys.
+    /// One entry for each object that was read or written, in key order.
     pub changes: Vec<ObjectChange>,
     pub written: Written,
 }
 
-/// The objects that a request names, in the order of their keys. Most name one, for which a tree would be large.
-struct RequestedObjects(Vec<(Bytes, Working)>);
+/// The objects that a request names, in key order. Most requests name only one, so a vector is cheaper than a tree.
+struct RequestedObjects(Vec<(Bytes, WorkingObject)>);
 
-/// An object while the request runs.
-struct Working {
+/// The working state of an object during evaluation.
+struct WorkingObject {
     before: Option<Object>,
-    /// What the operations made of its components; `None`: they are as before.
-    now: Option<Vec<Component>>,
-    /// By component, in the order of their names: how it was changed so far, in the narrowest form that has an exact inverse.
-    touched: Vec<(Bytes, Touch)>,
+    /// The components after the operations so far, or `None` if they are unchanged.
+    current: Option<Vec<Component>>,
+    /// The kind of change to each component so far, sorted by name. Each is the most specific kind that can be undone
+    /// exactly.
+    touched: Vec<(Bytes, ChangeKind)>,
 }
 
 #[derive(Clone)]
-enum Touch {
+enum ChangeKind {
     Set,
     Add(i64),
     Append(Vec<Bytes>),
 }
 
-/// Old and new values and results may fill half of a record; the other half is left to the operations and conditions, and to the
-/// heads of the fields.
+/// Old values, new values and results may fill half of a record. The other half is for operations, preconditions and
+/// field headers.
 const RECORD_BYTES_HALF: usize = RECORD_BYTES_MAX / 2;
 /// The operations and conditions of a client's request arrive in one message.
 const _: () =
-    assert!(PUBLIC_MESSAGE_BYTES_MAX + OPS_PER_REQUEST_MAX * OBJECT_HEAD <= RECORD_BYTES_HALF);
-/// A function gives more operations, the conditions that `compute.rs` adds, and an answer that counts for itself.
+    assert!(PUBLIC_MESSAGE_BYTES_MAX + OPS_PER_REQUEST_MAX * OBJECT_OVERHEAD <= RECORD_BYTES_HALF);
+/// A computed request has more operations, the preconditions that `compute.rs` adds, and a response with its own limit.
 const _: () = assert!(
     COMPUTED_CONTENT_BYTES_MAX
-        + (COMPUTED_OBJECTS_MAX + OPS_PER_REQUEST_MAX) * OBJECT_HEAD
+        + (COMPUTED_OBJECTS_MAX + OPS_PER_REQUEST_MAX) * OBJECT_OVERHEAD
         + COMPUTED_ANSWER_BYTES_MAX
         <= RECORD_BYTES_HALF
 );
-/// The record of a request that fails has each key twice, and no old values.
+/// The record of a failed request has each key twice, and no old values.
 const _: () = assert!(
     COMPUTED_CONTENT_BYTES_MAX <= PUBLIC_MESSAGE_BYTES_MAX
-        && 2 * (PUBLIC_MESSAGE_BYTES_MAX + RESOLUTION_OPS_MAX * OBJECT_HEAD) <= RECORD_BYTES_MAX
+        && 2 * (PUBLIC_MESSAGE_BYTES_MAX + RESOLUTION_OPS_MAX * OBJECT_OVERHEAD)
+            <= RECORD_BYTES_MAX
 );
-/// What a component costs beside its name and value: two lengths, two tags, a log position of at most 20 bytes.
-const COMPONENT_HEAD: usize = 32;
-/// What an object costs beside its key and components: lengths, tags, a log position and a request id.
-const OBJECT_HEAD: usize = 80;
+/// The overhead of a component besides its name and value: two lengths, two tags, and a log position of at most 20
+/// bytes.
+const COMPONENT_OVERHEAD: usize = 32;
+/// The overhead of an object besides its key and components: lengths, tags, a log position and a request id.
+const OBJECT_OVERHEAD: usize = 80;
 
-/// What a request wrote, in the order of the keys.
+/// The objects that a request wrote, in key order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Written {
     /// The new state of each object.
     pub after: sent::Objects,
-    /// What stood there before.
+    /// The previous state of each object.
     pub before: Vec<Option<Object>>,
 }
 
@@ -85,35 +93,41 @@ impl Written {
     }
 }
 
-/// Runs the request as the record `pair`: what the record says of it, and what it wrote. The primary that records it and a copy
-/// that gets the operation alone both form the record with this; an outcome that would make it too large is one that says so,
-/// and changes nothing.
+/// Runs the request as the record at `position`, and returns the record's body and the written objects. The primary
+/// uses this, and so does a replica that receives only the operations. If the record would be too large, the request
+/// fails without effect.
 pub fn perform<E>(
     request: Request,
-    pair: LogPosition,
+    position: LogPosition,
     lookup: impl FnMut(&Bytes) -> Result<Option<Object>, E>,
 ) -> Result<(RequestBody, Written), E> {
-    let evaluated = evaluate(&request, pair, lookup)?;
-    Ok(recorded(request, evaluated))
+    let evaluated = evaluate(&request, position, lookup)?;
+    Ok(to_record_body(request, evaluated))
 }
 
-/// The same for operations that a function gave: in place of their results stands its answer.
+/// Like `perform`, for operations that a function returned. The function's response replaces their results.
 pub fn perform_computed<E>(
     request: Request,
     answer: Bytes,
-    pair: LogPosition,
+    position: LogPosition,
     lookup: impl FnMut(&Bytes) -> Result<Option<Object>, E>,
 ) -> Result<(RequestBody, Written), E> {
-    let mut evaluated = evaluate(&request, pair, lookup)?;
+    let mut evaluated = evaluate(&request, position, lookup)?;
     if matches!(evaluated.outcome, Outcome::Applied(_)) {
         let request = request.id;
-        evaluated.outcome = outcome_of(Object::plain(answer, LastWrite { pair, request }));
+        evaluated.outcome = outcome_of(Object::plain(
+            answer,
+            LastWrite {
+                pair: position,
+                request,
+            },
+        ));
     }
-    Ok(recorded(request, evaluated))
+    Ok(to_record_body(request, evaluated))
 }
 
-/// As the record says it.
-fn recorded(request: Request, evaluated: Evaluated) -> (RequestBody, Written) {
+/// Builds the record body from an evaluation.
+fn to_record_body(request: Request, evaluated: Evaluated) -> (RequestBody, Written) {
     let Evaluated {
         mut outcome,
         mut changes,
@@ -138,10 +152,10 @@ fn recorded(request: Request, evaluated: Evaluated) -> (RequestBody, Written) {
     (body, written)
 }
 
-/// Runs the request as the record `pair`. `lookup` gives the newest state of a key.
+/// Evaluates the request as the record at `position`. `lookup` returns the newest state of a key.
 pub fn evaluate<E>(
     request: &Request,
-    pair: LogPosition,
+    position: LogPosition,
     mut lookup: impl FnMut(&Bytes) -> Result<Option<Object>, E>,
 ) -> Result<Evaluated, E> {
     let tested = request.preconditions.iter().map(|p| p.key());
@@ -158,43 +172,49 @@ pub fn evaluate<E>(
             // A resolution names many objects, which may have grown to gigabytes since the conflict arose.
             read_bytes += before.as_ref().map_or(0, Object::size);
             if read_bytes > RESOLUTION_READ_BYTES_MAX {
-                return Ok(conclude(request.id, pair, record_too_large(request), state));
+                return Ok(to_evaluated(
+                    request.id,
+                    position,
+                    record_too_large(request),
+                    state,
+                ));
             }
         }
-        let working = Working {
+        let working = WorkingObject {
             before,
-            now: None,
+            current: None,
             touched: Vec::new(),
         };
         state.0.push((key.clone(), working));
     }
-    let outcome = run(request, pair, &mut state);
-    Ok(conclude(request.id, pair, outcome, state))
+    let outcome = run(request, position, &mut state);
+    Ok(to_evaluated(request.id, position, outcome, state))
 }
 
 impl RequestedObjects {
-    fn at(&mut self, key: &Bytes) -> &mut Working {
+    fn object_mut(&mut self, key: &Bytes) -> &mut WorkingObject {
         let at = self.0.binary_search_by(|(other, _)| other.cmp(key));
         &mut self.0[at.expect("every key was looked up")].1
     }
 }
 
-fn run(request: &Request, pair: LogPosition, state: &mut RequestedObjects) -> Outcome {
+fn run(request: &Request, position: LogPosition, state: &mut RequestedObjects) -> Outcome {
     for (index, precondition) in request.preconditions.iter().enumerate() {
-        if !holds(precondition, state.at(precondition.key())) {
+        if !holds(precondition, state.object_mut(precondition.key())) {
             return Outcome::ConditionFailed(index as u32);
         }
     }
     let last = LastWrite {
-        pair,
+        pair: position,
         request: request.id,
     };
     let mut results = Results::default();
     let mut results_size = 0;
     for (index, op) in request.ops.iter().enumerate() {
-        let object = state.at(op.key());
+        let object = state.object_mut(op.key());
         match run_op(op, object, last) {
-            // What the protocol does for itself is none of the caller's results. Who decides a conflict asked for its removal.
+            // Operations on reserved keys are internal, and have no result. The exception is a conflict's removal,
+            // which the caller requested.
             Ok(_) if is_reserved(op.key()) && !is_conflict_key(op.key()) => {}
             Ok(result) => {
                 results_size += result_size(&result);
@@ -214,7 +234,7 @@ fn run(request: &Request, pair: LogPosition, state: &mut RequestedObjects) -> Ou
     Outcome::Applied(results)
 }
 
-/// The outcome of a request that is too large as a whole names the last operation.
+/// Returns the outcome of a request that is too large as a whole. It names the last operation.
 fn record_too_large(request: &Request) -> Outcome {
     let last = request.ops.len().saturating_sub(1);
     Outcome::Failed(last as u32, FailedOp::TooLarge)
@@ -225,8 +245,8 @@ fn is_resolution(request: &Request) -> bool {
     last.is_some_and(|op| is_conflict_key(op.key()))
 }
 
-/// How much old and new values and results may fill. The resolution of a conflict has to bear the conflict, which may be larger
-/// than half of a record by itself: it gets what its own content leaves.
+/// Returns the size limit for old values, new values and results. A resolution's record contains the conflict, which
+/// alone may exceed half a record. So a request on reserved keys gets all the space that its own content leaves.
 fn bytes_max(request: &Request) -> usize {
     if !request.ops.iter().any(|op| is_reserved(op.key())) {
         return RECORD_BYTES_HALF;
@@ -238,15 +258,19 @@ fn bytes_max(request: &Request) -> usize {
     }
     let ops = request.ops.iter().map(Op::size);
     let conditions = request.preconditions.iter().map(Precondition::size);
-    let content: usize = ops.chain(conditions).map(|size| size + OBJECT_HEAD).sum();
-    (RECORD_BYTES_MAX - 4 * OBJECT_HEAD).saturating_sub(content)
+    let content: usize = ops
+        .chain(conditions)
+        .map(|size| size + OBJECT_OVERHEAD)
+        .sum();
+    (RECORD_BYTES_MAX - 4 * OBJECT_OVERHEAD).saturating_sub(content)
 }
 
-fn holds(precondition: &Precondition, object: &Working) -> bool {
+fn holds(precondition: &Precondition, object: &WorkingObject) -> bool {
     match precondition {
-        Precondition::WrittenAt { pair, .. } => {
-            object.before.as_ref().is_some_and(|o| o.last.pair == *pair)
-        }
+        Precondition::WrittenAt { position, .. } => object
+            .before
+            .as_ref()
+            .is_some_and(|o| o.last.pair == *position),
         Precondition::ComponentValue { name, value, .. } => object
             .before
             .as_ref()
@@ -256,7 +280,7 @@ fn holds(precondition: &Precondition, object: &Working) -> bool {
     }
 }
 
-fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, FailedOp> {
+fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResult, FailedOp> {
     match op {
         Op::Put { value, .. } => {
             let existed = !object.components().is_empty();
@@ -265,7 +289,7 @@ fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, Fa
                 &Bytes::new(),
                 Value::Data(value.clone()),
                 last.pair,
-                Touch::Set,
+                ChangeKind::Set,
             )?;
             Ok(OpResult::Existed(existed))
         }
@@ -276,14 +300,14 @@ fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, Fa
         }
         Op::SetComponent { name, value, .. } => {
             let existed = object.find(name).is_ok();
-            object.set(name, Value::Data(value.clone()), last.pair, Touch::Set)?;
+            object.set(name, Value::Data(value.clone()), last.pair, ChangeKind::Set)?;
             Ok(OpResult::Existed(existed))
         }
         Op::RemoveComponent { name, .. } => {
             let at = object.find(name);
             if let Ok(at) = at {
-                object.changing().remove(at);
-                touch(&mut object.touched, name, |_| Touch::Set);
+                object.components_mut().remove(at);
+                touch(&mut object.touched, name, |_| ChangeKind::Set);
             }
             Ok(OpResult::Existed(at.is_ok()))
         }
@@ -294,7 +318,12 @@ fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, Fa
                 Some(Value::Data(_)) => return Err(FailedOp::WrongKind),
             };
             let after = before.checked_add(*delta).ok_or(FailedOp::Overflow)?;
-            object.set(name, Value::Counter(after), last.pair, Touch::Add(*delta))?;
+            object.set(
+                name,
+                Value::Counter(after),
+                last.pair,
+                ChangeKind::Add(*delta),
+            )?;
             Ok(OpResult::Counter(after))
         }
         Op::Append { name, data, .. } => {
@@ -314,7 +343,7 @@ fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, Fa
                 name,
                 Value::Data(joined.into()),
                 last.pair,
-                Touch::Append(vec![data.clone()]),
+                ChangeKind::Append(vec![data.clone()]),
             )?;
             Ok(OpResult::Length(length as u64))
         }
@@ -322,35 +351,35 @@ fn run_op(op: &Op, object: &mut Working, last: LastWrite) -> Result<OpResult, Fa
     }
 }
 
-/// Notes how a component is changed, by how it was changed before.
+/// Records a change to a component. `how` combines it with the component's earlier change.
 fn touch(
-    touched: &mut Vec<(Bytes, Touch)>,
+    touched: &mut Vec<(Bytes, ChangeKind)>,
     name: &Bytes,
-    how: impl FnOnce(Option<Touch>) -> Touch,
+    combine: impl FnOnce(Option<ChangeKind>) -> ChangeKind,
 ) {
     match touched.binary_search_by(|(other, _)| other.cmp(name)) {
         Ok(at) => {
             let touch = &mut touched[at].1;
-            *touch = how(Some(std::mem::replace(touch, Touch::Set)));
+            *touch = combine(Some(std::mem::replace(touch, ChangeKind::Set)));
         }
-        Err(at) => touched.insert(at, (name.clone(), how(None))),
+        Err(at) => touched.insert(at, (name.clone(), combine(None))),
     }
 }
 
-impl Working {
+impl WorkingObject {
     fn components(&self) -> &[Component] {
-        match (&self.now, &self.before) {
-            (Some(now), _) => now,
+        match (&self.current, &self.before) {
+            (Some(current), _) => current,
             (None, Some(before)) => &before.components,
             (None, None) => &[],
         }
     }
 
-    /// The components, to be changed.
-    fn changing(&mut self) -> &mut Vec<Component> {
+    /// Returns the components for modification, copying them on first use.
+    fn components_mut(&mut self) -> &mut Vec<Component> {
         let before = self.before.as_ref();
         let as_before = || before.map_or_else(Vec::new, |object| object.components.clone());
-        self.now.get_or_insert_with(as_before)
+        self.current.get_or_insert_with(as_before)
     }
 
     fn find(&self, name: &[u8]) -> Result<usize, usize> {
@@ -365,51 +394,51 @@ impl Working {
     fn clear(&mut self) {
         let mut touched = std::mem::take(&mut self.touched);
         for component in self.components() {
-            touch(&mut touched, &component.name, |_| Touch::Set);
+            touch(&mut touched, &component.name, |_| ChangeKind::Set);
         }
         self.touched = touched;
-        self.now = Some(Vec::new());
+        self.current = Some(Vec::new());
     }
 
     fn set(
         &mut self,
         name: &Bytes,
         value: Value,
-        pair: LogPosition,
-        how: Touch,
+        position: LogPosition,
+        kind: ChangeKind,
     ) -> Result<(), FailedOp> {
         match self.find(name) {
             Ok(at) => {
-                let component = &mut self.changing()[at];
-                (component.value, component.pair) = (value, pair);
+                let component = &mut self.components_mut()[at];
+                (component.value, component.pair) = (value, position);
             }
             Err(_) if self.components().len() >= COMPONENTS_PER_OBJECT_MAX => {
                 return Err(FailedOp::TooLarge);
             }
-            Err(at) => self.changing().insert(
+            Err(at) => self.components_mut().insert(
                 at,
                 Component {
                     name: name.clone(),
                     value,
-                    pair,
+                    pair: position,
                 },
             ),
         }
-        touch(&mut self.touched, name, |before| match (before, how) {
-            (None, how) => how,
-            (Some(Touch::Add(sum)), Touch::Add(delta)) => {
-                sum.checked_add(delta).map_or(Touch::Set, Touch::Add)
-            }
-            (Some(Touch::Append(mut parts)), Touch::Append(more)) => {
+        touch(&mut self.touched, name, |before| match (before, kind) {
+            (None, kind) => kind,
+            (Some(ChangeKind::Add(sum)), ChangeKind::Add(delta)) => sum
+                .checked_add(delta)
+                .map_or(ChangeKind::Set, ChangeKind::Add),
+            (Some(ChangeKind::Append(mut parts)), ChangeKind::Append(more)) => {
                 parts.extend(more);
-                Touch::Append(parts)
+                ChangeKind::Append(parts)
             }
-            _ => Touch::Set,
+            _ => ChangeKind::Set,
         });
         Ok(())
     }
 
-    /// The object as a `Get` inside the request sees it.
+    /// Returns the object as a `Get` within the request sees it.
     fn view(&self, last: LastWrite) -> Option<Object> {
         if self.touched.is_empty() {
             return self.before.clone();
@@ -418,7 +447,8 @@ impl Working {
         (!components.is_empty()).then_some(Object { last, components })
     }
 
-    /// The whole object counts on both sides, also where a part of it changes: what can be written can be deleted.
+    /// Returns the object's share of the record size. The whole old and new object count even for a partial change, so
+    /// that anything that can be written can also be deleted.
     fn record_size(&self, key: &Bytes) -> usize {
         let values = if self.touched.is_empty() {
             0
@@ -426,27 +456,28 @@ impl Working {
             let before = self.before.as_ref().map_or(0, |o| size_of(&o.components));
             before + size_of(self.components())
         };
-        OBJECT_HEAD + key.len() + values
+        OBJECT_OVERHEAD + key.len() + values
     }
 }
 
 fn size_of(components: &[Component]) -> usize {
     components
         .iter()
-        .map(|c| COMPONENT_HEAD + c.name.len() + c.value.size())
+        .map(|c| COMPONENT_OVERHEAD + c.name.len() + c.value.size())
         .sum()
 }
 
 fn result_size(result: &OpResult) -> usize {
     match result {
-        OpResult::Object(Some(object)) => OBJECT_HEAD + size_of(&object.components),
+        OpResult::Object(Some(object)) => OBJECT_OVERHEAD + size_of(&object.components),
         _ => 0,
     }
 }
 
-fn conclude(
+/// Builds the result from the working state. Only an applied request has changes to components.
+fn to_evaluated(
     request: RequestId,
-    pair: LogPosition,
+    position: LogPosition,
     outcome: Outcome,
     state: RequestedObjects,
 ) -> Evaluated {
@@ -461,10 +492,13 @@ fn conclude(
             Vec::new()
         };
         if !components.is_empty() {
-            let now = working.now.unwrap_or_default();
-            let object = (!now.is_empty()).then(|| Object {
-                last: LastWrite { pair, request },
-                components: now,
+            let current = working.current.unwrap_or_default();
+            let object = (!current.is_empty()).then(|| Object {
+                last: LastWrite {
+                    pair: position,
+                    request,
+                },
+                components: current,
             });
             written.push(key.clone(), working.before, object);
         }
@@ -481,8 +515,8 @@ fn conclude(
     }
 }
 
-fn component_changes(working: &Working) -> Vec<ComponentChange> {
-    let before = |name: &[u8]| {
+fn component_changes(working: &WorkingObject) -> Vec<ComponentChange> {
+    let old_component = |name: &[u8]| {
         working
             .before
             .as_ref()
@@ -490,18 +524,18 @@ fn component_changes(working: &Working) -> Vec<ComponentChange> {
     };
     let mut changes = Vec::with_capacity(working.touched.len());
     for (name, touch) in &working.touched {
-        let old = before(name);
+        let old = old_component(name);
         let change = match touch {
-            Touch::Add(delta) => Change::Add {
-                old_pair: old.map(|c| c.pair),
+            ChangeKind::Add(delta) => Change::Add {
+                old_position: old.map(|c| c.pair),
                 delta: *delta,
             },
-            Touch::Append(parts) => Change::Append {
-                old_pair: old.map(|c| c.pair),
+            ChangeKind::Append(parts) => Change::Append {
+                old_position: old.map(|c| c.pair),
                 old_length: old.map_or(0, |c| c.value.size() as u64),
                 data: join(parts),
             },
-            Touch::Set => {
+            ChangeKind::Set => {
                 let new = working.value(name).cloned();
                 if old.is_none() && new.is_none() {
                     continue;

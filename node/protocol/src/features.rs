@@ -1,15 +1,16 @@
-//! What came since the first release, and from which feature level of the cluster on it is used.
+//! The features added since the first release, and the cluster feature level that enables each.
 //!
-//! A member (a manager or a data node) reads all that its own version knows. What is newer than the cluster's level it does not
-//! write, send or propose: some member may not know it. The leader raises the level once every member does
-//! (`control/features.rs`), and nobody lowers it. So whoever gets something new can read it, also before it hears of the new level.
+//! A member (a manager or a data node) can read everything that its version supports. It never writes, sends or
+//! proposes anything above the cluster's level, because another member may not support it. The leader raises the level
+//! once all members support the new one (`control/features.rs`), and the level is never lowered. So a member can read
+//! any new data that it receives, even before it learns of the new level.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 macro_rules! features {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// What a level of the cluster allows, and every higher one. Ask `may_use` of the tables, or of the store.
+        /// A feature that its level and all higher ones enable. Check it with `may_use` of the tables or store.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Feature { $($(#[$doc])* $name,)* }
 
@@ -19,55 +20,56 @@ macro_rules! features {
     };
 }
 
-// One name for each level, from 1 on; a new one comes last. What else comes with the same release is a constant beside it, below.
+// Each level has one name, starting at 1. Add new ones at the end. Other features of the same release are constants
+// below.
 features! {
-    /// The first release, whose members tell no level.
+    /// The first release, whose members report no level.
     Released,
-    /// Members tell what they know, and the cluster has a level.
+    /// Members report the level that they support, and the cluster has a level.
     Levels,
-    /// A store may leave the dedup entries of new records to the log.
+    /// A store may keep the dedup entries of new records in the log only.
     EntriesInLog,
-    /// Records do not repeat the values that their operations give.
+    /// Records do not repeat values that are already in their operations.
     ShortRecords,
-    /// The managers take in the tables of a backup.
+    /// The managers can restore the tables of a backup.
     Restores,
-    /// The tables say who may do what, and whose a session is.
+    /// The tables hold permissions and session owners.
     Access,
-    /// Members can read what a log says of subscribers, and nobody writes it yet.
+    /// Members can read subscriber records, but do not write them yet.
     Distributions,
-    /// Updates may wait for the consent of subscribers, which the log names.
+    /// Updates may wait for the consent of the subscribers that are registered in the log.
     Consent,
-    /// The tables refuse what is late, and know what was used before.
+    /// The tables reject late commands, and remember values that were used before.
     StrictTables,
-    /// A store makes its writes durable in a journal of its own, and not in RocksDB's log.
+    /// A store makes its writes durable in its own journal instead of RocksDB's write-ahead log.
     Journal,
 }
 
-/// Primaries work requests out.
+/// Primaries evaluate computed requests, which call a function.
 pub const CALLS: Feature = Feature::StrictTables;
 
-/// Sessions of a backup keep their owners.
+/// Sessions restored from a backup keep their owners.
 pub const RESTORED_OWNERS: Feature = Feature::StrictTables;
 
 impl Feature {
-    /// The lowest level that allows it.
+    /// Returns the lowest level that enables the feature.
     pub const fn level(self) -> FeatureLevel {
         FeatureLevel(self as u32 + 1)
     }
 }
 
-/// How many of the features are known to a member, or used in the cluster.
+/// The number of features that a member supports, or that the cluster uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
     pub const RELEASED: FeatureLevel = Feature::Released.level();
-    /// What this version knows.
+    /// The highest level that this version supports.
     pub const KNOWN: FeatureLevel = FeatureLevel(Feature::ALL.len() as u32);
 
-    /// As a message bears it: 0 where the sender's version tells none.
-    pub fn told(level: u32) -> FeatureLevel {
+    /// Decodes a level from a message. Senders that report no level send 0.
+    pub fn from_wire(level: u32) -> FeatureLevel {
         FeatureLevel(level).max(FeatureLevel::RELEASED)
     }
 
@@ -75,7 +77,8 @@ impl FeatureLevel {
         self >= feature.level()
     }
 
-    /// Left out of what is stored and sent, so that it is read as it always was.
+    /// Returns whether this is the first release's level. That level is omitted when stored or sent, so the encoding
+    /// stays as released.
     pub fn is_released(&self) -> bool {
         *self == FeatureLevel::RELEASED
     }
@@ -105,7 +108,7 @@ mod tests {
             assert!(!FeatureLevel(before as u32).has(*feature));
         }
         assert!(!FeatureLevel::RELEASED.has(Feature::Levels));
-        assert_eq!(FeatureLevel::told(0), FeatureLevel::RELEASED);
-        assert_eq!(FeatureLevel::told(9), FeatureLevel(9));
+        assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::RELEASED);
+        assert_eq!(FeatureLevel::from_wire(9), FeatureLevel(9));
     }
 }

@@ -1,16 +1,19 @@
-//! Fences: what nobody has is kept from ever running.
+//! Fences: records that prevent a request that was not found from ever running.
 //!
-//! Whoever hears that nobody has a request repeats it under another id, and must be able to rely on it. But an attempt may
-//! still wait in a queue or on the network, longer than any clock tells. So the shard's primary first records an outcome under
-//! that id, as of a precondition that does not hold. It is a record like any other: copies of every version know it, failovers
-//! keep it, and an attempt that comes later meets it.
+//! A client whose write timed out can look up its outcome. If the client learns that the request did not run, it
+//! retries under a new id, so that response must stay true. But an attempt may still wait in a queue or on the network,
+//! for an unbounded time. So the shard's primary first logs a failed precondition under the old id: the fence. The
+//! fence is an ordinary record: replicas of every version understand it, failovers preserve it, and a late attempt
+//! finds its dedup entry.
 //!
-//! Nobody is told that the request never runs before every copy that may be promoted has that record: neither who asked, nor who sent
-//! an attempt. Until then a failover may cut the record off, and another attempt may run.
+//! Neither the caller of the lookup nor the sender of an attempt learns that the request will never run until every
+//! promotable replica has the fence. Before that, a failover may orphan the fence, and another attempt may run.
 //!
-//! A fence that was cut off comes back like any record, and says nothing of the other branches. So nobody is told either while a cut before
-//! it is open: a listed store may have run the request. And if a record under the id became a conflict, the outcome stays unknown: that
-//! is the request itself, or a fence that came back when the request may have run and been forgotten.
+//! An orphaned fence is resubmitted like any record. It does not prove that the request never ran on another branch of
+//! the log. So the response also waits while an open cut lists a store that may still hold orphans, because that store
+//! may have run the request. If a record with the id became a conflict, the outcome stays unknown. That record is
+//! either the request itself, or a fence that was resubmitted when the request may have run and its dedup entry
+//! expired.
 
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
@@ -19,13 +22,13 @@ use crate::request::{Precondition, Request};
 use bytes::Bytes;
 use understudy_proto::{NamespaceId, RequestId, Sequence};
 
-/// No object ever has this key, and no client can name it.
+/// A reserved key that no object ever has, and that no client can name.
 pub const FENCE_KEY: &[u8] = &[0xff, 0xff, b'f'];
 
-/// In place of that of a content, so that a copy can tell a fence without its record.
+/// Replaces the content hash, so that a replica can recognise a fence from its dedup entry alone.
 const FINGERPRINT: u64 = u64::from_be_bytes(*b"neverran");
 
-/// What records that the request never ran, unless it did.
+/// Builds the request that fences `id`. It has no effect if the original request has already run.
 pub fn fence(id: RequestId) -> Request {
     let key = Bytes::from_static(FENCE_KEY);
     let never = Precondition::Absent { key, absent: false };
@@ -36,22 +39,24 @@ pub fn fence(id: RequestId) -> Request {
     }
 }
 
+/// Returns whether the request was built by `fence`.
 pub fn is_fence(request: &Request) -> bool {
     request.fingerprint == FINGERPRINT && request.ops.is_empty()
 }
 
-/// Whether the entry is that of a fence: the request does not run from then on.
+/// Returns whether the dedup entry belongs to a fence, so that the request can no longer run.
 pub fn is_fenced(entry: &DedupEntry) -> bool {
     is_of_fence(entry.fingerprint, &entry.outcome)
 }
 
-/// Whether the record tells what became of that request: it ran, was recorded again, or became a conflict. A fence bears the id, too,
-/// and its outcome is not the request's, which may have run on another branch or may still run.
-pub fn tells_of_request(record: &Record, id: RequestId) -> bool {
+/// Returns whether the record holds the request's outcome: the request ran, was logged again, or became a conflict. A
+/// fence has the same id but not the request's outcome, because the request may have run on another branch or may still
+/// run.
+pub fn has_outcome_of(record: &Record, id: RequestId) -> bool {
     record.request_id() == Some(id) && !is_about_fence(record)
 }
 
-/// Whether the record is a fence, or the conflict that became of one.
+/// Returns whether the record is a fence, or a conflict that resulted from one.
 pub fn is_about_fence(record: &Record) -> bool {
     let body = match &record.body {
         Body::Request(body) => &**body,
@@ -85,7 +90,7 @@ mod tests {
         Record {
             format: Format::Whole,
             shard: ShardId(1),
-            pair: LogPosition::new(1, 2),
+            position: LogPosition::new(1, 2),
             previous: LogPosition::new(1, 1),
             previous_epoch_start: LogPosition::new(1, 1),
             previous_checksum: 0,
@@ -94,35 +99,35 @@ mod tests {
         }
     }
 
-    /// Its record in an empty shard, and that of its conflict.
+    /// Returns the request's record in an empty shard, and the record of its conflict.
     fn records(request: Request) -> [Record; 2] {
         let absent = |_: &_| Ok::<_, StoreError>(None);
         let (body, _) = perform(request, LogPosition::new(1, 2), absent).unwrap();
-        let stands = vec![None; body.changes.len()];
+        let current = vec![None; body.changes.len()];
         let ran = record(Body::Request(Box::new(body)));
-        let cut_off = ran.clone().into_request().unwrap();
-        let conflict = Conflict::new(ConflictReason::MayHaveRun, cut_off, stands);
+        let orphan = ran.clone().into_request().unwrap();
+        let conflict = Conflict::new(ConflictReason::MayHaveRun, orphan, current);
         let conflict = ConflictBody::new(conflict, None, None);
         [ran, record(Body::Conflict(Box::new(conflict)))]
     }
 
     #[test]
-    fn a_fence_does_not_tell_of_the_request_whose_id_it_bears() {
+    fn fence_is_not_the_outcome_of_the_fenced_request() {
         for record in records(fence(id(1))) {
             assert_eq!(record.request_id(), Some(id(1)));
-            assert!(!tells_of_request(&record, id(1)));
+            assert!(!has_outcome_of(&record, id(1)));
         }
     }
 
     #[test]
-    fn a_request_that_fails_like_a_fence_tells_of_itself_and_of_no_other() {
+    fn failed_precondition_is_not_mistaken_for_a_fence() {
         let key = Bytes::from_static(b"x");
         let exists = vec![Precondition::Absent { key, absent: false }];
         let request = Request::new(id(1), NamespaceId(0), Vec::new(), exists, Sequence(0));
         for record in records(request) {
-            assert!(tells_of_request(&record, id(1)));
-            assert!(!tells_of_request(&record, id(2)));
+            assert!(has_outcome_of(&record, id(1)));
+            assert!(!has_outcome_of(&record, id(2)));
         }
-        assert!(!tells_of_request(&record(Body::EpochStart), id(1)));
+        assert!(!has_outcome_of(&record(Body::EpochStart), id(1)));
     }
 }

@@ -1,6 +1,7 @@
-//! Every decision of Understudy's replication protocol, as state machines without clock, I/O, async or globals.
+//! All decisions of Understudy's replication protocol, as state machines without clocks, I/O, async or global state.
 //!
-//! Whoever drives them (the node's threads, the simulator, a transcript) gives time and inputs and carries out effects.
+//! A *driver* (a node's thread, the simulator, or a scenario test) supplies the time and the inputs, and carries out
+//! the effects.
 
 pub mod assignment;
 pub mod codec;
@@ -31,7 +32,7 @@ mod ticks;
 pub mod time;
 pub mod writers;
 
-// In these are the rules into which `build.rs` builds mistakes with the feature `mutants`: it then compiles a copy of them.
+// With the feature `mutants`, `build.rs` compiles a copy of these modules into which it injects deliberate bugs.
 #[cfg(not(feature = "mutants"))]
 pub mod control;
 #[cfg(not(feature = "mutants"))]

@@ -1,6 +1,7 @@
-//! Objects as a copy holds them: components with values, each with the log position of the record that wrote it.
+//! Objects as a replica stores them: named components with values, each with the log position of the record that wrote
+//! it.
 //!
-//! An object without components is absent: there are no tombstones, the log tells what was deleted.
+//! An object without components is absent. There are no tombstones, because the log records deletions.
 
 use crate::codec::{Malformed, Put, Reader};
 use bytes::{BufMut, Bytes};
@@ -14,7 +15,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// What the value counts for in limits and retention.
+    /// Returns the size that counts towards limits and retention.
     pub fn size(&self) -> usize {
         match self {
             Value::Data(data) => data.len(),
@@ -39,7 +40,7 @@ impl Value {
         match reader.u8()? {
             0 => Ok(Value::Data(reader.bytes_field()?)),
             1 => Ok(Value::Counter(reader.signed()?)),
-            _ => Err(Malformed("kind of value")),
+            _ => Err(Malformed("unknown kind of value")),
         }
     }
 }
@@ -49,17 +50,19 @@ impl Value {
 pub struct Component {
     pub name: Bytes,
     pub value: Value,
+    /// The log position of the record that wrote the component last.
     pub pair: LogPosition,
 }
 
-/// Which record and which request wrote an object last.
+/// The record and the request that last wrote an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastWrite {
+    /// The record's log position.
     pub pair: LogPosition,
     pub request: RequestId,
 }
 
-/// An object. Its components are sorted by name, each name once, at least one.
+/// An object. It has at least one component, and its components are sorted by their unique names.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Object {
     pub last: LastWrite,
@@ -69,7 +72,7 @@ pub struct Object {
 const FORMAT: u8 = 1;
 
 impl Object {
-    /// Of one plain value: the component without a name.
+    /// Creates an object with a single plain value, which is the component with the empty name.
     pub fn plain(value: Bytes, last: LastWrite) -> Object {
         Object {
             last,
@@ -81,7 +84,7 @@ impl Object {
         }
     }
 
-    /// The bytes of its names and values.
+    /// Returns the total size of the component names and values.
     pub fn size(&self) -> usize {
         let components = self.components.iter();
         components.map(|it| it.name.len() + it.value.size()).sum()
@@ -91,13 +94,13 @@ impl Object {
         self.find(name).ok().map(|at| &self.components[at])
     }
 
-    /// Where the component is, or where it would be.
+    /// Binary-searches for a component. The error is the index at which it would be inserted.
     pub fn find(&self, name: &[u8]) -> Result<usize, usize> {
         self.components
             .binary_search_by(|component| component.name[..].cmp(name))
     }
 
-    /// The form in the store: format, last writer, components.
+    /// Encodes the object for the store: format, last writer, components.
     pub fn encode(&self) -> Bytes {
         let size: usize = self
             .components
@@ -130,12 +133,16 @@ impl Object {
         let mut components: Vec<Component> = Vec::with_capacity(count.min(64));
         for _ in 0..count {
             let name = reader.bytes_field()?;
-            let pair = reader.log_position()?;
+            let position = reader.log_position()?;
             let value = Value::decode(&mut reader)?;
             if components.last().is_some_and(|before| before.name >= name) {
                 return Err(Malformed("components out of order"));
             }
-            components.push(Component { name, value, pair });
+            components.push(Component {
+                name,
+                value,
+                pair: position,
+            });
         }
         if components.is_empty() {
             return Err(Malformed("object without components"));
@@ -173,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_survives_its_stored_form() {
+    fn object_round_trips() {
         assert_eq!(Object::decode(object().encode()), Ok(object()));
     }
 

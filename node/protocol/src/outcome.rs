@@ -1,4 +1,4 @@
-//! Outcomes: what a request came to, which is logged, so that every retry gets the same.
+//! The outcome of a request. It is logged, so that every retry gets the same response.
 //!
 //! # Stored form
 //!
@@ -7,14 +7,14 @@
 //! | 1 | applied | list of results, one for each operation of the caller |
 //! | 2 | precondition failed | varint index |
 //! | 3 | operation failed | varint index; u8: 1 wrong kind, 2 overflow, 3 too large |
-//! | 4 | subscribers did not consent | u8: 1 somebody declined, 2 time was over, 3 cancelled; list of subscribers: id (16), name (bytes), reason (bytes, empty: no answer); varint: how many more |
+//! | 4 | subscribers did not consent | u8: 1 a subscriber declined, 2 timed out, 3 cancelled; list of subscribers: id (16), name (bytes), reason (bytes, empty: no answer); varint: the number of further subscribers that are not listed |
 //!
 //! | tag | result | fields |
 //! |---|---|---|
 //! | 1 | did not exist before | - |
 //! | 2 | existed before | - |
-//! | 3 | counter | signed, afterwards |
-//! | 4 | length | varint, afterwards |
+//! | 3 | counter | signed: the counter after the add |
+//! | 4 | length | varint: the length after the append |
 //! | 5 | no object | - |
 //! | 6 | object | bytes: the object's stored form |
 
@@ -24,20 +24,20 @@ use crate::object::{Object, Value};
 use bytes::{BufMut, Bytes};
 use std::ops::Deref;
 
-/// What one operation gave.
+/// The result of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpResult {
-    /// put, delete, set, remove: whether it was there before.
+    /// For put, delete, set and remove: whether the object or component existed before.
     Existed(bool),
     /// add: the counter afterwards.
     Counter(i64),
     /// append: the length afterwards.
     Length(u64),
-    /// get.
+    /// For get: the object, if it exists.
     Object(Option<Box<Object>>),
 }
 
-/// Why an operation could not run on the state that it met.
+/// The reason why an operation could not run on the current state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailedOp {
     WrongKind,
@@ -45,7 +45,7 @@ pub enum FailedOp {
     TooLarge,
 }
 
-/// What a request came to. Logged; every retry gets the same.
+/// The logged outcome of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// One result for each operation.
@@ -58,12 +58,14 @@ pub enum Outcome {
     Declined(Box<Declined>),
 }
 
-/// What the stored form of an outcome begins with when subscribers did not consent.
+/// The tag of `Outcome::Declined`.
 const TAG_DECLINED: u8 = 4;
 
-/// Whether the stored outcome that comes next is no result of its operations: subscribers did not consent, or a function gave both.
-/// `reads`: one of the operations does, and gives objects.
-pub(crate) fn is_given(reader: &mut Reader, reads: bool) -> bool {
+/// Returns whether the outcome at the reader's position is *external*: rerunning the request's operations would not
+/// reproduce it. That is so if subscribers declined, or if the outcome holds the return value of a server-side
+/// function, which is stored as a single object result. `reads` must be true if the request has a `Get`, because an
+/// object result then comes from that operation.
+pub(crate) fn is_external(reader: &mut Reader, reads: bool) -> bool {
     match reader.u8() {
         Ok(TAG_DECLINED) => true,
         Ok(TAG_APPLIED) if !reads => reader.varint() == Ok(1) && reader.u8() == Ok(TAG_OBJECT),
@@ -72,11 +74,11 @@ pub(crate) fn is_given(reader: &mut Reader, reads: bool) -> bool {
 }
 
 const TAG_APPLIED: u8 = 1;
-/// Of a result.
+/// The tag of a result that holds an object.
 const TAG_OBJECT: u8 = 6;
 
 impl Outcome {
-    /// About as many bytes as it takes.
+    /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         match self {
             Outcome::Applied(results) => results.iter().map(OpResult::size).sum(),
@@ -85,7 +87,8 @@ impl Outcome {
         }
     }
 
-    /// The same result with the same returned values, wherever and under whichever log positions these were written.
+    /// Returns whether both outcomes have the same result and values, ignoring the log positions at which the values
+    /// were written.
     pub fn is_same_as(&self, other: &Outcome) -> bool {
         match (self, other) {
             (Outcome::Applied(mine), Outcome::Applied(others)) => {
@@ -141,12 +144,12 @@ impl Outcome {
                     1 => FailedOp::WrongKind,
                     2 => FailedOp::Overflow,
                     3 => FailedOp::TooLarge,
-                    _ => return Err(Malformed("kind of failure")),
+                    _ => return Err(Malformed("unknown kind of failure")),
                 };
                 Outcome::Failed(index, why)
             }
             TAG_DECLINED => Outcome::Declined(Box::new(Declined::decode(reader)?)),
-            _ => return Err(Malformed("kind of outcome")),
+            _ => return Err(Malformed("unknown kind of outcome")),
         })
     }
 }
@@ -182,7 +185,7 @@ fn decode_result(reader: &mut Reader) -> Result<OpResult, Malformed> {
         4 => OpResult::Length(reader.varint()?),
         5 => OpResult::Object(None),
         TAG_OBJECT => OpResult::Object(Some(Box::new(Object::decode(reader.bytes_field()?)?))),
-        _ => return Err(Malformed("kind of result")),
+        _ => return Err(Malformed("unknown kind of result")),
     })
 }
 
@@ -202,7 +205,7 @@ impl OpResult {
         }
     }
 
-    /// What the result counts for in the limit of a record.
+    /// Returns the size that counts towards a record's limit.
     pub fn size(&self) -> usize {
         match self {
             OpResult::Object(Some(object)) => object
@@ -215,15 +218,15 @@ impl OpResult {
     }
 }
 
-/// The results of a request, one for each operation; used like a list. Most requests have one, which needs no memory of its own:
-/// outcomes are copied for the answer, for the dedup entry, and for who asks again.
+/// The list of a request's results, one per operation. Most requests have a single result, which is stored inline,
+/// because outcomes are cloned for the response, the dedup entry and each retry.
 #[derive(Clone)]
 pub struct Results(OneOrMany);
 
 #[derive(Clone)]
 enum OneOrMany {
     One(OpResult),
-    /// None, or several.
+    /// Zero or several results.
     Many(Vec<OpResult>),
 }
 
@@ -306,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_the_list_that_was_put_in() {
+    fn results_behave_like_a_list() {
         let list: Vec<OpResult> = (0..4).map(OpResult::Counter).collect();
         for count in 0..=list.len() {
             let results: Results = list[..count].iter().cloned().collect();

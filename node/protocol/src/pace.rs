@@ -1,7 +1,9 @@
-//! How fast a node sends full copies, over all its shards together, so that moving shards leaves room for everything else.
+//! A token bucket that limits how fast a node sends full copies, over all its shards, so that moving shards leaves
+//! bandwidth for other traffic.
 //!
-//! Credit grows with time, up to that of a second. A chunk goes while there is any and may overdraw it; the next one waits
-//! until that is made up for. Records do not count: neither writers nor complete copies wait for it.
+//! Credit accumulates for up to one second. A chunk may be sent while the credit is positive, and may overdraw it. The
+//! next chunk then waits until the debt is paid. Records are not counted, so neither writers nor complete replicas are
+//! throttled.
 
 use crate::shard::effect::Pace;
 use crate::time::{Duration, Instant};
@@ -9,64 +11,65 @@ use std::cell::RefCell;
 
 const SECOND: Duration = Duration::from_millis(1_000);
 
-/// The credit of one node.
+/// One node's token bucket.
 #[derive(Clone, Debug)]
 pub struct CopyPace {
-    /// Zero: no bound.
+    /// Zero means unlimited.
     bytes_per_second: u64,
-    /// Below zero: overdrawn.
+    /// Negative if overdrawn.
     credit: i64,
-    at: Instant,
+    refilled_at: Instant,
 }
 
 impl CopyPace {
-    /// `bytes_per_second` of zero is no bound.
+    /// Creates a full bucket. A `bytes_per_second` of zero means unlimited.
     pub fn new(bytes_per_second: u64, now: Instant) -> CopyPace {
-        // So that it stays far from the ends of its arithmetic.
+        // Cap the rate, so that the arithmetic cannot overflow.
         let bytes_per_second = bytes_per_second.min(1 << 40);
         CopyPace {
             bytes_per_second,
             credit: bytes_per_second as i64,
-            at: now,
+            refilled_at: now,
         }
     }
 
-    pub fn may_copy(&mut self, now: Instant) -> bool {
+    /// Refills the bucket, and returns whether a chunk may be sent.
+    pub fn try_copy(&mut self, now: Instant) -> bool {
         if self.bytes_per_second == 0 {
             return true;
         }
-        self.grow(now);
+        self.refill(now);
         self.credit > 0
     }
 
-    pub fn copied(&mut self, bytes: u64, now: Instant) {
+    pub fn spend(&mut self, bytes: u64, now: Instant) {
         if self.bytes_per_second > 0 {
-            self.grow(now);
+            self.refill(now);
             self.credit -= bytes.min(1 << 40) as i64;
         }
     }
 
-    fn grow(&mut self, now: Instant) {
-        let most = self.bytes_per_second;
-        let passed = now.since(self.at).0;
-        let grown = u128::from(most) * u128::from(passed) / u128::from(SECOND.0);
-        if grown == 0 {
-            // What passed since is not lost: it counts with the rest of its byte.
+    fn refill(&mut self, now: Instant) {
+        let rate = self.bytes_per_second;
+        let elapsed = now.since(self.refilled_at).0;
+        let earned = u128::from(rate) * u128::from(elapsed) / u128::from(SECOND.0);
+        if earned == 0 {
+            // Leave `refilled_at` unchanged, so that the elapsed time counts towards the next byte.
             return;
         }
-        let grown = i64::try_from(grown).unwrap_or(i64::MAX);
-        self.credit = self.credit.saturating_add(grown).min(most as i64);
-        self.at = now;
+        let earned = i64::try_from(earned).unwrap_or(i64::MAX);
+        self.credit = self.credit.saturating_add(earned).min(rate as i64);
+        self.refilled_at = now;
     }
 }
 
 impl Pace for RefCell<CopyPace> {
-    fn may_copy(&self, now: Instant) -> bool {
-        self.borrow_mut().may_copy(now)
+    fn may_send_chunk(&self, now: Instant) -> bool {
+        self.borrow_mut().try_copy(now)
     }
 
-    fn copied(&self, bytes: u64, now: Instant) {
-        self.borrow_mut().copied(bytes, now);
+    fn on_chunk_sent(&self, bytes: u64, now: Instant) {
+        self.borrow_mut().spend(bytes, now);
     }
 }
 
@@ -79,14 +82,14 @@ mod tests {
     }
 
     #[test]
-    fn over_time_no_more_goes_than_the_rate_and_one_second() {
+    fn throughput_is_limited_to_the_rate_plus_one_second_of_burst() {
         const RATE: u64 = 3_000_000;
         const CHUNK: u64 = 1_000_000;
         let mut pace = CopyPace::new(RATE, at(0));
         let mut sent = 0;
         for ms in 0..20_000 {
-            while pace.may_copy(at(ms)) {
-                pace.copied(CHUNK, at(ms));
+            while pace.try_copy(at(ms)) {
+                pace.spend(CHUNK, at(ms));
                 sent += CHUNK;
             }
             let most = RATE + RATE * ms / 1_000 + CHUNK;
@@ -98,26 +101,26 @@ mod tests {
     #[test]
     fn credit_is_saved_for_a_second_only() {
         let mut pace = CopyPace::new(1_000, at(0));
-        pace.copied(1_000, at(0));
-        assert!(!pace.may_copy(at(0)));
-        assert!(pace.may_copy(at(60_000)));
-        pace.copied(1_001, at(60_000));
-        assert!(!pace.may_copy(at(60_000)));
-        assert!(pace.may_copy(at(60_003)));
+        pace.spend(1_000, at(0));
+        assert!(!pace.try_copy(at(0)));
+        assert!(pace.try_copy(at(60_000)));
+        pace.spend(1_001, at(60_000));
+        assert!(!pace.try_copy(at(60_000)));
+        assert!(pace.try_copy(at(60_003)));
     }
 
     #[test]
-    fn a_slow_rate_that_is_asked_often_still_grows() {
+    fn slow_rate_refills_despite_frequent_polling() {
         let mut pace = CopyPace::new(10, at(0));
-        pace.copied(20, at(0));
-        let first = (0..5_000).find(|ms| pace.may_copy(at(*ms)));
+        pace.spend(20, at(0));
+        let first = (0..5_000).find(|ms| pace.try_copy(at(*ms)));
         assert_eq!(first, Some(1_100));
     }
 
     #[test]
-    fn zero_is_no_bound() {
+    fn zero_rate_is_unlimited() {
         let mut pace = CopyPace::new(0, at(0));
-        pace.copied(u64::MAX, at(0));
-        assert!(pace.may_copy(at(0)));
+        pace.spend(u64::MAX, at(0));
+        assert!(pace.try_copy(at(0)));
     }
 }

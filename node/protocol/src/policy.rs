@@ -1,10 +1,11 @@
-//! What a namespace wants of the copies of its shards: a person sets it, the managers' tables keep it, and the copies follow it.
+//! A namespace's replication, conflict and retention policies. The operator sets them, the managers' tables store them,
+//! and the replicas follow them.
 
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use understudy_proto::limits;
 
-/// What is sent to the copies.
+/// The form in which writes are sent to replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationFormat {
     Object,
@@ -13,29 +14,30 @@ pub enum ReplicationFormat {
     Operation,
 }
 
-/// What becomes of an orphan that is not known already.
+/// The treatment of an orphan, a record that a failover left on the old primary only, if the new primary does not
+/// already have its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConflictPolicy {
-    /// It is applied where everything is as it found it, else a person decides.
+    /// Reapply the orphan if its objects are unchanged. Otherwise the operator decides.
     #[default]
     ReapplyIfUnchanged,
-    /// What stands is kept; a record tells what was discarded.
+    /// Keep the current state, and log a record of the discarded request.
     Discard,
-    /// A person decides on each, even if it could be applied.
+    /// The operator decides on every orphan, even one that could be reapplied.
     HoldForAPerson,
 }
 
-/// How much log a namespace wants kept beyond what the copies need. `None`: what the node's settings say.
+/// The amount of log to retain beyond what the replicas need. A `None` field defers to the node's settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogRetention {
     pub bytes: Option<u64>,
     pub age: Option<Duration>,
 }
 
-/// Which outcomes are kept of a client whatever it marks.
+/// The retention of a client's outcomes, independent of which responses the client has marked as received.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DedupRetention {
-    /// In each shard, for each client.
+    /// The number of entries per client and shard.
     pub entries: u32,
     pub age: Duration,
 }

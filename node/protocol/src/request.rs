@@ -1,4 +1,4 @@
-//! Requests: what a client asks of one shard.
+//! A client's request to one shard: operations and preconditions, or a function call.
 //!
 //! # Stored form
 //!
@@ -14,7 +14,7 @@
 //!
 //! | tag | precondition | fields |
 //! |---|---|---|
-//! | 1 | last pair | key, pair |
+//! | 1 | written at | key, log position |
 //! | 2 | component value | key, name, stored value |
 //! | 3 | absent | key, flag |
 //!
@@ -60,12 +60,12 @@ pub enum Op {
     },
 }
 
-/// What must hold before the operations run.
+/// A condition that must hold before the operations run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Precondition {
     WrittenAt {
         key: Bytes,
-        pair: LogPosition,
+        position: LogPosition,
     },
     ComponentValue {
         key: Bytes,
@@ -91,7 +91,7 @@ impl Op {
         }
     }
 
-    /// About as many bytes as it takes in a record.
+    /// Returns the approximate size in a record.
     pub fn size(&self) -> usize {
         let rest = match self {
             Op::Put { value, .. } => value.len(),
@@ -151,7 +151,7 @@ impl Op {
                 data: reader.bytes_field()?,
             },
             7 => Op::Get { key },
-            _ => return Err(Malformed("kind of operation")),
+            _ => return Err(Malformed("unknown kind of operation")),
         })
     }
 }
@@ -165,7 +165,7 @@ impl Precondition {
         }
     }
 
-    /// About as many bytes as it takes in a record.
+    /// Returns the approximate size in a record.
     pub fn size(&self) -> usize {
         let rest = match self {
             Precondition::ComponentValue { name, value, .. } => name.len() + value.size(),
@@ -177,10 +177,10 @@ impl Precondition {
 
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Precondition::WrittenAt { key, pair } => {
+            Precondition::WrittenAt { key, position } => {
                 out.put_u8(1);
                 out.put_bytes_field(key);
-                out.put_log_position(*pair);
+                out.put_log_position(*position);
             }
             Precondition::ComponentValue { key, name, value } => {
                 out.put_u8(2);
@@ -202,7 +202,7 @@ impl Precondition {
         Ok(match tag {
             1 => Precondition::WrittenAt {
                 key,
-                pair: reader.log_position()?,
+                position: reader.log_position()?,
             },
             2 => Precondition::ComponentValue {
                 key,
@@ -213,44 +213,45 @@ impl Precondition {
                 key,
                 absent: reader.bool()?,
             },
-            _ => return Err(Malformed("kind of precondition")),
+            _ => return Err(Malformed("unknown kind of precondition")),
         })
     }
 }
 
-/// What a request asks for in place of operations.
+/// A function call, which a request can have instead of operations.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Call {
     pub function: String,
     pub input: Bytes,
-    /// No attempt under the request's id was sent before, and if one is sent later, nobody takes the answer to this one. Then what
-    /// changes nothing leaves no record. Else it has to: an earlier attempt may still arrive, and would run.
+    /// True if no earlier attempt was sent, and the client ignores this attempt's response once it retries. A call that
+    /// changes nothing then needs no record. Otherwise it needs one, because an earlier attempt may still arrive and
+    /// run.
     pub first_attempt: bool,
 }
 
-/// What a client asks of one shard.
+/// A client's request to one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     pub id: RequestId,
     pub ops: Vec<Op>,
     pub preconditions: Vec<Precondition>,
-    /// The client needs no answers any more up to this number.
+    /// The client no longer needs the responses to its requests up to this sequence.
     pub answered_upto: Sequence,
-    /// Of the namespace and the content; made by [`Request::new`] and [`Request::call`].
+    /// A hash of the namespace and the content, computed by [`Request::new`] and [`Request::call`].
     pub fingerprint: u64,
-    /// The primary works the operations and preconditions out: there are none yet.
+    /// If set, `ops` and `preconditions` are empty until the primary has computed them.
     pub call: Option<Box<Call>>,
 }
 
-/// In place of a client in what a primary records for itself. No client has it: it is no UUIDv7.
-pub const OWN: ClientId = ClientId(u128::MAX);
+/// The client id of the requests that a primary logs for itself. No client has it, because it is not a UUIDv7.
+pub const INTERNAL: ClientId = ClientId(u128::MAX);
 
-/// What a primary records for itself as `pair`: nobody repeats it, so it leaves no dedup entry.
-pub fn own_request(pair: LogPosition, ops: Vec<Op>) -> Request {
+/// Builds a request that the primary logs for itself at `position`. It is never retried, so it gets no dedup entry.
+pub fn internal_request(position: LogPosition, ops: Vec<Op>) -> Request {
     Request {
         id: RequestId {
-            client: OWN,
-            sequence: Sequence(pair.version.0),
+            client: INTERNAL,
+            sequence: Sequence(position.version.0),
         },
         ops,
         preconditions: Vec::new(),
@@ -260,8 +261,8 @@ pub fn own_request(pair: LogPosition, ops: Vec<Op>) -> Request {
     }
 }
 
-/// What the lengths and tags of an operation or a precondition take beside its content.
-const FIELD_HEADS: usize = 24;
+/// The size of the lengths and tags of one operation or precondition.
+const FIELD_OVERHEAD: usize = 24;
 
 impl Request {
     pub fn new(
@@ -273,7 +274,7 @@ impl Request {
     ) -> Request {
         let conditions = preconditions.iter().map(Precondition::size);
         let sizes = ops.iter().map(Op::size).chain(conditions);
-        let size: usize = sizes.map(|size| size + FIELD_HEADS).sum();
+        let size: usize = sizes.map(|size| size + FIELD_OVERHEAD).sum();
         let mut content = Vec::with_capacity(size + 32);
         content.put_u64(namespace.0);
         encode_content(&ops, &preconditions, &mut content);
@@ -288,17 +289,17 @@ impl Request {
         }
     }
 
-    /// One that the primary works out. Who sends it again gives the same input.
+    /// Creates a request whose operations the primary computes. A retry must have the same input.
     pub fn call(
         id: RequestId,
         namespace: NamespaceId,
         call: Call,
         answered_upto: Sequence,
     ) -> Request {
-        let size = call.function.len() + call.input.len() + FIELD_HEADS;
+        let size = call.function.len() + call.input.len() + FIELD_OVERHEAD;
         let mut content = Vec::with_capacity(size + 32);
         content.put_u64(namespace.0);
-        // No request has so many operations.
+        // An impossible operation count keeps these fingerprints apart from those of ordinary requests.
         content.put_varint(u64::MAX);
         content.put_bytes_field(call.function.as_bytes());
         content.put_bytes_field(&call.input);
@@ -313,7 +314,7 @@ impl Request {
     }
 }
 
-/// Operations and preconditions, as they stand in a record.
+/// Encodes operations and preconditions as in a record.
 pub(crate) fn encode_content(ops: &[Op], preconditions: &[Precondition], out: &mut Vec<u8>) {
     out.put_varint(ops.len() as u64);
     for op in ops {
@@ -325,7 +326,7 @@ pub(crate) fn encode_content(ops: &[Op], preconditions: &[Precondition], out: &m
     }
 }
 
-/// Whether copies of every version accept a request of this size in its short form (`record/sent.rs`).
+/// Returns whether replicas of every version accept a request of this size in its short form (`record/sent.rs`).
 pub(crate) fn has_short_form(ops: &[Op], preconditions: &[Precondition]) -> bool {
     ops.len().max(preconditions.len()) <= 2 * OPS_PER_REQUEST_MAX
 }

@@ -1,10 +1,14 @@
-//! A copy as a backup keeps it: what its store has at one moment, in parts.
+//! A replica in a backup: a snapshot of its store, as a sequence of parts, and the code that restores it.
 //!
-//! It is the copy with its log trimmed as far as its other parts do not need it. What stays of the log tells the dedup entries
-//! that are nowhere else yet, and in an in_sync shard what was not committed.
+//! The snapshot's log is trimmed to the records that the other parts need. Those are the records whose dedup entries
+//! are stored nowhere else yet, and in an in_sync shard the uncommitted ones.
 //!
-//! A later backup may have only the records that came since. Whoever restores them gives them after the first copy, and the objects
-//! take them in, up to a time if one is named. Of their log only its end stays (`kept_log.rs`).
+//! An incremental backup has only the records since the previous backup. A restore passes them in after the snapshot,
+//! and they are applied to the objects, optionally up to a point in time. Only the end of their log is kept
+//! (`kept_log.rs`).
+//!
+//! A *generation* is one set of a replica's contents on disk. A log's *base* is the position after which its stored
+//! records begin.
 
 mod kept_log;
 
@@ -22,90 +26,92 @@ use kept_log::KeptLog;
 use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::{Epoch, LogPosition, RequestId, ShardId};
 
-/// A place in a log: a record, and the running checksum there.
+/// A log position, and the running checksum at that position.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LogEnd {
     pub position: LogPosition,
     pub checksum: u64,
 }
 
-/// What comes first.
+/// The first part of a saved replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SavedHead {
     pub promise: Epoch,
     /// The last record.
     pub end: LogEnd,
-    /// When it was written, in milliseconds since 1970 by its primary's clock; 0: the log does not have it any more.
+    /// The time of the last record, in milliseconds since 1970 on its primary's clock. Zero if the log no longer has
+    /// that record.
     pub written_ms: u64,
-    /// Only the records after the base come, for whoever has all before. False: a whole copy.
-    pub continues: bool,
-    /// The records come after its base. The generation says nothing.
+    /// True for an incremental backup, which has only the records after the base. False for a snapshot.
+    pub is_incremental: bool,
+    /// The records start after this field's base. Its generation is meaningless.
     pub contents: Contents,
-    /// The parts are of no higher one.
+    /// The highest feature level that the parts may use.
     pub feature_level: FeatureLevel,
 }
 
-/// A part of a copy. They come in this order, of all kinds but the first and the last none or many.
+/// A part of a saved replica. Parts come in the order of the variants. Each kind except `Head` and `End` may occur any
+/// number of times.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SavedPart {
     Head(SavedHead),
-    /// In the order of their keys; conflicts are among them.
+    /// Objects in key order, including conflicts.
     Objects(Vec<(Bytes, Object)>),
-    /// In the order of their ids, before the records.
+    /// Dedup entries in id order, before the records.
     Dedup(Vec<(RequestId, DedupEntry)>),
     Records(Vec<EncodedRecord>),
-    /// They belong to no contents, and come by themselves.
+    /// Orphans: records that a failover left on this store only. They belong to no contents, and are sent separately.
     Orphans(Vec<Orphan>),
     End,
 }
 
-/// A part, and of which shard it is.
-pub type OfShard = (ShardId, SavedPart);
+/// A part and its shard.
+pub type SavedShardPart = (ShardId, SavedPart);
 
-/// Where restored contents stand. Until the end they are a rebuild beside empty ones, so that a process that starts meanwhile finds a
-/// copy that is not complete, and no damage.
+/// The generation of restored contents. Until the restore ends, they are staged beside empty live contents. A process
+/// that starts meanwhile therefore finds an incomplete replica, not a damaged one.
 const GENERATION: Generation = 1;
 
-/// Objects that take in records in one step, in bytes; a larger one goes alone.
-const HELD_BYTES: usize = 4 * 1024 * 1024;
+/// The bytes of objects that one step of applying records may write. A larger object is written alone.
+const APPLY_BYTES: usize = 4 * 1024 * 1024;
 
-/// Puts a copy into a store part by part: a whole one, and then what later backups have of it.
+/// Restores a replica into a store part by part: first a snapshot, then any incremental backups.
 #[derive(Debug)]
 pub struct Restoring {
     shard: ShardId,
-    /// The newest that came.
+    /// The newest head that was received.
     head: SavedHead,
-    /// What the log here begins after.
+    /// The position after which the restored log begins.
     base: LogEnd,
-    /// The last record that was taken.
+    /// The last accepted record.
     last: LogEnd,
-    /// The objects hold the log up to here.
-    held: LogPosition,
-    /// Records after it, the oldest first: in an in_sync shard some may not be committed.
-    waiting: VecDeque<Record>,
+    /// The position up to which the log is applied to the objects.
+    applied: LogPosition,
+    /// The records that are not applied yet, oldest first. In an in_sync shard some may be uncommitted.
+    unapplied: VecDeque<Record>,
     log: KeptLog,
-    /// Of what came after the whole copy, nothing from the first record on that is later.
+    /// The point in time to restore. Incremental backups are cut off at the first record that is newer.
     until_ms: Option<u64>,
-    /// Such a record came.
-    is_cut: bool,
-    /// When the last record that was taken was written; 0: not known.
+    /// True once such a record was seen.
+    is_truncated: bool,
+    /// The time of the last accepted record, or 0 if unknown.
     last_ms: u64,
-    /// The earliest time of the records that were left out although they are no later than they may be.
-    left_out_ms: Option<u64>,
+    /// The earliest time of the records that were skipped although they are not newer than `until_ms`.
+    skipped_ms: Option<u64>,
     objects: u64,
 }
 
 impl Restoring {
-    /// Takes the place of what the store has of the shard, but for orphans. The changes are to be written together, and before
-    /// those of all later parts. `log_bytes`: how much log stays.
+    /// Starts a restore that replaces the store's data for the shard, except its orphans. The returned changes must be
+    /// written atomically, before those of later parts. `log_bytes` is the amount of log to keep.
     pub fn begin(
         shard: ShardId,
         mut head: SavedHead,
         log_bytes: u64,
         until_ms: Option<u64>,
     ) -> Result<(Restoring, Vec<StoreChange>), Malformed> {
-        if head.continues {
-            return Err(Malformed("records without the copy that they go on from"));
+        if head.is_incremental {
+            return Err(Malformed("incremental backup without its base copy"));
         }
         head.contents.generation = GENERATION;
         let staging = Staging {
@@ -129,13 +135,13 @@ impl Restoring {
             shard,
             base,
             last: base,
-            held: head.contents.applied.unwrap_or(head.end.position),
-            waiting: VecDeque::new(),
+            applied: head.contents.applied.unwrap_or(head.end.position),
+            unapplied: VecDeque::new(),
             log: KeptLog::new(log_bytes),
             until_ms,
-            is_cut: false,
+            is_truncated: false,
             last_ms: head.written_ms,
-            left_out_ms: None,
+            skipped_ms: None,
             objects: 0,
             head,
         };
@@ -146,26 +152,27 @@ impl Restoring {
         self.shard
     }
 
-    /// How many the copy has so far, conflicts among them.
+    /// Returns the number of objects restored so far, including conflicts.
     pub fn objects(&self) -> u64 {
         self.objects
     }
 
-    /// Up to when the copy is known, if records that are no later than they may be had to be left out: they follow on one that is
-    /// later, so the clock of some primary was ahead.
-    pub fn reaches_ms(&self) -> Option<u64> {
-        let left_out_ms = self.left_out_ms?;
+    /// Returns the time up to which the replica is complete, if records from before the restore point had to be
+    /// skipped. That happens if they follow a newer record, because some primary's clock was ahead.
+    pub fn complete_until_ms(&self) -> Option<u64> {
+        let skipped_ms = self.skipped_ms?;
         Some(match self.last_ms {
-            0 => left_out_ms,
-            last_ms => last_ms.min(left_out_ms),
+            0 => skipped_ms,
+            last_ms => last_ms.min(skipped_ms),
         })
     }
 
-    /// What the next part changes. Before the next one the objects have to take in what `hold` gives.
-    pub fn take(&mut self, part: SavedPart) -> Result<Vec<StoreChange>, Malformed> {
+    /// Returns the store changes for the next part. Before passing another part, write the changes from
+    /// `apply_records`.
+    pub fn add_part(&mut self, part: SavedPart) -> Result<Vec<StoreChange>, Malformed> {
         let generation = GENERATION;
         match part {
-            SavedPart::Head(head) => self.go_on(head),
+            SavedPart::Head(head) => self.begin_increment(head),
             SavedPart::Objects(objects) => {
                 self.objects += objects.len() as u64;
                 let put = |(key, object)| StoreChange::PutObject {
@@ -185,26 +192,28 @@ impl Restoring {
             }
             SavedPart::Records(records) => self.append(records),
             SavedPart::Orphans(orphans) => restore_orphans(orphans, self.until_ms),
-            SavedPart::End => self.end(),
+            SavedPart::End => self.finish(),
         }
     }
 
-    /// The records of a later backup follow.
-    fn go_on(&mut self, mut head: SavedHead) -> Result<Vec<StoreChange>, Malformed> {
-        if !head.continues {
+    /// Starts an incremental backup.
+    fn begin_increment(&mut self, mut head: SavedHead) -> Result<Vec<StoreChange>, Malformed> {
+        if !head.is_incremental {
             return Err(Malformed("a second copy"));
         }
-        if self.is_cut {
+        if self.is_truncated {
             return Ok(Vec::new());
         }
         let base = LogEnd {
             position: head.contents.base,
             checksum: head.contents.base_checksum,
         };
-        let is_whole = self.last.position == self.head.end.position;
+        let is_complete = self.last.position == self.head.end.position;
         let same_mode = head.contents.applied.is_some() == self.head.contents.applied.is_some();
-        if !is_whole || base != self.last || !same_mode {
-            return Err(Malformed("records that do not follow on the copy before"));
+        if !is_complete || base != self.last || !same_mode {
+            return Err(Malformed(
+                "incremental backup does not continue the previous one",
+            ));
         }
         head.promise = head.promise.max(self.head.promise);
         head.contents.generation = GENERATION;
@@ -212,48 +221,53 @@ impl Restoring {
         Ok(Vec::new())
     }
 
-    /// With the dedup entries that only they tell. The objects hold all that they can of the parts before, so what lies far behind goes.
+    /// Appends records, and writes their dedup entries. Earlier parts are applied by now, so old records are trimmed
+    /// first.
     fn append(&mut self, records: Vec<EncodedRecord>) -> Result<Vec<StoreChange>, Malformed> {
         let generation = GENERATION;
         let mut changes = Vec::with_capacity(1 + 2 * records.len());
-        if let Some(base) = self.log.trim(self.held) {
+        if let Some(base) = self.log.trim(self.applied) {
             self.base = base;
             let upto = base.position.version;
             changes.push(StoreChange::TrimLog { generation, upto });
         }
         let mut bytes = 0;
         for record in records {
-            let (told, record) = Record::decode(&record.bytes)?;
-            // What belongs to the whole copy is in its objects already.
-            let until_ms = self.until_ms.filter(|_| self.head.continues);
-            let is_later = until_ms.is_some_and(|until_ms| told.time_ms > until_ms);
-            self.is_cut |= is_later;
-            if self.is_cut {
+            let (decoded, record) = Record::decode(&record.bytes)?;
+            // The snapshot's records are already reflected in its objects, so the time limit does not apply to them.
+            let until_ms = self.until_ms.filter(|_| self.head.is_incremental);
+            let is_later = until_ms.is_some_and(|until_ms| decoded.time_ms > until_ms);
+            self.is_truncated |= is_later;
+            if self.is_truncated {
                 if !is_later {
-                    let earliest = self.left_out_ms.get_or_insert(told.time_ms);
-                    *earliest = told.time_ms.min(*earliest);
+                    let earliest = self.skipped_ms.get_or_insert(decoded.time_ms);
+                    *earliest = decoded.time_ms.min(*earliest);
                 }
                 continue;
             }
-            let follows = record.pair.version == self.last.position.version.next()
-                && told.previous_checksum == self.last.checksum;
-            if told.shard != self.shard || !follows {
+            let follows = record.position.version == self.last.position.version.next()
+                && decoded.previous_checksum == self.last.checksum;
+            if decoded.shard != self.shard || !follows {
                 return Err(Malformed("a record that does not follow on the one before"));
             }
             self.last = LogEnd {
-                position: record.pair,
+                position: record.position,
                 checksum: record.checksum,
             };
-            self.last_ms = told.time_ms;
+            self.last_ms = decoded.time_ms;
             bytes += record.bytes.len() as u64;
             changes.push(StoreChange::AppendRecord { generation, record });
-            changes.extend(told.dedup_after().map(|(id, entry)| StoreChange::PutDedup {
-                generation,
-                id,
-                entry,
-            }));
-            if told.pair > self.held {
-                self.waiting.push_back(told);
+            changes.extend(
+                decoded
+                    .dedup_after()
+                    .map(|(id, entry)| StoreChange::PutDedup {
+                        generation,
+                        id,
+                        entry,
+                    }),
+            );
+            if decoded.position > self.applied {
+                self.unapplied.push_back(decoded);
             }
         }
         if bytes > 0 {
@@ -262,49 +276,52 @@ impl Restoring {
         Ok(changes)
     }
 
-    /// Up to where the objects are to hold the log.
-    fn wanted(&self) -> LogPosition {
+    /// Returns the position up to which records should be applied to the objects.
+    fn apply_target(&self) -> LogPosition {
         let last = self.last.position;
         let applied = self.head.contents.applied;
         applied.map_or(last, |applied| applied.min(last))
     }
 
-    /// Whether the objects lack something that the log has.
-    pub fn lacks(&self) -> bool {
-        let next = self.waiting.front();
-        next.is_some_and(|record| record.pair <= self.wanted())
+    /// Returns whether records are waiting to be applied.
+    pub fn has_unapplied(&self) -> bool {
+        let next = self.unapplied.front();
+        next.is_some_and(|record| record.position <= self.apply_target())
     }
 
-    /// Some of the next records are taken in by the objects, which `stored` has as far as all changes before left them.
-    pub fn hold(&mut self, stored: &dyn Stored) -> Result<Vec<StoreChange>, StoreError> {
-        let wanted = self.wanted();
+    /// Applies some of the waiting records to the objects. `stored` must reflect all earlier changes.
+    pub fn apply_records(&mut self, stored: &dyn Stored) -> Result<Vec<StoreChange>, StoreError> {
+        let target = self.apply_target();
         let mut written: BTreeMap<Bytes, Option<Object>> = BTreeMap::new();
         let mut bytes = 0;
-        while bytes < HELD_BYTES
-            && self.waiting.front().is_some_and(|it| it.pair <= wanted)
-            && let Some(record) = self.waiting.pop_front()
+        while bytes < APPLY_BYTES
+            && self
+                .unapplied
+                .front()
+                .is_some_and(|it| it.position <= target)
+            && let Some(record) = self.unapplied.pop_front()
         {
-            self.held = record.pair;
+            self.applied = record.position;
             let Some(request) = record.request_id() else {
                 continue;
             };
             for change in record.changes().iter().filter(|change| change.is_write()) {
                 let before = match written.remove(&change.key) {
                     Some(before) => before,
-                    None => match record.found(change) {
-                        Some(found) => found,
+                    None => match record.old_object(change) {
+                        Some(old) => old,
                         None => stored.object(self.shard, GENERATION, &change.key)?,
                     },
                 };
-                let was_there = u64::from(before.is_some());
-                let after = change.apply(before, record.pair, request);
+                let existed = u64::from(before.is_some());
+                let after = change.apply(before, record.position, request);
                 let after = after.map_err(|_| {
-                    let (shard, pair) = (self.shard, record.pair);
-                    let what = format!("shard {shard}: an object is not as record {pair} found it");
+                    let (shard, position) = (self.shard, record.position);
+                    let what =
+                        format!("shard {shard}: an object is not as record {position} found it");
                     StoreError::Corrupt(what)
                 })?;
-                self.objects =
-                    (self.objects + u64::from(after.is_some())).saturating_sub(was_there);
+                self.objects = (self.objects + u64::from(after.is_some())).saturating_sub(existed);
                 bytes += change.key.len() + after.as_ref().map_or(0, Object::size);
                 written.insert(change.key.clone(), after);
             }
@@ -317,11 +334,15 @@ impl Restoring {
         Ok(written.into_iter().map(put).collect())
     }
 
-    /// All is there: the copy is whole.
-    fn end(&self) -> Result<Vec<StoreChange>, Malformed> {
-        assert!(!self.lacks(), "shard {}: objects lack records", self.shard);
+    /// Finishes the restore, and makes the restored contents live.
+    fn finish(&self) -> Result<Vec<StoreChange>, Malformed> {
+        assert!(
+            !self.has_unapplied(),
+            "shard {}: objects lack records",
+            self.shard
+        );
         let last = self.last.position;
-        if !self.is_cut && last != self.head.end.position {
+        if !self.is_truncated && last != self.head.end.position {
             return Err(Malformed("records are missing at the end"));
         }
         let mut live = self.head.contents.clone();
@@ -338,15 +359,16 @@ impl Restoring {
     }
 }
 
-/// Into the orphan log. Whoever becomes primary there gives them to itself. `until_ms`: those that were written later are left out.
+/// Returns the changes that add orphans to the orphan log, except those written after `until_ms`. The replica resubmits
+/// them to itself when it becomes primary.
 pub fn restore_orphans(
     orphans: Vec<Orphan>,
     until_ms: Option<u64>,
 ) -> Result<Vec<StoreChange>, Malformed> {
     let mut changes = Vec::with_capacity(orphans.len());
     for orphan in orphans {
-        let (told, _) = Record::decode(&orphan.record.bytes)?;
-        if until_ms.is_none_or(|until_ms| told.time_ms <= until_ms) {
+        let (decoded, _) = Record::decode(&orphan.record.bytes)?;
+        if until_ms.is_none_or(|until_ms| decoded.time_ms <= until_ms) {
             changes.push(StoreChange::MoveToOrphans {
                 generation: NO_GENERATION,
                 record: orphan.record,
@@ -357,10 +379,11 @@ pub fn restore_orphans(
     Ok(changes)
 }
 
-/// Forgets all that a store has of a shard, its promise and these orphans too.
-pub fn forget(orphans: Vec<LogPosition>) -> Vec<StoreChange> {
+/// Returns the changes that delete all of a store's data for a shard, including its promised epoch and the given
+/// orphans.
+pub fn delete_changes(orphans: Vec<LogPosition>) -> Vec<StoreChange> {
     let orphans = orphans.into_iter();
-    let orphans = orphans.map(|pair| StoreChange::DropOrphan { pair });
+    let orphans = orphans.map(|position| StoreChange::DropOrphan { position });
     std::iter::once(StoreChange::DropCopy)
         .chain(orphans)
         .collect()

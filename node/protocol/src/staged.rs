@@ -1,4 +1,5 @@
-//! The parts of a coalesced delta as they are staged beside the live generation, in their stored form.
+//! The encoding of a delta's entries. Until the delta is complete they are *staged*: stored beside the replica's live
+//! data (its live *generation*), which they do not change yet.
 
 use crate::codec::{Malformed, Reader};
 use crate::dedup::DedupEntry;
@@ -8,8 +9,8 @@ use understudy_proto::{ClientId, RequestId, Sequence};
 
 const FORMAT: u8 = 1;
 
-/// What a delta says of an object or a dedup entry: what it is now, or that it is gone. A staged delta holds these in place of
-/// objects, so that what it does not speak of is as in the live generation.
+/// A delta's entry for an object or a dedup entry: its new state, or `None` for a deletion. Anything without an entry
+/// is unchanged from the live generation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Staged {
     Object {
@@ -26,7 +27,7 @@ const STAGED_OBJECT: u8 = 1;
 const STAGED_DEDUP: u8 = 2;
 
 impl Staged {
-    /// Under which it is kept.
+    /// Returns the key under which the entry is stored.
     pub fn key(&self) -> Bytes {
         match self {
             Staged::Object { key, .. } => Staged::object_key(key),
@@ -40,7 +41,7 @@ impl Staged {
         }
     }
 
-    /// Under which a staged object is kept.
+    /// Returns the key under which a staged object is stored.
     pub fn object_key(key: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(key.len() + 1);
         out.put_u8(STAGED_OBJECT);
@@ -48,16 +49,16 @@ impl Staged {
         out.into()
     }
 
-    /// Its stored form: a flag, and what is there.
+    /// Encodes the entry: the format, a presence flag, and the object or dedup entry.
     pub fn value(&self) -> Bytes {
-        let form = match self {
+        let encoded = match self {
             Staged::Object { object, .. } => object.as_ref().map(Object::encode),
             Staged::Dedup { entry, .. } => entry.as_ref().map(DedupEntry::encode),
         };
-        let mut out = Vec::with_capacity(form.as_ref().map_or(0, Bytes::len) + 2);
+        let mut out = Vec::with_capacity(encoded.as_ref().map_or(0, Bytes::len) + 2);
         out.put_u8(FORMAT);
-        out.put_u8(u8::from(form.is_some()));
-        out.put_slice(&form.unwrap_or_default());
+        out.put_u8(u8::from(encoded.is_some()));
+        out.put_slice(&encoded.unwrap_or_default());
         out.into()
     }
 
@@ -66,15 +67,15 @@ impl Staged {
         if reader.u8()? != FORMAT {
             return Err(Malformed("part of a delta of an unknown format"));
         }
-        let there = reader.bool()?;
-        let form = reader.take(reader.remaining())?;
-        if !there && !form.is_empty() {
+        let present = reader.bool()?;
+        let encoded = reader.take(reader.remaining())?;
+        if !present && !encoded.is_empty() {
             return Err(Malformed("bytes after the end"));
         }
         match key.split_first() {
             Some((&STAGED_OBJECT, key)) => Ok(Staged::Object {
                 key: Bytes::copy_from_slice(key),
-                object: there.then(|| Object::decode(form)).transpose()?,
+                object: present.then(|| Object::decode(encoded)).transpose()?,
             }),
             Some((&STAGED_DEDUP, id)) if id.len() == 24 => {
                 let (client, sequence) = id.split_at(16);
@@ -85,10 +86,10 @@ impl Staged {
                         client: ClientId(client),
                         sequence: Sequence(sequence),
                     },
-                    entry: there.then(|| DedupEntry::decode(form)).transpose()?,
+                    entry: present.then(|| DedupEntry::decode(encoded)).transpose()?,
                 })
             }
-            _ => Err(Malformed("key of a part of a delta")),
+            _ => Err(Malformed("invalid key of a staged delta entry")),
         }
     }
 }
@@ -101,7 +102,7 @@ mod tests {
     use understudy_proto::LogPosition;
 
     #[test]
-    fn each_part_survives_its_stored_form_and_others_are_refused() {
+    fn staged_entries_round_trip_and_invalid_ones_are_rejected() {
         let id = RequestId {
             client: ClientId(5),
             sequence: Sequence(6),
@@ -111,7 +112,7 @@ mod tests {
             request: id,
         };
         let entry = DedupEntry {
-            pair: last.pair,
+            position: last.pair,
             fingerprint: 7,
             outcome: Outcome::Applied(Default::default()),
             conflicts: Vec::new(),

@@ -1,14 +1,16 @@
-//! The start-up check: the log's last records against the objects and dedup entries of a copy.
+//! The startup check, which compares a replica's last log records with its objects and dedup entries.
 //!
-//! With one atomic write they cannot differ; after damage they can. An object is set to its value after the LAST record
-//! that touched it, never to that of an older one, which would undo later writes. The rule, where that value comes from:
-//! 1. a record that found the object absent, or put or deleted it whole, tells the whole object; later changes are applied
-//!    to it in order, each only onto the object that it names as found;
-//! 2. else the stored object, when it names one of the records as its last writer, or the one before them: what each later
-//!    record did is applied to it, and what the last set is compared;
-//! 3. else the log does not reach back to a whole value: nothing is guessed, the copy must be rebuilt.
+//! They are written atomically, so they differ only after damage. A repair sets an object to its value after the *last*
+//! record that wrote it. An older record's value would undo later writes. The value is derived by these rules:
 //!
-//! A dedup entry that differs from its record is set to it. A missing one may have expired and is left alone.
+//! 1. A record that found the object absent, or that put or deleted it, determines the whole object. Later changes are
+//!    applied to it in order, provided that the object matches the prior state that each change has recorded.
+//! 2. Otherwise the stored object is the starting point, if it was last written by one of the checked records, or
+//!    by the write just before them. In the first case, the stored values are corrected to those that the record set.
+//!    Then the later records are applied.
+//! 3. Otherwise the log does not reach back to a complete value. Nothing is guessed, and the replica must be rebuilt.
+//!
+//! A dedup entry that differs from its record is overwritten. A missing one may have expired, and is left alone.
 
 use crate::codec::Malformed;
 use crate::object::{Component, LastWrite, Object, Value};
@@ -21,36 +23,37 @@ use std::collections::BTreeMap;
 use understudy_proto::limits::{START_CHECK_BYTES_MAX, START_CHECK_RECORDS_MAX};
 use understudy_proto::{LogPosition, RequestId, ShardId, Version};
 
-/// What the check found.
+/// The result of the startup check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StartupFindings {
-    /// How many records were compared.
+    /// The number of records that were compared.
     pub examined: u64,
-    /// To be written in one batch before the copy serves.
+    /// The repairs, which must be written in one batch before the replica serves.
     pub repairs: Vec<StoreChange>,
     pub mismatches: Vec<ObjectMismatch>,
-    /// Dedup entries that differed from their record.
+    /// The number of dedup entries that differed from their record.
     pub dedup_repaired: u64,
 }
 
-/// An object that is not what the log says.
+/// An object that does not match the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectMismatch {
     pub key: Bytes,
-    /// The last record that touched it.
+    /// The last record that wrote the object.
     pub last: LogPosition,
-    /// Whether a repair sets it right.
+    /// True if `repairs` fixes the object.
     pub repaired: bool,
 }
 
 impl StartupFindings {
-    /// Something is wrong that the log's last records cannot mend.
+    /// Returns whether some mismatch cannot be repaired from the log.
     pub fn must_rebuild(&self) -> bool {
         self.mismatches.iter().any(|mismatch| !mismatch.repaired)
     }
 }
 
-/// How much of the end of a log is compared: it ends at the first of the two, with the newest record in any case.
+/// The limits on the log suffix to check. The check stops at whichever is reached first, but always covers the newest
+/// record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Window {
     pub records_max: usize,
@@ -58,30 +61,33 @@ pub struct Window {
 }
 
 impl Window {
-    /// The share of one copy, so that a start takes about as long with many copies as with some.
-    pub fn of_one(copies: usize) -> Window {
-        let share =
-            |total: usize, least: usize, most: usize| (total / copies.max(1)).clamp(least, most);
+    /// Returns each replica's share of the node's budget, so that startup takes about as long with many replicas as
+    /// with few.
+    pub fn per_copy(copies: usize) -> Window {
+        let share = |total: usize, min: usize, max: usize| (total / copies.max(1)).clamp(min, max);
         Window {
-            records_max: share(START_CHECK_RECORDS_MAX, RECORDS_LEAST, RECORDS_MOST),
-            bytes_max: share(START_CHECK_BYTES_MAX, BYTES_LEAST, BYTES_MOST),
+            records_max: share(START_CHECK_RECORDS_MAX, RECORDS_MIN, RECORDS_MAX),
+            bytes_max: share(START_CHECK_BYTES_MAX, BYTES_MIN, BYTES_MAX),
         }
     }
 }
 
-/// What a power cut or a torn write damages is at the end: a thousand records reach far behind it, sixteen still over it.
-const RECORDS_MOST: usize = 1_000;
-const RECORDS_LEAST: usize = 16;
-const BYTES_MOST: usize = 8 * 1024 * 1024;
-const BYTES_LEAST: usize = 64 * 1024;
+/// A power cut or a torn write damages the end of the log. A thousand records reach far beyond that damage, and sixteen
+/// still cover it.
+const RECORDS_MAX: usize = 1_000;
+const RECORDS_MIN: usize = 16;
+const BYTES_MAX: usize = 8 * 1024 * 1024;
+const BYTES_MIN: usize = 64 * 1024;
 
-/// Compares the last records of the live log with what is stored. An error: the log itself is damaged, or the disk failed.
+/// Compares the last records of the log with the stored state. `saved` is the replica's metadata and last record, as
+/// loaded at startup, and `stored` reads from the disk. Fails if the log itself is corrupt, or on a disk error.
 pub fn check(
     shard: ShardId,
     saved: &Saved,
     stored: &dyn Stored,
     window: Window,
 ) -> Result<StartupFindings, StoreError> {
+    // A generation numbers one set of a replica's objects, log and dedup entries. The live one is the set in use.
     let generation = saved.meta.live.generation;
     let records = last_records(shard, saved, stored, window)?;
     let mut findings = StartupFindings {
@@ -91,16 +97,17 @@ pub fn check(
     for record in &records {
         check_dedup(shard, generation, record, stored, &mut findings)?;
     }
-    // in_sync: the objects hold what is committed, and nothing after it.
+    // In an in_sync shard the objects reflect only the committed records.
     let applied = saved.meta.live.applied;
-    let held = |record: &&Record| applied.is_none_or(|applied| record.pair <= applied);
-    for (key, touches) in touches(records.iter().filter(held)) {
-        check_object(shard, generation, key, &touches, stored, &mut findings)?;
+    let is_applied = |record: &&Record| applied.is_none_or(|applied| record.position <= applied);
+    for (key, writes) in writes_by_key(records.iter().filter(is_applied)) {
+        check_object(shard, generation, key, &writes, stored, &mut findings)?;
     }
     Ok(findings)
 }
 
-/// The last records in their order, each linked to the one before by log position and checksum, down to the log's base.
+/// Returns the last records in log order. Verifies that each links to its predecessor, or to the log's base, by
+/// position and checksum.
 fn last_records(
     shard: ShardId,
     saved: &Saved,
@@ -116,9 +123,9 @@ fn last_records(
         let record = decode(shard, &encoded)?;
         match records.last() {
             None => check_newest(shard, &record, contents.epoch_starts.last().copied())?,
-            Some(newer) => check_link(shard, newer, encoded.pair, encoded.checksum)?,
+            Some(newer) => check_link(shard, newer, encoded.position, encoded.checksum)?,
         }
-        let version = encoded.pair.version;
+        let version = encoded.position.version;
         let first = version.0 == contents.base.version.0 + 1;
         if first {
             check_link(shard, &record, contents.base, contents.base_checksum)?;
@@ -140,34 +147,36 @@ fn record_before(
     stored: &dyn Stored,
 ) -> Result<EncodedRecord, StoreError> {
     let before = version.0.checked_sub(1).map(Version);
-    let found = match before {
+    let record = match before {
         Some(before) => stored.record(shard, generation, before)?,
         None => None,
     };
-    found.ok_or_else(|| corrupt(shard, version, "the record before it is missing"))
+    record.ok_or_else(|| corrupt(shard, version, "the record before it is missing"))
 }
 
 fn decode(shard: ShardId, encoded: &EncodedRecord) -> Result<Record, StoreError> {
     match Record::decode(&encoded.bytes) {
         Ok((record, _)) => Ok(record),
-        Err(Malformed(what)) => Err(corrupt(shard, encoded.pair.version, what)),
+        Err(Malformed(what)) => Err(corrupt(shard, encoded.position.version, what)),
     }
 }
 
+/// Checks that the newest record belongs to the epoch that the metadata lists last, which begins at `start`.
 fn check_newest(
     shard: ShardId,
     record: &Record,
     start: Option<LogPosition>,
 ) -> Result<(), StoreError> {
+    // `newest` is the position of the newest epoch-start record, according to this record.
     let newest = match record.body {
-        Body::EpochStart => record.pair,
+        Body::EpochStart => record.position,
         Body::Request(_) | Body::Conflict(_) | Body::Expiry(_) => record.previous_epoch_start,
     };
     if start == Some(newest) {
         return Ok(());
     }
     let what = format!("its epoch began at {newest}, the copy knows {start:?}");
-    Err(corrupt(shard, record.pair.version, &what))
+    Err(corrupt(shard, record.position.version, &what))
 }
 
 fn check_link(
@@ -180,7 +189,7 @@ fn check_link(
         return Ok(());
     }
     let what = format!("it follows {}, the log has {before}", record.previous);
-    Err(corrupt(shard, record.pair.version, &what))
+    Err(corrupt(shard, record.position.version, &what))
 }
 
 fn corrupt(shard: ShardId, version: Version, what: &str) -> StoreError {
@@ -197,13 +206,13 @@ fn check_dedup(
     let Some((id, expected)) = record.dedup() else {
         return Ok(());
     };
-    let right = match stored.dedup(shard, generation, id) {
+    let is_intact = match stored.dedup(shard, generation, id) {
         Ok(None) => true,
-        Ok(Some(entry)) => entry.pair != expected.pair || entry == expected,
+        Ok(Some(entry)) => entry.position != expected.position || entry == expected,
         Err(StoreError::Corrupt(_)) => false,
         Err(error) => return Err(error),
     };
-    if !right {
+    if !is_intact {
         findings.dedup_repaired += 1;
         findings.repairs.push(StoreChange::PutDedup {
             generation,
@@ -214,24 +223,24 @@ fn check_dedup(
     Ok(())
 }
 
-/// What one record did to an object.
+/// One record's write to an object.
 struct RecordedWrite<'a> {
-    pair: LogPosition,
+    position: LogPosition,
     id: RequestId,
     change: &'a ObjectChange,
-    /// It put or deleted the object: what was there before is gone, whatever it was.
-    whole: bool,
+    /// True if the record put or deleted the object, so that its earlier state is irrelevant.
+    replaces: bool,
 }
 
-/// By key, the writes of the records in their order.
-fn touches<'a>(
+/// Groups the records' writes by key, in log order.
+fn writes_by_key<'a>(
     records: impl Iterator<Item = &'a Record>,
 ) -> BTreeMap<&'a Bytes, Vec<RecordedWrite<'a>>> {
-    let mut touches: BTreeMap<&Bytes, Vec<RecordedWrite<'a>>> = BTreeMap::new();
+    let mut writes: BTreeMap<&Bytes, Vec<RecordedWrite<'a>>> = BTreeMap::new();
     for record in records {
         let (id, ops) = match &record.body {
             Body::Request(body) => (body.id, &body.ops[..]),
-            // It puts one plain value, whatever was there.
+            // A conflict record always puts one plain value.
             Body::Conflict(body) => (body.id, &[][..]),
             Body::EpochStart | Body::Expiry(_) => continue,
         };
@@ -240,42 +249,42 @@ fn touches<'a>(
             let replaces = |op: &Op| {
                 matches!(op, Op::Put { .. } | Op::Delete { .. }) && *op.key() == change.key
             };
-            touches.entry(&change.key).or_default().push(RecordedWrite {
-                pair: record.pair,
+            writes.entry(&change.key).or_default().push(RecordedWrite {
+                position: record.position,
                 id,
                 change,
-                whole: is_conflict || ops.iter().any(replaces),
+                replaces: is_conflict || ops.iter().any(replaces),
             });
         }
     }
-    touches
+    writes
 }
 
 fn check_object(
     shard: ShardId,
     generation: Generation,
     key: &Bytes,
-    touches: &[RecordedWrite<'_>],
+    writes: &[RecordedWrite<'_>],
     stored: &dyn Stored,
     findings: &mut StartupFindings,
 ) -> Result<(), StoreError> {
-    let found = match stored.object(shard, generation, key) {
+    let on_disk = match stored.object(shard, generation, key) {
         Ok(object) => StoredObject::Object(object),
         Err(StoreError::Corrupt(_)) => StoredObject::Unreadable,
         Err(error) => return Err(error),
     };
-    let derived = match from_log(touches) {
+    let derived = match from_log(writes) {
         Some(object) => Some(object),
-        None => from_stored(&found, touches),
+        None => from_stored(&on_disk, writes),
     };
-    if let (StoredObject::Object(object), Some(derived)) = (&found, &derived)
+    if let (StoredObject::Object(object), Some(derived)) = (&on_disk, &derived)
         && object == derived
     {
         return Ok(());
     }
     findings.mismatches.push(ObjectMismatch {
         key: key.clone(),
-        last: touches.last().expect("a touched key").pair,
+        last: writes.last().expect("a touched key").position,
         repaired: derived.is_some(),
     });
     if let Some(object) = derived {
@@ -293,74 +302,76 @@ enum StoredObject {
     Unreadable,
 }
 
-/// The object after the last touch, when the records tell the whole of it (rule 1).
-fn from_log(touches: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
-    let start = touches
+/// Derives the object after the last write from the log alone, if possible (rule 1). Here and below, `None` means that
+/// the object cannot be derived, and `Some(None)` that it is absent.
+fn from_log(writes: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
+    let start = writes
         .iter()
-        .rposition(|touch| touch.whole || touch.change.before.is_none())?;
-    let first = &touches[start];
+        .rposition(|write| write.replaces || write.change.before.is_none())?;
+    let first = &writes[start];
     let object = if first.change.before.is_none() {
         apply(first, None)?
     } else {
-        only_new(first)?
+        from_new_values(first)?
     };
-    replay(object, &touches[start + 1..])
+    replay(object, &writes[start + 1..])
 }
 
-/// The object after the last touch, from the stored one (rule 2).
-fn from_stored(found: &StoredObject, touches: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
-    let StoredObject::Object(found) = found else {
+/// Derives the object after the last write from the stored object (rule 2).
+fn from_stored(on_disk: &StoredObject, writes: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
+    let StoredObject::Object(on_disk) = on_disk else {
         return None;
     };
-    let last = touches.last().expect("a touched key");
-    let Some(object) = found else {
-        // Removing the last component makes an object absent; then nothing of the record may be left to see.
-        return left_nothing(last.change).then_some(None);
+    let last = writes.last().expect("a touched key");
+    let Some(object) = on_disk else {
+        // Removing the last component makes an object absent. That is plausible only if the record did nothing but
+        // remove components.
+        return only_removes(last.change).then_some(None);
     };
-    let writer = |touch: &RecordedWrite<'_>| {
+    let writer = |write: &RecordedWrite<'_>| {
         object.last
             == LastWrite {
-                pair: touch.pair,
-                request: touch.id,
+                pair: write.position,
+                request: write.id,
             }
     };
-    match touches.iter().rposition(writer) {
+    match writes.iter().rposition(writer) {
         Some(at) => {
-            let object = as_set(object, &touches[at])?;
-            replay(Some(object), &touches[at + 1..])
+            let object = with_set_values(object, &writes[at])?;
+            replay(Some(object), &writes[at + 1..])
         }
-        None if Some(object.last) == touches[0].change.before => {
-            replay(Some(object.clone()), touches)
+        None if Some(object.last) == writes[0].change.before => {
+            replay(Some(object.clone()), writes)
         }
         None => None,
     }
 }
 
-fn replay(start: Option<Object>, touches: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
-    touches
+fn replay(start: Option<Object>, writes: &[RecordedWrite<'_>]) -> Option<Option<Object>> {
+    writes
         .iter()
-        .try_fold(start, |object, touch| apply(touch, object))
+        .try_fold(start, |object, write| apply(write, object))
 }
 
-fn apply(touch: &RecordedWrite<'_>, object: Option<Object>) -> Option<Option<Object>> {
-    touch.change.apply(object, touch.pair, touch.id).ok()
+fn apply(write: &RecordedWrite<'_>, object: Option<Object>) -> Option<Option<Object>> {
+    write.change.apply(object, write.position, write.id).ok()
 }
 
-/// The object that a record leaves when nothing of the one before is left.
-fn only_new(touch: &RecordedWrite<'_>) -> Option<Option<Object>> {
+/// Returns the object that a write produces if no earlier component survives.
+fn from_new_values(write: &RecordedWrite<'_>) -> Option<Option<Object>> {
     let mut components = Vec::new();
-    for change in &touch.change.components {
+    for change in &write.change.components {
         let value = match &change.change {
             Change::Set { new: None, .. } => continue,
             Change::Set {
                 new: Some(value), ..
             } => value.clone(),
             Change::Add {
-                old_pair: None,
+                old_position: None,
                 delta,
             } => Value::Counter(*delta),
             Change::Append {
-                old_pair: None,
+                old_position: None,
                 data,
                 ..
             } => Value::Data(data.clone()),
@@ -369,26 +380,27 @@ fn only_new(touch: &RecordedWrite<'_>) -> Option<Option<Object>> {
         components.push(Component {
             name: change.name.clone(),
             value,
-            pair: touch.pair,
+            pair: write.position,
         });
     }
     let last = LastWrite {
-        pair: touch.pair,
-        request: touch.id,
+        pair: write.position,
+        request: write.id,
     };
     Some((!components.is_empty()).then_some(Object { last, components }))
 }
 
-fn left_nothing(change: &ObjectChange) -> bool {
+fn only_removes(change: &ObjectChange) -> bool {
     let removed =
         |component: &ComponentChange| matches!(component.change, Change::Set { new: None, .. });
     change.components.iter().all(removed)
 }
 
-/// The stored object with what its last writer set, where that is told; `None` when what is not told cannot be right.
-fn as_set(object: &Object, touch: &RecordedWrite<'_>) -> Option<Object> {
+/// Returns the stored object with the values that its last writer set. Returns `None` if the stored result of an add or
+/// an append is implausible.
+fn with_set_values(object: &Object, write: &RecordedWrite<'_>) -> Option<Object> {
     let mut object = object.clone();
-    for ComponentChange { name, change } in &touch.change.components {
+    for ComponentChange { name, change } in &write.change.components {
         let at = object.find(name);
         match (change, at) {
             (Change::Set { new: None, .. }, Ok(at)) => {
@@ -404,7 +416,7 @@ fn as_set(object: &Object, touch: &RecordedWrite<'_>) -> Option<Object> {
                 let component = Component {
                     name: name.clone(),
                     value: value.clone(),
-                    pair: touch.pair,
+                    pair: write.position,
                 };
                 match at {
                     Ok(at) => object.components[at] = component,
@@ -414,7 +426,7 @@ fn as_set(object: &Object, touch: &RecordedWrite<'_>) -> Option<Object> {
             (Change::Add { .. } | Change::Append { .. }, Err(_)) => return None,
             (relative, Ok(at)) => {
                 let component = &object.components[at];
-                if component.pair != touch.pair || !could_be(relative, &component.value) {
+                if component.pair != write.position || !could_be(relative, &component.value) {
                     return None;
                 }
             }
@@ -423,12 +435,16 @@ fn as_set(object: &Object, touch: &RecordedWrite<'_>) -> Option<Object> {
     (!object.components.is_empty()).then_some(object)
 }
 
-/// Whether a value may be what an addition or an append left.
+/// Returns whether `value` could be the result of this add or append.
 fn could_be(change: &Change, value: &Value) -> bool {
     match (change, value) {
-        (Change::Add { old_pair, delta }, Value::Counter(counter)) => {
-            old_pair.is_some() || counter == delta
-        }
+        (
+            Change::Add {
+                old_position,
+                delta,
+            },
+            Value::Counter(counter),
+        ) => old_position.is_some() || counter == delta,
         (
             Change::Append {
                 old_length, data, ..

@@ -1,27 +1,32 @@
-//! What a copy keeps on disk, as the protocol sees it: the parts, the atomic batches that change them, and the reads.
+//! The protocol's interface to a replica's storage: the stored types, the atomic batches that change them, and the
+//! reads.
 //!
-//! Whoever drives a replica owes three things: the changes of one [`Batch`] become durable together or not at all; the
-//! batches of a shard become durable in the order in which they were emitted; `Persisted` is reported only when the batch
-//! survives a power cut and every read of [`Stored`] sees it. Batches of several shards may share one write.
+//! The driver of a replica guarantees three things. A [`Batch`] becomes durable atomically. The batches of a shard
+//! become durable in the order in which they were emitted. `Persisted` is reported only when the batch survives a power
+//! cut and every read of [`Stored`] sees it. Batches of several shards may share one write.
+//!
+//! An *orphan* is a record that a failover removed from the log. A *delta* is a catch-up that sends only the changed
+//! objects. A delta or a full copy is *staged* next to the live data until it is complete.
 //!
 //! # Stored forms
 //!
-//! [`crate::record`] has those of records. What else a copy stores begins with a format byte, 1 where nothing else is said.
+//! [`crate::record`] describes the encoding of records. Every other stored value begins with a format byte, which is 1
+//! unless noted.
 //!
-//! | thing | fields after the format byte |
+//! | value | fields after the format byte |
 //! |---|---|
-//! | object | last writer; list, at least one, of components in the order of their names: name (bytes), pair, stored value |
-//! | dedup entry | pair, fingerprint (u64), outcome. Format 2, for an entry with conflicts: then a list, at least one, of the pairs of the records under this id that were cut off and became conflicts |
-//! | orphan | list of the pairs of the epoch starts of the branch that it was on; then the record, to the end |
-//! | part of a staged delta | flag and, when 1, the object or dedup entry in its stored form, to the end; 0: it is gone. Its key is u8 1 and the object's key, or u8 2, client (16) and sequence (u64) |
+//! | object | last writer; non-empty list of components sorted by name: name (bytes), log position, stored value |
+//! | dedup entry | log position, fingerprint (u64), outcome. Format 2, for an entry with conflicts, adds a non-empty list with the log positions of this id's orphans that became conflicts |
+//! | orphan | list of the log positions of the epoch starts on its branch; then the record, to the end |
+//! | item of a staged delta | flag: 1 is followed by the object or dedup entry in its stored form, to the end; 0 means deleted. The key is u8 1 and the object's key, or u8 2, client (16) and sequence (u64) |
 //! | meta of a shard | promise (u64); contents; optional staged copy; crc32c (4). Format 2 for an in_sync shard, 3 for any shard while a delta is staged |
 //!
 //! Parts of the meta, without a format byte:
 //!
 //! | part | fields |
 //! |---|---|
-//! | contents | generation (u32), base (pair), running checksum at the base (u64), list of the pairs of all epoch starts. In formats 2 and 3 then a flag and a pair: the commit point, up to which the objects hold the log |
-//! | staged copy | contents; pair from which on it is consistent; progress. In format 3 then the pair after which the delta begins, and how many bytes of it were staged (u64) |
+//! | contents | generation (u32), base (log position), running checksum at the base (u64), list of the log positions of all epoch starts. Formats 2 and 3 add a flag and a log position: the commit point, up to which the log is applied to the objects |
+//! | staged copy | contents; log position from which it is consistent; progress. Format 3 adds the log position after which the delta begins, and the staged bytes (u64) |
 //! | progress | u8: 1 objects from the first, 2 objects after a key (bytes), 3 dedup entries from the first, 4 dedup entries after a request id, 5 records |
 
 pub use crate::staged::Staged;
@@ -35,65 +40,65 @@ use bytes::{BufMut, Bytes};
 use std::fmt;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId, Version};
 
-/// One copy of a shard's objects, log and dedup entries. A rebuilt copy is filled beside under the next number and then
-/// switched in by one write of [`Meta`]; the old one is dropped. Promise and orphan log belong to no generation.
+/// Numbers one set of a replica's objects, log and dedup entries. A rebuild fills the next generation, switches to it
+/// with one write of [`Meta`], and drops the old one. The promise and the orphan log belong to no generation.
 pub type Generation = u32;
 
-/// No contents ever have this number.
+/// A number that no real generation has.
 pub const NO_GENERATION: Generation = Generation::MAX;
 
-/// What a copy knows of itself beside its log. Written whole, and only when it changes.
+/// A replica's metadata. Written as a whole, and only when it changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Meta {
-    /// The highest epoch that the copy was sealed for or saw. It takes nothing of an older one. Never falls.
+    /// The highest epoch that the replica was sealed for or has seen. Older epochs are rejected. Never decreases.
     pub promise: Epoch,
     pub live: Contents,
-    /// A rebuild under way.
+    /// The rebuild in progress.
     pub staging: Option<Staging>,
 }
 
-/// Where the log of a generation begins and which epochs it holds.
+/// Describes the log of one generation: its start and its epochs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
     pub generation: Generation,
-    /// The log holds the records after this one; (0, 0): from the first.
+    /// The log holds the records after this position; (0, 0) if the log is untrimmed.
     pub base: LogPosition,
     /// The running checksum at the base.
     pub base_checksum: u64,
-    /// The log positions of all epoch-start records up to the log's end, also of those trimmed away. Kept for ever.
+    /// The log positions of all epoch-start records up to the log's end, including trimmed ones. Kept forever.
     pub epoch_starts: Vec<LogPosition>,
-    /// in_sync: the commit point as far as it was learned; the objects hold the records up to it and none after it. `None`: a
-    /// lazy shard, the objects hold the whole log.
+    /// The known commit point of an in_sync shard: exactly the records up to here are applied to the objects. `None` in
+    /// a lazy shard, which applies the whole log.
     pub applied: Option<LogPosition>,
 }
 
-/// A rebuild under way: what arrived goes into `contents.generation`, beside the live one.
+/// A rebuild in progress. Received data goes into `contents.generation`, next to the live generation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Staging {
     pub contents: Contents,
-    /// Where the source stood when it read the newest chunk: from there on the staged copy is consistent.
+    /// The source's log position when it read the newest chunk. The staged data is consistent from this position on.
     pub consistent_at: LogPosition,
     pub progress: CopyProgress,
-    /// A coalesced delta: what is staged goes over the live generation, whose objects hold the log up to this log position.
-    /// `None`: a full copy.
+    /// For a coalesced delta, the log position of the live objects on top of which the delta is applied. `None` for a
+    /// full copy.
     pub delta_since: Option<LogPosition>,
-    /// Of a delta: the bytes that were staged of it and of the records that came with it.
+    /// For a delta, the bytes staged so far, including the records that came with it.
     pub bytes: u64,
 }
 
-/// How far a full copy, or a delta, came.
+/// The progress of a full copy or a delta.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyProgress {
     /// Objects after this key are still to come.
     Objects { after: Option<Bytes> },
     /// Dedup entries after this id are still to come.
     Dedup { after: Option<RequestId> },
-    /// All chunks arrived; records after the base bring it up to date.
+    /// All chunks have arrived. The records after the base bring the replica up to date.
     Records,
 }
 
 impl Meta {
-    /// Of a copy that has nothing.
+    /// Returns the metadata of an empty replica.
     pub fn empty() -> Meta {
         Meta {
             promise: Epoch::ZERO,
@@ -105,7 +110,7 @@ impl Meta {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         let staged = self.staging.as_ref().map(|staging| &staging.contents);
-        let commits = [Some(&self.live), staged]
+        let has_commit_point = [Some(&self.live), staged]
             .into_iter()
             .flatten()
             .any(|contents| contents.applied.is_some());
@@ -113,7 +118,7 @@ impl Meta {
             .staging
             .as_ref()
             .and_then(|staging| staging.delta_since);
-        let format = match (delta_since, commits) {
+        let format = match (delta_since, has_commit_point) {
             (Some(_), _) => FORMAT_DELTA,
             (None, true) => FORMAT_IN_SYNC,
             (None, false) => FORMAT,
@@ -182,9 +187,10 @@ impl Meta {
 }
 
 const FORMAT: u8 = 1;
-/// Of the meta of an in_sync shard: each contents end with the applied log position.
+/// The meta format of an in_sync shard: each `Contents` ends with the applied log position.
 const FORMAT_IN_SYNC: u8 = 2;
-/// While a delta is staged, in a shard of either mode: as of an in_sync one, and what is staged ends with the delta's beginning.
+/// The meta format while a delta is staged, in either mode: like the in_sync format, followed by the delta's start and
+/// size.
 const FORMAT_DELTA: u8 = 3;
 
 fn encode_contents(contents: &Contents, format: u8, out: &mut Vec<u8>) {
@@ -218,7 +224,7 @@ fn decode_contents(reader: &mut Reader, format: u8) -> Result<Contents, Malforme
 }
 
 impl CopyProgress {
-    /// As it is sent.
+    /// Returns the wire encoding.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::new();
         self.encode(&mut out);
@@ -264,22 +270,22 @@ impl CopyProgress {
     }
 }
 
-/// Changes of one shard that become durable together. `Persisted` names it by its number.
+/// Changes to one shard that become durable atomically. `Persisted` refers to a batch by its number.
 ///
-/// In a batch that appends records and takes none away, the dedup entries are those that the records tell, and no others: a
-/// store may leave them to the log.
+/// If a batch appends records and removes none, its dedup entries are exactly those that follow from the records. So a
+/// store may skip writing them and derive them from the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
     pub shard: ShardId,
-    /// Rising by one for each batch of a replica since it was opened.
+    /// Counts the replica's batches since the replica was opened.
     pub number: u64,
     pub changes: Vec<StoreChange>,
 }
 
-/// One change. The order inside a batch counts where the same thing is changed twice.
+/// One change in a batch. If a batch changes the same item twice, the order matters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreChange {
-    /// At the end of the generation's log, under its version.
+    /// Appends to the generation's log, under the record's version.
     AppendRecord {
         generation: Generation,
         record: EncodedRecord,
@@ -294,56 +300,57 @@ pub enum StoreChange {
         id: RequestId,
         entry: Option<DedupEntry>,
     },
-    /// Rare, and large beside the others.
+    /// Boxed because it is rare and much larger than the other variants.
     PutMeta(Box<Meta>),
-    /// Takes the last record out of the generation's log and puts it into the shard's orphan log, with the epoch starts
-    /// of the branch that it was on.
+    /// Moves the last record of the generation's log to the shard's orphan log, together with the epoch starts of its
+    /// branch.
     MoveToOrphans {
         generation: Generation,
         record: EncodedRecord,
         epoch_starts: Vec<LogPosition>,
     },
-    /// Takes the last record out of the generation's log for good: an undone epoch start.
+    /// Deletes the last record of the generation's log. Used to undo an epoch start.
     RemoveRecord {
         generation: Generation,
         version: Version,
     },
-    /// Takes the record out of the orphan log.
-    DropOrphan { pair: LogPosition },
-    /// Removes the log's records up to and with this version.
+    /// Removes the record from the orphan log.
+    DropOrphan { position: LogPosition },
+    /// Removes the log's records up to and including this version.
     TrimLog {
         generation: Generation,
         upto: Version,
     },
     /// Removes objects, dedup entries and log of a generation.
     DropGeneration { generation: Generation },
-    /// Removes everything of the shard but its promise (in the meta that follows, if there is one) and its orphan log.
+    /// Removes all data of the shard except its orphan log and its promise (which the following meta holds, if there is
+    /// one).
     DropCopy,
-    /// Removes the promise, which is all that is left of a copy.
+    /// Removes the promise, the last remainder of a deleted replica.
     DropPromise,
-    /// What a delta says of an object or a dedup entry, beside the live generation.
+    /// Stages a delta's change to an object or dedup entry, next to the live generation.
     PutStaged {
         generation: Generation,
         item: Staged,
     },
 }
 
-/// What a copy holds when its process starts.
+/// The state of a replica that is loaded at process start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Saved {
     pub meta: Meta,
     /// The last record of the live generation's log, and of the staged one.
     pub last: Option<EncodedRecord>,
     pub staged_last: Option<EncodedRecord>,
-    /// Records in the orphan log.
+    /// The number of records in the orphan log.
     pub orphans: u64,
 }
 
-/// A record that a failover cut off, as the orphan log keeps it.
+/// An entry of the orphan log: a record that a failover removed from the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Orphan {
     pub record: EncodedRecord,
-    /// The epoch starts of the branch that it was on.
+    /// The epoch starts of the log branch that held the record.
     pub epoch_starts: Vec<LogPosition>,
 }
 
@@ -359,17 +366,21 @@ impl Orphan {
         out.into()
     }
 
-    /// The orphan that the store keeps for this shard under this log position.
-    pub fn decode(shard: ShardId, pair: LogPosition, bytes: &Bytes) -> Result<Orphan, Malformed> {
-        let orphan = Orphan::received(shard, bytes)?;
-        if orphan.record.pair != pair {
+    /// Decodes a stored orphan, and checks that it belongs to this shard and log position.
+    pub fn decode(
+        shard: ShardId,
+        position: LogPosition,
+        bytes: &Bytes,
+    ) -> Result<Orphan, Malformed> {
+        let orphan = Orphan::decode_received(shard, bytes)?;
+        if orphan.record.position != position {
             return Err(Malformed("record under another one's key"));
         }
         Ok(orphan)
     }
 
-    /// An orphan of this shard that another copy sent.
-    pub fn received(shard: ShardId, bytes: &Bytes) -> Result<Orphan, Malformed> {
+    /// Decodes an orphan that another replica sent, and checks its shard.
+    pub fn decode_received(shard: ShardId, bytes: &Bytes) -> Result<Orphan, Malformed> {
         let mut reader = Reader::new(bytes.clone());
         if reader.u8()? != FORMAT {
             return Err(Malformed("orphan of an unknown format"));
@@ -387,12 +398,12 @@ impl Orphan {
     }
 }
 
-/// A read failed. The copy cannot go on as it is; what is damaged is rebuilt, never guessed.
+/// A failed read. The replica cannot continue in its current state: corrupt data is rebuilt, never guessed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreError {
-    /// The disk refused.
+    /// The disk returned an error.
     Io(String),
-    /// What was read is not what was written.
+    /// The data that was read differs from the data that was written.
     Corrupt(String),
 }
 
@@ -411,11 +422,11 @@ impl std::error::Error for StoreError {}
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page<T> {
     pub items: Vec<T>,
-    /// The range has nothing after the items.
+    /// True if the range has no further items.
     pub done: bool,
 }
 
-/// Counts what a page holds: everything that fits, and at least one item.
+/// The byte budget of one page. The first item always fits.
 #[derive(Debug)]
 pub struct PageBudget {
     left: usize,
@@ -430,8 +441,8 @@ impl PageBudget {
         }
     }
 
-    /// Whether the next item, with so many bytes of key and value, still belongs to the page.
-    pub fn takes(&mut self, bytes: usize) -> bool {
+    /// Adds an item of this size (key and value) if it fits into the page. Returns whether it did.
+    pub fn try_add(&mut self, bytes: usize) -> bool {
         if !self.empty && bytes > self.left {
             return false;
         }
@@ -441,33 +452,33 @@ impl PageBudget {
     }
 }
 
-/// How much room the disk has.
+/// The state of the disk's free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Room {
+pub enum DiskSpace {
     #[default]
     Enough,
-    /// Not far from its reserve: logs are kept no longer than they are needed.
+    /// Free space is close to the reserve: logs are trimmed as early as possible.
     Tight,
-    /// Less than its reserve: nothing is taken that grows, and what frees room may write so many bytes.
+    /// Free space is below the reserve. Writes that add data are rejected; writes that free space may use `left` bytes.
     Short { left: u64 },
 }
 
-/// Reads of what is durable. It may be ahead of what was reported as persisted, never behind it.
+/// Read access to durable state, which may be ahead of the batches reported as persisted, but never behind them.
 ///
-/// A replica gets it with every step and reads while it decides; what is on its way to the disk it finds in its own overlay. So
-/// nothing that it read can be out of date, and no driver has to read anything beforehand. The same state gives the same answers,
-/// which keeps a step a function of its inputs. The price: a read that misses the cache holds up all shards of the thread.
+/// A replica receives this with every step and reads synchronously. Writes that are not durable yet are in the
+/// replica's own overlay. So no read is stale, and no driver has to prefetch. The same state gives the same results,
+/// which keeps a step a function of its inputs. The cost is that a cache miss blocks all shards of the thread.
 pub trait Stored {
-    /// As of a moment ago, with all that waits to be written counted in.
-    fn room(&self) -> Room {
-        Room::Enough
+    /// Returns a recent measurement of the free space, with pending writes counted as used.
+    fn disk_space(&self) -> DiskSpace {
+        DiskSpace::Enough
     }
-    /// The cluster's feature level, as far as it is durable here: what an older program could not read is written and sent only
-    /// where [`Stored::may_use`] says so.
+    /// Returns the cluster's feature level that is durable in this store. Data that an older version cannot read is
+    /// written or sent only if [`Stored::may_use`] allows it.
     fn feature_level(&self) -> FeatureLevel {
         FeatureLevel::RELEASED
     }
-    /// Whether every member of the cluster knows it.
+    /// Whether every member of the cluster supports the feature.
     fn may_use(&self, feature: Feature) -> bool {
         self.feature_level().has(feature)
     }
@@ -483,21 +494,21 @@ pub trait Stored {
         generation: Generation,
         id: RequestId,
     ) -> Result<Option<DedupEntry>, StoreError>;
-    /// No dedup entry of the client has a higher number than this.
+    /// Returns an upper bound for the sequence numbers of the client's dedup entries.
     fn newest_request(
         &self,
         shard: ShardId,
         generation: Generation,
         client: ClientId,
     ) -> Result<Sequence, StoreError>;
-    /// The record of a version.
     fn record(
         &self,
         shard: ShardId,
         generation: Generation,
         version: Version,
     ) -> Result<Option<EncodedRecord>, StoreError>;
-    /// Records from a version on, in order, until the bytes are reached (at least one where there is one).
+    /// Returns records in order, starting at `from`, up to `bytes_max`. Like all range reads, returns at least one item
+    /// if one exists.
     fn records(
         &self,
         shard: ShardId,
@@ -505,7 +516,7 @@ pub trait Stored {
         from: Version,
         bytes_max: usize,
     ) -> Result<Vec<EncodedRecord>, StoreError>;
-    /// Objects after a key, in key order, until the bytes are reached (at least one where there is one).
+    /// Returns a page of the objects after a key, in key order.
     fn objects_after(
         &self,
         shard: ShardId,
@@ -513,7 +524,7 @@ pub trait Stored {
         after: Option<&[u8]>,
         bytes_max: usize,
     ) -> Result<Page<(Bytes, Object)>, StoreError>;
-    /// Dedup entries after an id, in the order of the ids, likewise.
+    /// Returns a page of the dedup entries after an id, in id order.
     fn dedup_after(
         &self,
         shard: ShardId,
@@ -521,7 +532,7 @@ pub trait Stored {
         after: Option<RequestId>,
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError>;
-    /// Those of one client after a number, in the order of their numbers, likewise.
+    /// Returns a page of one client's dedup entries after a sequence number, in order.
     fn dedup_of_client(
         &self,
         shard: ShardId,
@@ -529,21 +540,21 @@ pub trait Stored {
         after: RequestId,
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError>;
-    /// Records of the orphan log after a log position, in the order of their log positions, likewise.
+    /// Returns a page of the orphans after a log position, in order.
     fn orphans(
         &self,
         shard: ShardId,
         after: Option<LogPosition>,
         bytes_max: usize,
     ) -> Result<Page<Orphan>, StoreError>;
-    /// What a staged delta says of the thing that is kept under that key ([`Staged::key`]). `None`: nothing.
+    /// Returns the staged delta's item under this key ([`Staged::key`]), if there is one.
     fn staged(
         &self,
         shard: ShardId,
         generation: Generation,
         key: &[u8],
     ) -> Result<Option<Staged>, StoreError>;
-    /// All that a staged delta says after a key, in the order of the keys, likewise.
+    /// Returns a page of the staged delta's items after a key, in key order.
     fn staged_after(
         &self,
         shard: ShardId,
@@ -558,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn meta_survives_its_stored_form_and_damage_is_refused() {
+    fn meta_round_trips_and_corruption_is_rejected() {
         let contents = Contents {
             generation: 3,
             base: LogPosition::new(2, 9),

@@ -1,48 +1,48 @@
-//! Which copies need a tick, and when, so that idle ones cost nothing.
+//! A timer queue for the ticks of replicas, so that idle replicas cost nothing.
 
 use crate::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ShardId;
 
-/// For each copy the time of its next tick, if it wants any.
+/// The time of the next tick for each replica that needs one.
 #[derive(Debug, Default)]
 pub struct Ticks {
-    wanted: BTreeMap<ShardId, Instant>,
-    /// The same, the earliest first.
+    deadlines: BTreeMap<ShardId, Instant>,
+    /// The same entries, ordered by time.
     queue: BTreeSet<(Instant, ShardId)>,
 }
 
 impl Ticks {
-    /// A later time than is known does not count before the earlier tick: that one does no harm, and a busy copy, which wants now
-    /// this and now that, costs one look.
-    pub fn want(&mut self, shard: ShardId, at: Option<Instant>) {
+    /// Schedules a tick, unless an earlier one is scheduled. An early tick is harmless, and a busy replica whose
+    /// deadline keeps changing costs only one lookup.
+    pub fn schedule(&mut self, shard: ShardId, at: Option<Instant>) {
         let Some(at) = at else { return };
-        let known = self.wanted.get(&shard).copied();
-        if known.is_some_and(|known| known <= at) {
+        let scheduled = self.deadlines.get(&shard).copied();
+        if scheduled.is_some_and(|scheduled| scheduled <= at) {
             return;
         }
-        if let Some(known) = known {
-            self.queue.remove(&(known, shard));
+        if let Some(scheduled) = scheduled {
+            self.queue.remove(&(scheduled, shard));
         }
-        self.wanted.insert(shard, at);
+        self.deadlines.insert(shard, at);
         self.queue.insert((at, shard));
     }
 
-    /// It is there no more.
-    pub fn forget(&mut self, shard: ShardId) {
-        if let Some(at) = self.wanted.remove(&shard) {
+    /// Cancels the tick of a removed replica.
+    pub fn cancel(&mut self, shard: ShardId) {
+        if let Some(at) = self.deadlines.remove(&shard) {
             self.queue.remove(&(at, shard));
         }
     }
 
-    /// Those whose time has come, in the order of their ids. Each says after its tick when it wants the next one.
+    /// Removes and returns the replicas that are due, in id order. Each must schedule its next tick afterwards.
     pub fn take_due(&mut self, now: Instant) -> Vec<ShardId> {
         let mut due = Vec::new();
         while let Some((at, shard)) = self.queue.first().copied()
             && at <= now
         {
             self.queue.pop_first();
-            self.wanted.remove(&shard);
+            self.deadlines.remove(&shard);
             due.push(shard);
         }
         due.sort_unstable();
@@ -53,8 +53,8 @@ impl Ticks {
         self.queue.first().map(|(at, _)| *at)
     }
 
-    /// Those that want each tick.
-    pub fn always(&self) -> impl Iterator<Item = ShardId> + '_ {
+    /// Returns the replicas that need every tick.
+    pub fn always_due(&self) -> impl Iterator<Item = ShardId> + '_ {
         let always = self.queue.iter();
         let always = always.take_while(|(at, _)| *at == Instant::ZERO);
         always.map(|(_, shard)| *shard)
@@ -73,27 +73,27 @@ mod tests {
     }
 
     #[test]
-    fn only_those_whose_time_has_come_get_a_tick() {
+    fn only_due_replicas_get_a_tick() {
         let mut ticks = Ticks::default();
-        ticks.want(B, at(10));
-        ticks.want(A, at(20));
+        ticks.schedule(B, at(10));
+        ticks.schedule(A, at(20));
         assert_eq!(ticks.next(), at(10));
         assert_eq!(ticks.take_due(Instant(9)), []);
         assert_eq!(ticks.take_due(Instant(20)), [A, B]);
-        assert_eq!(ticks.next(), None, "they said nothing since");
+        assert_eq!(ticks.next(), None, "nothing was scheduled since");
     }
 
     #[test]
-    fn the_earliest_time_counts_until_its_tick() {
+    fn the_earliest_deadline_applies_until_its_tick() {
         let mut ticks = Ticks::default();
-        ticks.want(A, at(10));
-        ticks.want(A, at(30));
-        ticks.want(A, None);
+        ticks.schedule(A, at(10));
+        ticks.schedule(A, at(30));
+        ticks.schedule(A, None);
         assert_eq!(ticks.next(), at(10));
-        ticks.want(A, at(0));
-        ticks.want(B, at(5));
-        assert_eq!(ticks.always().collect::<Vec<_>>(), [A]);
+        ticks.schedule(A, at(0));
+        ticks.schedule(B, at(5));
+        assert_eq!(ticks.always_due().collect::<Vec<_>>(), [A]);
         assert_eq!(ticks.take_due(Instant(4)), [A]);
-        assert_eq!(ticks.take_due(Instant(40)), [B], "each but once");
+        assert_eq!(ticks.take_due(Instant(40)), [B], "each tick fires once");
     }
 }

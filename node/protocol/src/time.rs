@@ -1,6 +1,6 @@
-//! Points and lengths of time, given from outside: this crate has no clock.
+//! Time types. This crate has no clock, so callers pass the time in.
 //!
-//! [`Instant`] counts on a clock that runs during suspend (`CLOCK_BOOTTIME`) and means nothing on another machine.
+//! [`Instant`] is based on a clock that runs during suspend (`CLOCK_BOOTTIME`), and is meaningless on another machine.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -45,30 +45,31 @@ impl fmt::Debug for Duration {
     }
 }
 
-/// A point on one process's own clock, in microseconds from a start that only this machine knows.
+/// A point on the process's own clock, in microseconds since an arbitrary local origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Instant(pub u64);
 
 impl Instant {
     pub const ZERO: Instant = Instant(0);
 
-    /// How long ago `earlier` was; zero when it lies ahead.
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Instant) -> Duration {
         Duration(self.0.saturating_sub(earlier.0))
     }
 
-    /// The next multiple of a length: whatever is done once in it falls together, and shares its wake-ups and messages.
-    pub const fn next_beat(self, length: Duration) -> Instant {
-        let length = if length.0 == 0 { 1 } else { length.0 };
-        Instant((self.0 / length + 1) * length)
+    /// Returns the next multiple of `period`. Periodic tasks that are aligned this way share their wake-ups and
+    /// messages.
+    pub const fn next_beat(self, period: Duration) -> Instant {
+        let period = if period.0 == 0 { 1 } else { period.0 };
+        Instant((self.0 / period + 1) * period)
     }
 
-    /// The same of every so-manieth multiple only: those whose number leaves that rest.
-    pub const fn next_beat_of(self, length: Duration, every: u64, rest: u64) -> Instant {
-        let next = self.next_beat(length);
-        let number = next.0 / if length.0 == 0 { 1 } else { length.0 };
-        let missing = (rest + every - number % every) % every;
-        Instant(next.0 + missing * length.0)
+    /// Like `next_beat`, but considers only the multiples whose index modulo `every` is `phase`.
+    pub const fn next_beat_of(self, period: Duration, every: u64, phase: u64) -> Instant {
+        let next = self.next_beat(period);
+        let number = next.0 / if period.0 == 0 { 1 } else { period.0 };
+        let missing = (phase + every - number % every) % every;
+        Instant(next.0 + missing * period.0)
     }
 }
 
@@ -81,7 +82,7 @@ impl Add<Duration> for Instant {
 
 impl Sub<Duration> for Instant {
     type Output = Instant;
-    /// Stops at the clock's start.
+    /// Saturates at zero.
     fn sub(self, length: Duration) -> Instant {
         Instant(self.0.saturating_sub(length.0))
     }

@@ -1,7 +1,7 @@
-//! Where the updates of a shard come from, as its primary counts them: the share of each site, later periods weighing more.
+//! Tracks each site's share of a shard's updates at the primary, as a moving average that favours recent periods.
 //!
-//! A period counts by its shares and not by its number of updates, so that a burst weighs no more than the time it takes.
-//! What is counted is soft: another primary begins anew.
+//! A period contributes its shares and not its number of updates, so a burst weighs only as much as the time that it
+//! lasts. The counts are soft state: a new primary starts from zero.
 
 use crate::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
@@ -9,26 +9,27 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::{Epoch, ShardId};
 use understudy_proto::limits::WRITER_SITES_MAX;
 
-/// All updates, as the shares count.
-pub const WHOLE: u32 = 1_000;
-/// A period ends after so long, if it saw enough updates to tell shares.
+/// The share that represents all updates: shares are in thousandths.
+pub const FULL_SHARE: u32 = 1_000;
+/// The length of a period, if it had enough updates to compute shares.
 pub const PERIOD: Duration = Duration::from_millis(1_000);
 const UPDATES_MIN: u64 = 4;
-/// After so long it ends in any case. One without any update ends what is known: nobody writes.
+/// The maximum length of a period. A period without any update clears the shares.
 pub const PERIOD_MAX: Duration = Duration::from_millis(10_000);
 
-/// The shares of the sites from which a shard's updates come, as its primary tells them. Sent again and again; whoever hears it
-/// no more forgets it.
+/// A primary's report of the sites from which a shard's updates come. The report is repeated, and receivers drop it
+/// when it stops arriving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterShares {
     pub shard: ShardId,
-    /// In which its process counted them.
+    /// The epoch in which the primary counted the updates.
     pub epoch: Epoch,
-    /// Of [`WHOLE`], by site; at most [`WRITER_SITES_MAX`]. They may sum up to less. Empty: nobody writes.
+    /// The share of each site, out of [`FULL_SHARE`], for at most [`WRITER_SITES_MAX`] sites. The sum may be lower.
+    /// Empty if no client writes.
     pub sites: BTreeMap<String, u32>,
 }
 
-/// The counts of all shards that a driver drives.
+/// The update counts of all shards of one driver.
 #[derive(Debug, Default)]
 pub struct Writers {
     shards: BTreeMap<ShardId, Counts>,
@@ -37,27 +38,27 @@ pub struct Writers {
 #[derive(Debug)]
 struct Counts {
     began: Instant,
-    /// Of this period, also of sites for which there was no room.
+    /// The updates in this period, including those of sites beyond the limit.
     updates: u64,
-    fresh: BTreeMap<String, u64>,
-    /// Of the periods before.
+    by_site: BTreeMap<String, u64>,
+    /// The average shares of the earlier periods.
     shares: BTreeMap<String, u32>,
 }
 
 impl Writers {
-    /// One more update from that site.
+    /// Counts one update from the site.
     pub fn count(&mut self, shard: ShardId, site: &str, now: Instant) {
         let counts = self.shards.entry(shard).or_insert_with(|| Counts {
             began: now,
             updates: 0,
-            fresh: BTreeMap::new(),
+            by_site: BTreeMap::new(),
             shares: BTreeMap::new(),
         });
         counts.updates += 1;
-        if let Some(count) = counts.fresh.get_mut(site) {
+        if let Some(count) = counts.by_site.get_mut(site) {
             *count += 1;
-        } else if counts.fresh.len() < WRITER_SITES_MAX {
-            counts.fresh.insert(site.to_string(), 1);
+        } else if counts.by_site.len() < WRITER_SITES_MAX {
+            counts.by_site.insert(site.to_string(), 1);
         }
     }
 
@@ -65,7 +66,7 @@ impl Writers {
         self.shards.remove(&shard);
     }
 
-    /// The new shares of every shard whose period is over.
+    /// Closes the periods that are over, and returns the new shares of their shards.
     pub fn take_due(&mut self, now: Instant) -> Vec<(ShardId, BTreeMap<String, u32>)> {
         let mut due = Vec::new();
         self.shards.retain(|shard, counts| {
@@ -87,19 +88,22 @@ impl Counts {
 
     fn close(&mut self, now: Instant) {
         let updates = std::mem::take(&mut self.updates);
-        let fresh = std::mem::take(&mut self.fresh);
+        let by_site = std::mem::take(&mut self.by_site);
         let mut old = std::mem::take(&mut self.shares);
         self.began = now;
         if updates == 0 {
             return;
         }
-        let share = |count: u64| (count * u64::from(WHOLE) / updates) as u32;
+        let share = |count: u64| (count * u64::from(FULL_SHARE) / updates) as u32;
         let mut shares: Vec<(String, u32)> = Vec::new();
-        for (site, count) in fresh {
+        for (site, count) in by_site {
             let before = old.remove(&site).unwrap_or(0);
-            shares.push((site, faded(before) + share(count) / 4));
+            shares.push((site, decayed(before) + share(count) / 4));
         }
-        shares.extend(old.into_iter().map(|(site, before)| (site, faded(before))));
+        shares.extend(
+            old.into_iter()
+                .map(|(site, before)| (site, decayed(before))),
+        );
         shares.retain(|(_, share)| *share > 0);
         shares.sort_by(|(a, of_a), (b, of_b)| of_b.cmp(of_a).then_with(|| a.cmp(b)));
         shares.truncate(WRITER_SITES_MAX);
@@ -107,8 +111,8 @@ impl Counts {
     }
 }
 
-/// What a share still counts when another period is over.
-fn faded(share: u32) -> u32 {
+/// Applies one period's decay to a share.
+fn decayed(share: u32) -> u32 {
     share * 3 / 4
 }
 
@@ -133,7 +137,7 @@ mod tests {
             }
         }
 
-        /// Seconds in each of which the sites write so often.
+        /// Simulates `seconds` seconds with the given updates per second from each site.
         fn pass(&mut self, seconds: u64, each: &[(&str, u64)]) {
             for _ in 0..seconds {
                 for (site, count) in each {
@@ -152,51 +156,51 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_those_who_write() {
-        let mut told = CountedWriters::new();
-        told.pass(20, &[("a", 90), ("b", 10)]);
-        assert!((870..=900).contains(&told.share("a")), "{:?}", told.shares);
-        assert!((80..=100).contains(&told.share("b")), "{:?}", told.shares);
-        told.pass(20, &[("b", 50)]);
-        assert!(told.share("b") > 900, "{:?}", told.shares);
-        assert!(told.share("a") < 20, "{:?}", told.shares);
+    fn shares_follow_the_writing_sites() {
+        let mut sim = CountedWriters::new();
+        sim.pass(20, &[("a", 90), ("b", 10)]);
+        assert!((870..=900).contains(&sim.share("a")), "{:?}", sim.shares);
+        assert!((80..=100).contains(&sim.share("b")), "{:?}", sim.shares);
+        sim.pass(20, &[("b", 50)]);
+        assert!(sim.share("b") > 900, "{:?}", sim.shares);
+        assert!(sim.share("a") < 20, "{:?}", sim.shares);
     }
 
     #[test]
     fn a_burst_weighs_no_more_than_its_time() {
-        let mut told = CountedWriters::new();
-        told.pass(20, &[("a", 10)]);
-        told.pass(1, &[("a", 10), ("b", 100_000)]);
-        assert!(told.share("b") < 260, "{:?}", told.shares);
-        told.pass(10, &[("a", 10)]);
-        assert!(told.share("a") > 900, "{:?}", told.shares);
+        let mut sim = CountedWriters::new();
+        sim.pass(20, &[("a", 10)]);
+        sim.pass(1, &[("a", 10), ("b", 100_000)]);
+        assert!(sim.share("b") < 260, "{:?}", sim.shares);
+        sim.pass(10, &[("a", 10)]);
+        assert!(sim.share("a") > 900, "{:?}", sim.shares);
     }
 
     #[test]
-    fn few_updates_are_told_later_and_none_end_what_is_known() {
-        let mut told = CountedWriters::new();
-        told.pass(9, &[]);
-        told.writers.count(S, "a", told.now);
-        told.pass(9, &[]);
-        assert!(told.shares.is_empty());
-        told.pass(1, &[]);
-        assert_eq!(told.share("a"), 250);
-        told.pass(10, &[]);
-        assert!(told.shares.is_empty(), "{:?}", told.shares);
-        assert!(told.writers.shards.is_empty());
+    fn few_updates_are_reported_late_and_an_idle_period_clears_the_shares() {
+        let mut sim = CountedWriters::new();
+        sim.pass(9, &[]);
+        sim.writers.count(S, "a", sim.now);
+        sim.pass(9, &[]);
+        assert!(sim.shares.is_empty());
+        sim.pass(1, &[]);
+        assert_eq!(sim.share("a"), 250);
+        sim.pass(10, &[]);
+        assert!(sim.shares.is_empty(), "{:?}", sim.shares);
+        assert!(sim.writers.shards.is_empty());
     }
 
     #[test]
-    fn only_so_many_sites_are_named_and_the_others_count_in_the_whole() {
-        let mut told = CountedWriters::new();
+    fn the_number_of_sites_is_bounded_and_others_count_in_the_total() {
+        let mut sim = CountedWriters::new();
         for second in 0..20 {
             for site in 0..4 * WRITER_SITES_MAX {
                 let site = format!("s{}", (site + second) % (4 * WRITER_SITES_MAX));
-                told.writers.count(S, &site, told.now);
+                sim.writers.count(S, &site, sim.now);
             }
-            told.pass(1, &[]);
-            assert!(told.shares.len() <= WRITER_SITES_MAX);
-            assert!(told.shares.values().all(|share| *share < 100));
+            sim.pass(1, &[]);
+            assert!(sim.shares.len() <= WRITER_SITES_MAX);
+            assert!(sim.shares.values().all(|share| *share < 100));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The stored form of records: every kind survives it, every damage is refused, and its bytes are pinned.
+//! Tests the stored format of records: every kind round-trips, any corruption is rejected, and the bytes are pinned.
 //!
-//! When a golden test fails the format changed: that needs a new format number and a reader for the old one, not new
-//! golden bytes.
+//! If a golden test fails, the format has changed. That needs a new format number and a reader for the old format, not
+//! new golden bytes.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -79,7 +79,10 @@ fn op() -> impl Strategy<Value = Op> {
 
 fn precondition() -> impl Strategy<Value = Precondition> {
     prop_oneof![
-        (data(), pair()).prop_map(|(key, pair)| Precondition::WrittenAt { key, pair }),
+        (data(), pair()).prop_map(|(key, pair)| Precondition::WrittenAt {
+            key,
+            position: pair
+        }),
         (data(), data(), value()).prop_map(|(key, name, value)| Precondition::ComponentValue {
             key,
             name,
@@ -126,7 +129,7 @@ fn declined() -> impl Strategy<Value = Declined> {
     (cause, subscribers, any::<u64>()).prop_map(|(cause, subscribers, more)| Declined {
         cause,
         subscribers,
-        more,
+        unlisted: more,
     })
 }
 
@@ -141,11 +144,15 @@ fn change() -> impl Strategy<Value = Change> {
             proptest::option::of(value())
         )
             .prop_map(|(old, new)| Change::Set { old, new }),
-        (proptest::option::of(real_pair()), any::<i64>())
-            .prop_map(|(old_pair, delta)| Change::Add { old_pair, delta }),
+        (proptest::option::of(real_pair()), any::<i64>()).prop_map(|(old_pair, delta)| {
+            Change::Add {
+                old_position: old_pair,
+                delta,
+            }
+        }),
         (proptest::option::of(real_pair()), any::<u64>(), data()).prop_map(
             |(old_pair, old_length, data)| Change::Append {
-                old_pair,
+                old_position: old_pair,
                 old_length,
                 data
             }
@@ -198,7 +205,7 @@ fn dedup_entry() -> impl Strategy<Value = DedupEntry> {
         proptest::collection::vec(pair(), 0..3),
     )
         .prop_map(|(pair, fingerprint, outcome, conflicts)| DedupEntry {
-            pair,
+            position: pair,
             fingerprint,
             outcome,
             conflicts,
@@ -210,7 +217,7 @@ fn conflict_body() -> impl Strategy<Value = ConflictBody> {
         Just(ConflictReason::ObjectChanged),
         Just(ConflictReason::OutcomeConflict),
         Just(ConflictReason::MayHaveRun),
-        Just(ConflictReason::CannotBeTold),
+        Just(ConflictReason::Undecidable),
         Just(ConflictReason::ByPolicy),
     ];
     let stands = proptest::collection::vec(proptest::option::of(last()), 3);
@@ -296,7 +303,7 @@ fn record_of<B: std::fmt::Debug>(
             |(format, shard, pair, previous, start, checksum, time_ms, body)| LogEntry {
                 format,
                 shard: ShardId(shard),
-                pair,
+                position: pair,
                 previous,
                 previous_epoch_start: start,
                 previous_checksum: checksum,
@@ -356,7 +363,7 @@ fn epoch_start() -> Record {
     Record {
         format: Format::default(),
         shard: ShardId(7),
-        pair: LogPosition::new(1, 1),
+        position: LogPosition::new(1, 1),
         previous: LogPosition::ZERO,
         previous_epoch_start: LogPosition::ZERO,
         previous_checksum: 0,
@@ -365,7 +372,7 @@ fn epoch_start() -> Record {
     }
 }
 
-/// The record after it: `put k = v` under a condition, and a counter in the same transaction.
+/// The second record: `put k = v` under a condition, and a counter update in the same transaction.
 fn put() -> Record {
     let key = Bytes::from_static(b"k");
     let value = Value::Data(Bytes::from_static(b"v"));
@@ -376,7 +383,7 @@ fn put() -> Record {
     Record {
         format: Format::default(),
         shard: ShardId(7),
-        pair: LogPosition::new(1, 2),
+        position: LogPosition::new(1, 2),
         previous: LogPosition::new(1, 1),
         previous_epoch_start: LogPosition::new(1, 1),
         previous_checksum: epoch_start().encode().checksum,
@@ -414,7 +421,7 @@ fn put() -> Record {
                     ComponentChange {
                         name: Bytes::from_static(b"n"),
                         change: Change::Add {
-                            old_pair: None,
+                            old_position: None,
                             delta: -2,
                         },
                     },
@@ -425,25 +432,29 @@ fn put() -> Record {
     }
 }
 
-/// The put was cut off; under its id stands another outcome, and `k` has another last writer.
+/// The put was undone by a failover. Its request id now has another outcome, and `k` has another last writer.
 fn conflict() -> Record {
     let id = put().request_id().expect("it is a request");
-    let stands = LastWrite {
+    let current = LastWrite {
         pair: LogPosition::new(2, 4),
         request: id,
     };
     let replaced = DedupEntry {
-        pair: LogPosition::new(2, 4),
+        position: LogPosition::new(2, 4),
         fingerprint: 0x1122_3344_5566_7788,
         outcome: Outcome::ConditionFailed(0),
         conflicts: vec![],
     };
     let cut_off = put().into_request().expect("it is a request");
-    let conflict = Conflict::new(ConflictReason::OutcomeConflict, cut_off, vec![Some(stands)]);
+    let conflict = Conflict::new(
+        ConflictReason::OutcomeConflict,
+        cut_off,
+        vec![Some(current)],
+    );
     Record {
         format: Format::default(),
         shard: ShardId(7),
-        pair: LogPosition::new(2, 5),
+        position: LogPosition::new(2, 5),
         previous: LogPosition::new(2, 4),
         previous_epoch_start: LogPosition::new(2, 2),
         previous_checksum: 9,
@@ -452,7 +463,7 @@ fn conflict() -> Record {
     }
 }
 
-/// The same, and nobody is asked.
+/// The same conflict, discarded instead of kept for the operator.
 fn discarded() -> Record {
     let mut record = conflict();
     if let Body::Conflict(body) = &mut record.body {
@@ -461,17 +472,17 @@ fn discarded() -> Record {
     record
 }
 
-/// The put was cut off twice and is applied a third time.
+/// The put was undone by two failovers, and is applied a third time.
 fn put_again() -> Record {
     let mut record = put();
     if let Body::Request(body) = &mut record.body {
         body.earlier = vec![LogPosition::new(1, 2), LogPosition::new(2, 9)];
     }
-    record.pair = LogPosition::new(3, 300);
+    record.position = LogPosition::new(3, 300);
     record
 }
 
-/// The put needed the consent of subscribers, and one of them did not answer in time.
+/// The put needed the consent of subscribers, and one of them did not respond in time.
 fn put_declined() -> Record {
     let mut record = put();
     if let Body::Request(body) = &mut record.body {
@@ -482,7 +493,7 @@ fn put_declined() -> Record {
                 name: "web-1".to_string(),
                 reason: String::new(),
             }],
-            more: 300,
+            unlisted: 300,
         }));
         body.changes = Vec::new();
     }
@@ -515,10 +526,10 @@ fn the_bytes_of_an_epoch_start_are_pinned() {
     assert_eq!(encoded.checksum, 0xc5c0_72c7_a68f_2c4e);
 }
 
-/// Client 9 forgets number 5; client 10 ended.
+/// Expires request 5 of client 9, and all of client 10, which has ended.
 fn expiry() -> ExpiryBody {
     let entry = |version| DedupEntry {
-        pair: LogPosition::new(1, version),
+        position: LogPosition::new(1, version),
         fingerprint: 0xf1,
         outcome: applied([OpResult::Counter(3)]),
         conflicts: Vec::new(),
@@ -544,7 +555,7 @@ fn expiry() -> ExpiryBody {
 }
 
 #[test]
-fn an_expiry_leaves_floors_and_its_undo_what_was_before() {
+fn expiry_sets_floors_and_its_undo_restores_the_entries() {
     let at = |client, sequence| RequestId {
         client: ClientId(client),
         sequence: Sequence(sequence),
@@ -559,7 +570,7 @@ fn an_expiry_leaves_floors_and_its_undo_what_was_before() {
         removed: LogPosition::new(1, 4),
     };
     assert_eq!(
-        body.after(),
+        body.apply_changes(),
         [
             (at(9, 5), None),
             (at(9, 0), Some(state.entry())),
@@ -568,11 +579,11 @@ fn an_expiry_leaves_floors_and_its_undo_what_was_before() {
             (at(0, 0), Some(shard.entry())),
         ]
     );
-    assert_eq!(ClientState::of(&state.entry()), state);
-    assert_eq!(ShardState::of(&shard.entry()), shard);
+    assert_eq!(ClientState::from_entry(&state.entry()), state);
+    assert_eq!(ShardState::from_entry(&shard.entry()), shard);
     let entry = |client: usize| Some(body.clients[client].removed[0].1.clone());
     assert_eq!(
-        body.before(),
+        body.undo_changes(),
         [
             (at(9, 5), entry(0)),
             (at(9, 0), None),
@@ -696,9 +707,9 @@ fn short() -> Record {
 
 #[test]
 fn in_the_short_format_a_change_refers_to_the_operation() {
-    let whole = hex(&put().encode().bytes);
+    let long_form = hex(&put().encode().bytes);
     // Without length and crc.
-    let body = &whole[8..whole.len() - 8];
+    let body = &long_form[8..long_form.len() - 8];
     let refers = body.replacen("01", "02", 1).replace("0003000176", "000700");
     let encoded = short().encode();
     assert_eq!(
@@ -710,10 +721,10 @@ fn in_the_short_format_a_change_refers_to_the_operation() {
 }
 
 #[test]
-fn only_what_the_last_operation_left_is_referred_to() {
+fn only_the_value_of_the_last_operation_is_referenced() {
     let key = Bytes::from_static(b"k");
     let name = |at: u8| Bytes::from(vec![at]);
-    // More than are looked through one by one.
+    // 20 operations are more than the encoder searches linearly.
     for count in [1, 20] {
         let set = |at: u8, value: &'static [u8]| Op::SetComponent {
             key: key.clone(),
@@ -731,7 +742,7 @@ fn only_what_the_last_operation_left_is_referred_to() {
             Vec::new(),
             Sequence(0),
         );
-        let pair = put().pair;
+        let pair = put().position;
         let nothing = |_: &Bytes| Ok::<_, ()>(None);
         let (body, _) = perform(request, pair, nothing).expect("nothing is read");
         let record = Record {
@@ -739,20 +750,20 @@ fn only_what_the_last_operation_left_is_referred_to() {
             ..short()
         };
         let encoded = record.encode().bytes;
-        let says = |value: &[u8]| {
+        let occurrences = |value: &[u8]| {
             encoded
                 .windows(value.len())
                 .filter(|part| part == &value)
                 .count()
         };
-        assert_eq!(says(b"a value of its own"), usize::from(count));
-        assert_eq!(says(b"the last value"), 1);
+        assert_eq!(occurrences(b"a value of its own"), usize::from(count));
+        assert_eq!(occurrences(b"the last value"), 1);
         assert_eq!(Record::decode(&encoded).unwrap().0, record);
     }
 }
 
 #[test]
-fn every_cut_and_every_flipped_bit_is_refused() {
+fn every_truncation_and_every_flipped_bit_is_refused() {
     for record in [
         epoch_start(),
         put(),
@@ -781,7 +792,7 @@ fn every_cut_and_every_flipped_bit_is_refused() {
 }
 
 #[test]
-fn what_this_version_does_not_know_is_refused_by_name() {
+fn unknown_format_or_kind_is_refused_with_its_reason() {
     let reseal = |at: usize, to: u8| {
         let mut bytes = epoch_start().encode().bytes.to_vec();
         let end = bytes.len() - 4;
@@ -803,7 +814,7 @@ fn the_bytes_of_a_conflict_are_pinned() {
     let body = concat!(
         "0123456789ab7def8123456789abcdef", // client
         "ac02",                             // sequence 300
-        "01",                               // it takes the place of an entry
+        "01",                               // it replaces a dedup entry
         "0d",                               // of 13 bytes:
         "0102041122334455667788",           // format, 2.4, fingerprint
         "0200",                             // condition 1 failed
@@ -819,13 +830,13 @@ fn the_bytes_of_a_conflict_are_pinned() {
         "0102",                             // format, outcome conflict
         "74",                               // a record of 116 bytes:
     );
-    let stands = "010102040123456789ab7def8123456789abcdefac02";
+    let current = "010102040123456789ab7def8123456789abcdefac02";
     let at = bytes
         .find(body)
         .expect("the body's head is as it is written down");
     let rest = &bytes[at + body.len()..];
     assert_eq!(&rest[..cut_off.len()], cut_off);
-    assert_eq!(&rest[cut_off.len()..rest.len() - 8], stands);
+    assert_eq!(&rest[cut_off.len()..rest.len() - 8], current);
     assert_eq!(&bytes[8..12], "0104");
 }
 
@@ -840,12 +851,12 @@ fn the_bytes_of_a_discarded_record_are_those_of_its_conflict() {
         discarded[of_discarded..discarded.len() - 8],
         kept[of_kept..kept.len() - 8]
     );
-    let entry = "010d01020411223344556677880200"; // the entry whose place it takes
+    let entry = "010d01020411223344556677880200"; // the dedup entry that it replaces
     assert_eq!(&discarded[of_discarded - entry.len()..of_discarded], entry);
 }
 
 #[test]
-fn a_request_recorded_again_names_its_earlier_pairs_first() {
+fn reapplied_request_lists_its_earlier_positions_first() {
     let (again, first) = (put_again().encode(), put().encode());
     let (again, first) = (hex(&again.bytes), hex(&first.bytes));
     assert_eq!(&again[8..12], "0105");
@@ -865,7 +876,7 @@ fn a_conflict_under_another_key_or_inside_a_conflict_is_refused() {
         change.key = Bytes::from_static(b"k");
     }
     let refused = Record::decode(&other.encode().bytes).unwrap_err().0;
-    assert_eq!(refused, "a conflict under another one's key");
+    assert_eq!(refused, "conflict does not match its key or request id");
     let Body::Conflict(body) = conflict().body else {
         unreachable!("it is a conflict")
     };
@@ -885,16 +896,16 @@ fn a_conflict_under_another_key_or_inside_a_conflict_is_refused() {
 }
 
 #[test]
-fn a_conflict_keeps_what_took_effect_as_the_answer() {
+fn conflict_keeps_the_effective_outcome_as_the_response() {
     let (id, entry) = conflict().dedup().expect("it has one");
     assert_eq!(Some(id), put().request_id());
-    assert_eq!(entry.pair, LogPosition::new(2, 5));
+    assert_eq!(entry.position, LogPosition::new(2, 5));
     assert_eq!(entry.outcome, Outcome::ConditionFailed(0));
     assert_eq!(entry.conflicts, vec![LogPosition::new(1, 2)]);
     let Body::Conflict(body) = conflict().body else {
         unreachable!("it is a conflict")
     };
-    // With nothing under the id the outcome is that of the record that was cut off.
+    // Without a dedup entry for the id, the outcome is that of the undone record.
     let alone = ConflictBody::new(body.conflict.clone(), None, None);
     assert_eq!(
         alone.entry(LogPosition::new(2, 5)).outcome,

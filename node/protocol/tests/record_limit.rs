@@ -10,7 +10,7 @@ use understudy_protocol::evaluate::perform;
 use understudy_protocol::object::{LastWrite, Object};
 use understudy_protocol::outcome::{FailedOp, Outcome};
 use understudy_protocol::record::conflict::{
-    Conflict, ConflictBody, ConflictReason, Shown, resolution,
+    Conflict, ConflictBody, ConflictReason, ConflictRef, resolution,
 };
 use understudy_protocol::record::sent::EncodedOperation;
 use understudy_protocol::record::{Body, Format, Record, RequestBody};
@@ -18,7 +18,7 @@ use understudy_protocol::request::{Op, Precondition, Request};
 
 const MIB: usize = 1024 * 1024;
 
-/// The objects of a shard. Every record that it forms is checked against the limit.
+/// The objects of a shard. Every record that this fixture builds is checked against the limit.
 #[derive(Default)]
 struct Shard {
     objects: BTreeMap<Bytes, Object>,
@@ -51,8 +51,11 @@ impl Shard {
             client: ClientId(1),
             sequence: Sequence(self.version),
         };
-        let pair = LogPosition::new(1, self.version);
-        LastWrite { pair, request }
+        let position = LogPosition::new(1, self.version);
+        LastWrite {
+            pair: position,
+            request,
+        }
     }
 
     fn seed(&mut self, key: Bytes, value: Bytes) {
@@ -60,11 +63,11 @@ impl Shard {
         self.objects.insert(key, object);
     }
 
-    fn record(pair: LogPosition, body: Body) -> Record {
+    fn record(position: LogPosition, body: Body) -> Record {
         let record = Record {
             format: Format::Short,
             shard: ShardId(1),
-            pair,
+            position,
             previous: LogPosition::ZERO,
             previous_epoch_start: LogPosition::ZERO,
             previous_checksum: 1,
@@ -72,20 +75,20 @@ impl Shard {
             body,
         };
         let length = record.encode().bytes.len();
-        assert!(length <= RECORD_BYTES_MAX, "{pair} has {length} bytes");
+        assert!(length <= RECORD_BYTES_MAX, "{position} has {length} bytes");
         record
     }
 
-    fn perform(&mut self, request: Request, pair: LogPosition) -> Record {
+    fn perform(&mut self, request: Request, position: LogPosition) -> Record {
         let lookup = |key: &Bytes| Ok::<_, Infallible>(self.objects.get(key).cloned());
-        let Ok((body, written)) = perform(request, pair, lookup);
+        let Ok((body, written)) = perform(request, position, lookup);
         for (key, object) in written.after {
             match object {
                 Some(object) => self.objects.insert(key, object),
                 None => self.objects.remove(&key),
             };
         }
-        Shard::record(pair, Body::Request(Box::new(body)))
+        Shard::record(position, Body::Request(Box::new(body)))
     }
 
     fn run(&mut self, ops: Vec<Op>, conditions: Vec<Precondition>) -> Record {
@@ -94,12 +97,16 @@ impl Shard {
         self.perform(request, next.pair)
     }
 
-    /// Makes a conflict of a record that a failover cut off.
-    fn conflict(&mut self, cut_off: &Record, replaced: Option<DedupEntry>) -> (Conflict, Shown) {
+    /// Turns a record that a failover undid into a conflict.
+    fn conflict(
+        &mut self,
+        cut_off: &Record,
+        replaced: Option<DedupEntry>,
+    ) -> (Conflict, ConflictRef) {
         let next = self.next();
-        let stands = vec![Some(next); request_of(cut_off).changes.len()];
+        let current = vec![Some(next); request_of(cut_off).changes.len()];
         let request = cut_off.clone().into_request().unwrap();
-        let conflict = Conflict::new(ConflictReason::ObjectChanged, request, stands);
+        let conflict = Conflict::new(ConflictReason::ObjectChanged, request, current);
         let discarded = ConflictBody::discarded(conflict.clone(), replaced.clone());
         Shard::record(next.pair, Body::Conflict(Box::new(discarded)));
         let body = ConflictBody::new(conflict, replaced, None);
@@ -111,15 +118,15 @@ impl Shard {
         let (kept, original) = (conflict.request(), request_of(cut_off));
         assert!(kept.ops == original.ops && kept.outcome == original.outcome);
         assert!(kept.changes.is_sorted_by_key(|change| &change.key));
-        let shown = Shown {
+        let shown = ConflictRef {
             request: id,
-            cut_off: cut_off.pair,
-            pair: next.pair,
+            orphan: cut_off.position,
+            position: next.pair,
         };
         (conflict, shown)
     }
 
-    fn resolve(&mut self, shown: Shown, conditions: Vec<Precondition>) -> Record {
+    fn resolve(&mut self, shown: ConflictRef, conditions: Vec<Precondition>) -> Record {
         let next = self.next();
         let request = resolution(
             next.request,
@@ -170,7 +177,7 @@ fn a_conflict_fits_beside_the_largest_outcome_of_another_attempt() {
         Vec::new(),
     );
     let replaced = DedupEntry {
-        pair: other.pair,
+        position: other.position,
         fingerprint: 0,
         outcome: request_of(&other).outcome.clone(),
         conflicts: Vec::new(),
@@ -224,7 +231,7 @@ fn a_resolution_reads_a_bounded_number_of_bytes() {
 }
 
 #[test]
-fn a_resolution_with_many_conditions_is_sent_whole() {
+fn resolution_with_many_conditions_is_sent_as_a_full_record() {
     let mut shard = Shard::default();
     for (count, has_short_form) in [(1_999, true), (2_000, false)] {
         let cut_off = shard.run(vec![Op::Delete { key: key(0, 1) }], Vec::new());

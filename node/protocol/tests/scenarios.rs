@@ -1,49 +1,51 @@
-//! The stories in `node/protocol/scenarios/`: commands and what the real replicas do upon them, as transcripts for people.
+//! Runs the scenario tests in `node/protocol/scenarios/`. Each file is a readable transcript: commands, and the
+//! replicas' reactions to them.
 //!
-//! One test a file. The replicas are the real ones, over the in-memory store; what is here only schedules, and writes down.
-//! When a story fails, lines with `-` are in the file, and lines with `+` happened instead.
+//! Each file is one test. The replicas are the real ones, on the in-memory store. This harness only schedules inputs
+//! and records effects. When a scenario fails, lines with `-` are in the file, and lines with `+` happened instead.
 //!
-//! To add a story, make a file with a comment and commands, and add its name below. Then let this command write into the files what
-//! happens, also after a change of the protocol. Read the result before you keep it.
+//! To add a scenario, create a file with a comment and commands, and add its name below. Then run the following
+//! command, which writes the actual behaviour into the files. Use it after a protocol change too, and review the result
+//! before you keep it.
 //!
 //! ```text
 //! UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci -p understudy-protocol --test scenarios
 //! ```
 //!
-//! | command | does |
+//! | command | effect |
 //! |---|---|
-//! | `cluster n1 n2` | machines with empty disks; the first is the primary of epoch 1 with a lease, the others follow |
-//! | `copies n1 n2` | only starts them. Both take `interval=MS`, `log-bytes=N` and `delta=N` (missing records from which a delta is considered) |
-//! | `row epoch=2 primary=n2 secondaries=n1 joining=n4` | a new row, told to all that run, to those of `to=n1,n2`, or `to=nobody`. Also `in-sync=n1,n2 min-in-sync=2`, `eligible=n3` (it left the set, and may be promoted), `witnesses=n1`, `open-cuts=1.2:n1+n3`, `forced=2` (an epoch begun by a forced promotion), `primary=n1#1` (an earlier process) |
-//! | `tell n1` | n1 hears of the newest row |
-//! | `lease n1 epoch=1 for=500`, `lease n1 none` | the managers' lease; without `for=` it does not end |
-//! | `beacons n1 n2 lease=1000`, `beacons n1` | these nodes' beacons ask for so many ms; or they make no progress and send none |
-//! | `seal n1 epoch=2` | the managers seal the copy; `hand-over=n2 within=500`, or `grace=1000`: the old primary may have a lease for so many ms |
-//! | `delete n1 row=2` | the managers allow the copy to be deleted, as of the second row, or of the newest |
-//! | `clients n1 keep=16 age=5000` | outcomes kept of a client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of what is known of clients), and of the namespace `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard` or `hold`, `forward=components`, `operation` or `object` |
-//! | `level 2 n1 n2` | these nodes know feature level 2; before, they act as the first release |
-//! | `pace n1 bytes=350000` | bytes of full copies that n1 sends a second; 0: no bound |
-//! | `write n1 c1:5 if x absent; put x a` | request 5 of client 1. Before it `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, cut off at 1.3). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` is that many letters |
-//! | `write n1 c1:5 call delete-prefix a/` | n1 works the request out. Also `call rename OLD NEW` and `call fail`; before it `attempt=1`: none was sent before |
-//! | `write n1 c1:5 fence` | request 5 must never run |
-//! | `clients n1 distribution=1`, `level 8 n1` | n1 may ask subscribers |
-//! | `write n1 c1:5 consent=5000 put x a` | it needs the consent of subscribers, within so many ms; `willing=5000`: of one |
-//! | `subscribe n1 s1 scope=a/,b/ keep=60000` | subscriber 1 tells n1 that it is there. Also `renew n1 s1 s2`, `leave n1 s1` |
-//! | `consent n1 s1 c1:5@1.4 refuses=REASON` | it declines the update c1:5 that record 1.4 opened; without a reason it accepts. `cancel n1 c1:5`: nobody is asked any more |
-//! | `read n1 x` | also with `level=any`, `level=session token=1.2,2.3` or `level=bounded staleness=300`, the last two `within=500` |
-//! | `find n1 c1:5` | somebody asks n1 what became of the request |
-//! | `persist n1 2` | the two oldest batches (without a number all) become durable, and the copy hears of it. `sync n1 2` and `report n1` are the two halves |
-//! | `deliver n1->n2 1`, `drop n1->n2 1` | the oldest message (without a number all) arrives, or is lost |
-//! | `repeat n1->n2`, `defer n1->n2` | the oldest message arrives and stays under way; or falls behind the others |
-//! | `settle` | disks and network do all that is left to do |
-//! | `time 100`, `tick n1` | 100 ms pass; n1 (without a name everybody) looks at its clock |
-//! | `crash n1 keep=1`, `start n1` | the process dies with one unsynced batch on the disk; it starts again |
-//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | on the disk of n2 the object x is gone, has another value, cannot be read. `garble n2 1.4`: nor can the record 1.4; with `staged=1` that of a delta or a full copy. `garble n2 subscriber=s1`: nor can what is kept of s1 |
-//! | `again n2` | the process opens a broken copy again |
-//! | `room short left=90000 n1` | less than the reserve is free, and what frees room may write so many bytes. Also `tight`, `enough` |
-//! | `scrub n1 after=x bytes=100 within=1000` | the primary compares a page of its objects |
-//! | `show n1 log`, `compare n1 n2`, `network` | what is on the disk (also `objects`, `dedup`, `orphans`, `position`, `age`); whether disks are equal; what is under way |
-//! | `quietly COMMAND` | shows only what clients and managers are told |
+//! | `cluster n1 n2` | creates machines with empty disks. The first is the primary of epoch 1 and has a lease; the others follow it |
+//! | `copies n1 n2` | only starts the machines. Both commands take `interval=MS`, `log-bytes=N` and `delta=N` (the number of missing records from which a delta is considered) |
+//! | `row epoch=2 primary=n2 secondaries=n1 joining=n4` | sends a new shard assignment to all running nodes, to those in `to=n1,n2`, or `to=nobody`. Also `in-sync=n1,n2 min-in-sync=2`, `eligible=n3` (left the set, but may be promoted), `witnesses=n1`, `open-cuts=1.2:n1+n3`, `forced=2` (an epoch begun by a forced promotion), `primary=n1#1` (an earlier process) |
+//! | `tell n1` | sends n1 the newest assignment |
+//! | `lease n1 epoch=1 for=500`, `lease n1 none` | sets the managers' lease. Without `for=` it does not expire |
+//! | `beacons n1 n2 lease=1000`, `beacons n1` | sets the ms that these nodes request in lease requests (beacons). Without `lease=` the nodes are stalled and send none |
+//! | `seal n1 epoch=2` | seals the replica. Also `hand-over=n2 within=500`, or `grace=1000` (the ms for which the old primary may still have a lease) |
+//! | `delete n1 row=2` | allows the replica to be deleted, as of the second assignment, or by default the newest |
+//! | `clients n1 keep=16 age=5000` | sets how many outcomes are kept per client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of the client data), and the namespace settings `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard` or `hold`, `forward=components`, `operation` or `object` |
+//! | `level 2 n1 n2` | raises these nodes to feature level 2. Until then they act as the first release |
+//! | `pace n1 bytes=350000` | limits the bytes of full copies that n1 sends per second; 0 means unlimited |
+//! | `write n1 c1:5 if x absent; put x a` | submits request 5 of client 1. Options before the content: `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, whose record 1.3 was undone). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` repeats the letter |
+//! | `write n1 c1:5 call delete-prefix a/` | submits a request that n1 computes. Also `call rename OLD NEW` and `call fail`. The option `attempt=1` marks the first attempt |
+//! | `write n1 c1:5 fence` | fences request 5, so that it never runs |
+//! | `clients n1 distribution=1`, `level 8 n1` | lets n1 request consent from subscribers |
+//! | `write n1 c1:5 consent=5000 put x a` | submits a write that needs the subscribers' consent within 5000 ms. With `willing=5000`, one subscriber is enough |
+//! | `subscribe n1 s1 scope=a/,b/ keep=60000` | registers subscriber 1 with n1. Also `renew n1 s1 s2`, `leave n1 s1` |
+//! | `consent n1 s1 c1:5@1.4 refuses=REASON` | lets s1 decline the update c1:5 that record 1.4 opened, or accept it if there is no reason. `cancel n1 c1:5` cancels the update |
+//! | `read n1 x` | reads a key. Also `level=any`, `level=session token=1.2,2.3` or `level=bounded staleness=300`; the last two take `within=500` |
+//! | `find n1 c1:5` | looks up the outcome of the request at n1 |
+//! | `persist n1 2` | makes the two oldest batches (by default all) durable, and notifies the replica. `sync n1 2` and `report n1` are the two halves |
+//! | `deliver n1->n2 1`, `drop n1->n2 1` | delivers or drops the oldest message (by default all) |
+//! | `repeat n1->n2`, `defer n1->n2` | delivers the oldest message and keeps it in flight, or moves it behind the others |
+//! | `settle` | runs disks and network until nothing is pending |
+//! | `time 100`, `tick n1` | advances time by 100 ms; ticks n1 (by default all nodes) |
+//! | `crash n1 keep=1`, `start n1` | kills the process, with one unsynced batch reaching the disk; restarts it |
+//! | `lose n2 x`, `alter n2 x`, `garble n2 x` | makes object x on n2's disk missing, different or unreadable. `garble n2 1.4` corrupts record 1.4, with `staged=1` in a delta or a full copy. `garble n2 subscriber=s1` corrupts the stored entry of s1 |
+//! | `again n2` | reopens a failed replica |
+//! | `room short left=90000 n1` | sets free disk space below the reserve; writes that free space may use 90000 bytes. Also `tight`, `enough` |
+//! | `scrub n1 after=x bytes=100 within=1000` | lets the primary compare a page of its objects with the other replicas |
+//! | `show n1 log`, `compare n1 n2`, `network` | prints the disk contents (also `objects`, `dedup`, `orphans`, `position`, `age`); whether the disks are equal; the messages in flight |
+//! | `quietly COMMAND` | prints only the messages to clients and managers |
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
@@ -64,8 +66,8 @@ mod scenarios {
 use scenarios::{script::Script, walk::Walk, world::World};
 use std::path::{Path, PathBuf};
 
-/// Cargo starts a test in its package's folder.
-const FOLDER: &str = "scenarios";
+/// Relative to the package directory, in which Cargo starts a test.
+const DIR: &str = "scenarios";
 
 macro_rules! stories {
     ($($name:ident)*) => {
@@ -277,33 +279,33 @@ stories! {
 }
 
 #[test]
-fn every_file_is_told() {
-    let told: Vec<PathBuf> = STORIES.iter().map(|name| path_of(name)).collect();
-    let mut untold: Vec<PathBuf> = std::fs::read_dir(FOLDER)
+fn every_scenario_file_is_listed() {
+    let listed: Vec<PathBuf> = STORIES.iter().map(|name| path_of(name)).collect();
+    let mut unlisted: Vec<PathBuf> = std::fs::read_dir(DIR)
         .expect("the folder with the stories is there")
         .map(|entry| entry.expect("its entries can be read").path())
-        .filter(|path| !told.contains(path))
+        .filter(|path| !listed.contains(path))
         .collect();
-    untold.sort();
+    unlisted.sort();
     assert!(
-        untold.is_empty(),
-        "not in the list of stories of tests/scenarios.rs: {untold:?}"
+        unlisted.is_empty(),
+        "not in the list of stories of tests/scenarios.rs: {unlisted:?}"
     );
 }
 
-/// What running this text says; `None`: it is as it happens.
-fn wrong_with(text: &str) -> Option<String> {
+/// Runs `text` as a scenario and returns the error, or `None` if it passes.
+fn error_of(text: &str) -> Option<String> {
     let path = Path::new("a_story.txt");
-    let told =
+    let result =
         Script::parse(text).and_then(|mut script| script.run(path, &mut World::new(), false));
-    told.err()
+    result.err()
 }
 
 #[test]
-fn what_is_wrong_in_a_story_is_said_with_its_line() {
+fn scenario_errors_name_their_line() {
     let starts = "# A copy.\ncopies n1\n    n1 starts as process 1, at 0.0, promise 0\n";
-    assert_eq!(wrong_with(starts), None);
-    for (more, said) in [
+    assert_eq!(error_of(starts), None);
+    for (more, expected) in [
         ("wait n1\n", ":4: wait n1\n    no command is called 'wait'"),
         ("tick n2\n", ":4: tick n2\n    there is no n2"),
         ("start n1 now\n", ":4: start n1 now\n    n1 runs"),
@@ -324,44 +326,45 @@ fn what_is_wrong_in_a_story_is_said_with_its_line() {
         ("time 5\n    too much\n", ":4: time 5\n-    too much\n"),
         ("network\n", ":4: network\n+    nothing is under way\n"),
     ] {
-        let wrong = wrong_with(&format!("{starts}{more}")).unwrap_or_default();
-        assert!(wrong.starts_with(said), "{more:?} gives {wrong}");
+        let error = error_of(&format!("{starts}{more}")).unwrap_or_default();
+        assert!(error.starts_with(expected), "{more:?} gives {error}");
     }
-    assert!(wrong_with("copies n1\n").is_some_and(|wrong| wrong.contains("opens with a comment")));
+    assert!(error_of("copies n1\n").is_some_and(|wrong| wrong.contains("opens with a comment")));
 }
 
 fn path_of(name: &str) -> PathBuf {
-    Path::new(FOLDER).join(format!("{name}.txt"))
+    Path::new(DIR).join(format!("{name}.txt"))
 }
 
 fn tell(name: &str) {
     choose_mutant();
     let path = path_of(name);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    let wrong = |failure: String| format!("\n{}{failure}", path.display());
-    let mut script = Script::parse(&text).unwrap_or_else(|failure| panic!("{}", wrong(failure)));
+    let with_path = |failure: String| format!("\n{}{failure}", path.display());
+    let mut script =
+        Script::parse(&text).unwrap_or_else(|failure| panic!("{}", with_path(failure)));
     let rewrite = std::env::var_os("UNDERSTUDY_REWRITE").is_some();
-    let told = script.run(&path, &mut World::new(), rewrite);
+    let result = script.run(&path, &mut World::new(), rewrite);
     if rewrite && script.to_string() != text {
         std::fs::write(&path, script.to_string()).expect("the story can be rewritten");
     }
-    told.unwrap_or_else(|failure| panic!("{}", wrong(failure)));
+    result.unwrap_or_else(|failure| panic!("{}", with_path(failure)));
 }
 
-/// A mistake built in on purpose, to see which stories notice it.
+/// Enables the mutant (a deliberate bug) named in `UNDERSTUDY_MUTANT`, to see which scenarios catch it.
 #[cfg(feature = "mutants")]
 fn choose_mutant() {
     if let Ok(name) = std::env::var("UNDERSTUDY_MUTANT") {
-        understudy_protocol::mutant::choose(&name).expect("it names a mistake");
+        understudy_protocol::mutant::choose(&name).expect("UNDERSTUDY_MUTANT names a mutant");
     }
 }
 
 #[cfg(not(feature = "mutants"))]
 fn choose_mutant() {}
 
-/// More with `WALKS=10000`, one with `WALK=seed`.
+/// The default number of random walks. Set `WALKS=10000` for more, or `WALK=seed` for one.
 const WALKS: u64 = 100;
-/// Seeds of what is rare: a forced promotion leaves one copy too many.
+/// Seeds of a rare case: a forced promotion leaves one replica too many.
 const RARE_WALKS: [u64; 4] = [207, 541, 1590, 1612];
 
 #[test]
@@ -371,8 +374,8 @@ fn what_failovers_cut_off_comes_back_on_random_walks() {
     let walks = (0..number("WALKS").unwrap_or(WALKS)).chain(RARE_WALKS);
     for seed in number("WALK").map_or(walks.collect(), |seed| vec![seed]) {
         let mut walk = Walk::begin(seed).expect("it begins");
-        let walked = walk.go(150);
-        let story = || walk.story.join("\n");
+        let walked = walk.run(150);
+        let story = || walk.commands.join("\n");
         assert_eq!(walked, Ok(()), "WALK={seed}, the story:\n{}", story());
     }
 }

@@ -1,4 +1,5 @@
-//! The short form of a record: what it says, which records have one, and that nothing but it is taken for one.
+//! Tests the short form in which a record is replicated as an operation: its content, which records have one, and that
+//! other bytes are rejected.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -31,7 +32,7 @@ fn request() -> Request {
     Request::new(id, NamespaceId(1), ops, preconditions, Sequence(299))
 }
 
-fn stands() -> Option<Object> {
+fn existing_object() -> Option<Object> {
     let last = LastWrite {
         pair: LogPosition::new(1, 4),
         request: RequestId {
@@ -44,11 +45,12 @@ fn stands() -> Option<Object> {
 
 fn record_of(request: Request) -> Record {
     let pair = LogPosition::new(2, 70_000);
-    let (body, _) = perform(request, pair, |_| Ok::<_, ()>(stands())).expect("it can be read");
+    let (body, _) =
+        perform(request, pair, |_| Ok::<_, ()>(existing_object())).expect("it can be read");
     Record {
         format: Format::default(),
         shard: ShardId(6),
-        pair,
+        position: pair,
         previous: LogPosition::new(2, 69_999),
         previous_epoch_start: LogPosition::new(2, 5),
         previous_checksum: 11,
@@ -64,39 +66,45 @@ fn short() -> (EncodedRecord, EncodedOperation) {
 }
 
 #[test]
-fn the_short_form_says_what_a_copy_cannot_know() {
+fn short_form_holds_the_fields_that_a_replica_cannot_derive() {
     let (record, operation) = short();
     assert!(operation.bytes.len() < record.bytes.len());
-    let said = operation.decode().expect("it can be read");
-    assert_eq!((said.pair, said.checksum), (record.pair, record.checksum));
-    assert_eq!(said.time_ms, 1_795_000_000_000);
-    // The mark of the client is no part of the record.
-    let asked = Request {
+    let decoded = operation.decode().expect("it can be read");
+    assert_eq!(
+        (decoded.pair, decoded.checksum),
+        (record.position, record.checksum)
+    );
+    assert_eq!(decoded.time_ms, 1_795_000_000_000);
+    // The client's `answered_upto` is not part of the record.
+    let expected = Request {
         answered_upto: Sequence(0),
         ..request()
     };
-    assert_eq!(said.request, asked);
+    assert_eq!(decoded.request, expected);
     let checked = EncodedOperation::check(operation.bytes.clone());
     assert_eq!(checked.as_ref(), Ok(&operation));
 }
 
-/// With it, the previous record's log position and checksum and the newest epoch start a copy forms the record again.
+/// A replica rebuilds the record from the short form, the previous record's position and checksum, and the newest epoch
+/// start.
 #[test]
-fn the_record_can_be_formed_again_from_it() {
+fn record_can_be_rebuilt_from_the_short_form() {
     let (record, operation) = short();
-    let said = operation.decode().expect("it can be read");
-    let (body, _) =
-        perform(said.request, said.pair, |_| Ok::<_, ()>(stands())).expect("it can be read");
-    let again = Record {
-        time_ms: said.time_ms,
+    let decoded = operation.decode().expect("it can be read");
+    let (body, _) = perform(decoded.request, decoded.pair, |_| {
+        Ok::<_, ()>(existing_object())
+    })
+    .expect("it can be read");
+    let rebuilt = Record {
+        time_ms: decoded.time_ms,
         body: Body::Request(Box::new(body)),
         ..record_of(request())
     };
-    assert_eq!(again.encode(), record);
+    assert_eq!(rebuilt.encode(), record);
 }
 
 #[test]
-fn its_bytes_do_not_change() {
+fn short_form_bytes_are_pinned() {
     let (record, operation) = short();
     let mut expected = vec![1, 2, 0xf0, 0xa2, 4];
     expected.extend(record.checksum.to_be_bytes());
@@ -111,32 +119,32 @@ fn its_bytes_do_not_change() {
 }
 
 #[test]
-fn only_a_request_that_ran_here_has_one() {
-    let mut again = record_of(request());
-    let Body::Request(body) = &mut again.body else {
+fn only_a_request_that_first_ran_here_has_a_short_form() {
+    let mut reapplied = record_of(request());
+    let Body::Request(body) = &mut reapplied.body else {
         panic!("it is a request");
     };
     body.earlier.push(LogPosition::new(1, 9));
-    assert_eq!(EncodedOperation::of(&again.encode()), None);
+    assert_eq!(EncodedOperation::of(&reapplied.encode()), None);
     let start = Record {
         body: Body::EpochStart,
-        ..again
+        ..reapplied
     };
     assert_eq!(EncodedOperation::of(&start.encode()), None);
-    // Bytes that are no record have none either.
+    // Bytes that are not a record have no short form either.
     for length in [0, 5, 6, 30, 40] {
         let bytes = Bytes::from(vec![1; length]);
-        let nothing = EncodedRecord {
-            pair: LogPosition::ZERO,
+        let garbage = EncodedRecord {
+            position: LogPosition::ZERO,
             bytes,
             checksum: 0,
         };
-        assert_eq!(EncodedOperation::of(&nothing), None, "{length} bytes");
+        assert_eq!(EncodedOperation::of(&garbage), None, "{length} bytes");
     }
 }
 
 #[test]
-fn a_damaged_one_is_refused() {
+fn corrupt_short_form_is_refused() {
     let (_, operation) = short();
     let bytes = operation.bytes;
     for length in 0..bytes.len() {
@@ -154,13 +162,14 @@ fn a_damaged_one_is_refused() {
 }
 
 #[test]
-fn a_form_counts_for_what_it_takes() {
+fn size_of_each_form_reflects_its_content() {
     let (record, operation) = short();
     let plain = SentRecord::Record(record.clone());
-    let whole = SentRecord::WithObjects(record, vec![(Bytes::from_static(b"k"), stands())]);
+    let with_objects =
+        SentRecord::WithObjects(record, vec![(Bytes::from_static(b"k"), existing_object())]);
     let short = SentRecord::Operation(operation);
-    assert!(short.size() < plain.size() && plain.size() + 6 < whole.size());
-    assert_eq!(whole.pair(), short.pair());
+    assert!(short.size() < plain.size() && plain.size() + 6 < with_objects.size());
+    assert_eq!(with_objects.position(), short.position());
 }
 
 proptest! {

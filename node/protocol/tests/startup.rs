@@ -1,5 +1,5 @@
-//! The start-up check: damage done to a stored copy is found and mended from the log's last records, or reported as what
-//! cannot be mended; later writes are never undone by it.
+//! Tests the startup check. Corruption of a stored replica is found and repaired from the last records of the log, or
+//! reported as unrepairable. The check never undoes later writes.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -13,16 +13,16 @@ use understudy_protocol::testing::{History, MemoryStore, Part};
 
 const SHARD: ShardId = ShardId(3);
 
-/// A copy as it was written, and what it should be.
-struct Copy {
+/// A stored replica, and the history that says what it should contain.
+struct StoredReplica {
     history: History,
     store: MemoryStore,
     batches: u64,
 }
 
-impl Copy {
-    fn new() -> Copy {
-        let mut copy = Copy {
+impl StoredReplica {
+    fn new() -> StoredReplica {
+        let mut copy = StoredReplica {
             history: History::new(SHARD),
             store: MemoryStore::new(),
             batches: 0,
@@ -62,8 +62,8 @@ impl Copy {
         check(SHARD, &saved, &self.store, window)
     }
 
-    /// Checks, repairs, and checks that the copy is then what the log says.
-    fn mended(&mut self, records_max: usize) -> StartupFindings {
+    /// Runs the check, applies its repairs, and asserts that the replica then matches the log.
+    fn repair(&mut self, records_max: usize) -> StartupFindings {
         let findings = self.check(records_max).unwrap();
         assert!(!findings.must_rebuild(), "{findings:?}");
         self.batches = 0;
@@ -83,8 +83,8 @@ impl Copy {
         assert!(self.store.lose_object(SHARD, 0, key.as_bytes()));
     }
 
-    /// Puts an object's bytes back as they were at some earlier time.
-    fn set_back(&mut self, key: &'static str, old: &Object) {
+    /// Overwrites an object's bytes with an earlier version.
+    fn roll_back(&mut self, key: &'static str, old: &Object) {
         let part = Part::Object(0, Bytes::from(key));
         let bytes = old.encode().to_vec();
         assert!(self.store.damage(SHARD, &part, |b| *b = bytes.clone()));
@@ -120,8 +120,8 @@ fn set(key: &'static str, name: &'static str, value: &'static str) -> Op {
 }
 
 #[test]
-fn a_sound_copy_needs_nothing() {
-    let mut copy = Copy::new();
+fn intact_replica_needs_no_repair() {
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     copy.run(vec![add("c", 5), append("x", "tail")]);
     copy.run(vec![Op::Delete { key: "x".into() }]);
@@ -132,36 +132,36 @@ fn a_sound_copy_needs_nothing() {
 
 #[test]
 fn a_lost_object_is_set_to_the_last_write_and_never_to_an_older_one() {
-    let mut copy = Copy::new();
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     let first = copy.object("x");
     copy.put("x", "2");
     copy.put("y", "other");
     copy.lose("x");
-    let findings = copy.mended(100);
+    let findings = copy.repair(100);
     assert_eq!(findings.mismatches[0].last, LogPosition::new(1, 3));
-    // Also where the older value stands in its place, and where the check sees the later record only.
-    copy.set_back("x", &first);
-    copy.mended(100);
+    // The same holds if the older value is stored instead, and if the check sees only the later record.
+    copy.roll_back("x", &first);
+    copy.repair(100);
     copy.lose("x");
-    copy.mended(2);
+    copy.repair(2);
 }
 
 #[test]
-fn a_later_write_beyond_the_log_that_is_looked_at_is_not_undone() {
-    let mut copy = Copy::new();
+fn write_outside_the_checked_window_is_not_undone() {
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     copy.put("x", "2");
     for _ in 0..5 {
         copy.put("y", "more");
     }
-    let findings = copy.mended(3);
+    let findings = copy.repair(3);
     assert_eq!((findings.examined, findings.repairs), (3, vec![]));
 }
 
 #[test]
-fn what_should_be_gone_is_deleted_again() {
-    let mut copy = Copy::new();
+fn resurrected_object_is_deleted_again() {
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     let old = copy.object("x");
     copy.put("x", "2");
@@ -171,29 +171,30 @@ fn what_should_be_gone_is_deleted_again() {
         key: "x".into(),
         object: Some(old),
     }]);
-    copy.mended(100);
+    copy.repair(100);
 }
 
 #[test]
-fn additions_and_appends_are_done_again_from_where_the_object_stands() {
-    let mut copy = Copy::new();
+fn additions_and_appends_are_replayed_on_the_stored_object() {
+    let mut copy = StoredReplica::new();
     copy.run(vec![add("c", 5), append("c", "a")]);
     let stale = copy.object("c");
     copy.run(vec![add("c", 6), append("c", "b")]);
     copy.run(vec![add("c", 7), append("c", "c"), set("c", "s", "v")]);
-    copy.set_back("c", &stale);
-    copy.mended(100);
-    // The record that made the object is out of sight: the stored one is what the next found.
-    copy.set_back("c", &stale);
-    copy.mended(2);
-    // It is in sight: nothing of the stored one is needed.
+    copy.roll_back("c", &stale);
+    copy.repair(100);
+    // The record that created the object is outside the window, but the stored object is the one that the next record
+    // found.
+    copy.roll_back("c", &stale);
+    copy.repair(2);
+    // That record is inside the window, so the stored object is not needed.
     copy.lose("c");
-    copy.mended(100);
+    copy.repair(100);
 }
 
 #[test]
-fn what_the_log_in_sight_does_not_tell_is_not_guessed() {
-    let mut copy = Copy::new();
+fn object_that_the_window_does_not_determine_is_not_guessed() {
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     copy.run(vec![set("x", "a", "old")]);
     copy.run(vec![set("x", "b", "new")]);
@@ -201,27 +202,27 @@ fn what_the_log_in_sight_does_not_tell_is_not_guessed() {
     let findings = copy.check(1).unwrap();
     assert!(findings.must_rebuild() && findings.repairs.is_empty());
     assert!(!findings.mismatches[0].repaired);
-    copy.mended(100);
+    copy.repair(100);
 }
 
 #[test]
-fn a_damaged_value_is_mended_in_the_object_that_names_its_writer() {
-    let mut copy = Copy::new();
+fn corrupt_value_is_repaired_in_the_object_that_names_its_writer() {
+    let mut copy = StoredReplica::new();
     copy.run(vec![set("x", "a", "old"), set("x", "b", "old")]);
     copy.run(vec![set("x", "a", "new")]);
     let mut damaged = copy.object("x");
     let at = damaged.find(b"a").unwrap();
     damaged.components[at].value = understudy_protocol::object::Value::Counter(9);
-    copy.set_back("x", &damaged);
-    copy.mended(1);
+    copy.roll_back("x", &damaged);
+    copy.repair(1);
     let part = Part::Object(0, Bytes::from("x"));
     copy.store.damage(SHARD, &part, |bytes| bytes.truncate(3));
-    copy.mended(100);
+    copy.repair(100);
 }
 
 #[test]
-fn a_damaged_dedup_entry_is_mended_and_a_missing_one_may_have_expired() {
-    let mut copy = Copy::new();
+fn corrupt_dedup_entry_is_repaired_and_a_missing_one_may_have_expired() {
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     copy.put("x", "2");
     let id = |sequence| RequestId {
@@ -231,33 +232,33 @@ fn a_damaged_dedup_entry_is_mended_and_a_missing_one_may_have_expired() {
     let entry = copy.store.dedup(SHARD, 0, id(1)).unwrap();
     let part = Part::Dedup(0, id(1));
     copy.store.damage(SHARD, &part, |bytes| bytes[5] ^= 1);
-    assert_eq!(copy.mended(100).dedup_repaired, 1);
+    assert_eq!(copy.repair(100).dedup_repaired, 1);
     assert_eq!(copy.store.dedup(SHARD, 0, id(1)), Ok(entry));
     copy.store.damage(SHARD, &part, |bytes| bytes.clear());
-    assert_eq!(copy.mended(100).dedup_repaired, 1);
+    assert_eq!(copy.repair(100).dedup_repaired, 1);
     copy.write(vec![StoreChange::PutDedup {
         generation: 0,
         id: id(2),
         entry: None,
     }]);
-    assert_eq!(copy.mended(100).dedup_repaired, 0);
+    assert_eq!(copy.repair(100).dedup_repaired, 0);
 }
 
 #[test]
 fn a_damaged_log_is_an_error() {
-    let mut copy = Copy::new();
+    let mut copy = StoredReplica::new();
     for _ in 0..5 {
         copy.put("x", "1");
     }
     let part = Part::Record(0, Version(3));
-    let mut hole = copy.store.clone();
-    assert!(hole.damage(SHARD, &part, |bytes| bytes[40] ^= 1));
-    copy.store = hole;
+    let mut damaged = copy.store.clone();
+    assert!(damaged.damage(SHARD, &part, |bytes| bytes[40] ^= 1));
+    copy.store = damaged;
     assert!(matches!(copy.check(100), Err(StoreError::Corrupt(_))));
-    assert!(copy.check(3).is_ok(), "out of sight");
+    assert!(copy.check(3).is_ok(), "the record is outside the window");
 
-    // A record of another history in its place.
-    let mut other = Copy::new();
+    // Replace the record with one from another history.
+    let mut other = StoredReplica::new();
     other.put("x", "1");
     other.put("x", "other");
     let foreign = other.history.records[2].bytes.to_vec();
@@ -268,23 +269,23 @@ fn a_damaged_log_is_an_error() {
 }
 
 #[test]
-fn many_copies_share_what_one_start_reads_and_each_gets_its_end() {
-    let one = Window::of_one(1);
+fn replicas_share_the_startup_read_budget_and_each_checks_its_tail() {
+    let one = Window::per_copy(1);
     assert_eq!((one.records_max, one.bytes_max), (1_000, 8 << 20));
-    assert_eq!(Window::of_one(0), one);
-    let many = Window::of_one(1_000);
+    assert_eq!(Window::per_copy(0), one);
+    let many = Window::per_copy(1_000);
     assert_eq!(
         (many.records_max, many.bytes_max),
         (100, START_CHECK_BYTES_MAX / 1_000)
     );
-    let very_many = Window::of_one(100_000);
+    let very_many = Window::per_copy(100_000);
     assert_eq!(
         (very_many.records_max, very_many.bytes_max),
         (16, 64 * 1024)
     );
 
-    // The newest record is always looked at, however large it is.
-    let mut copy = Copy::new();
+    // The newest record is always checked, however large it is.
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     copy.put("x", "2");
     let saved = copy.store.open_shard(SHARD).unwrap();
@@ -300,7 +301,7 @@ fn many_copies_share_what_one_start_reads_and_each_gets_its_end() {
 
 #[test]
 fn an_end_that_contradicts_the_epochs_is_an_error() {
-    let mut copy = Copy::new();
+    let mut copy = StoredReplica::new();
     copy.put("x", "1");
     let start = copy.history.start_epoch();
     copy.write(start[1..].to_vec());
@@ -327,15 +328,16 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    /// Whatever happened, and whatever earlier value stands in an object's place: with the whole log in sight it is mended
-    /// exactly; with a part of it, it is mended exactly or reported, and a sound copy is left alone.
+    /// For any history, and any earlier value stored in place of an object: with the entire log in the window, the
+    /// object is repaired exactly. With a part of the log, it is repaired exactly or reported. An intact replica is
+    /// left alone.
     #[test]
-    fn any_object_set_back_to_any_time_is_mended_or_reported(
+    fn any_rolled_back_object_is_repaired_or_reported(
         requests in proptest::collection::vec(proptest::collection::vec(op(), 1..4), 1..10),
         back_to in 0..10usize,
         records_max in 1..12usize,
     ) {
-        let mut copy = Copy::new();
+        let mut copy = StoredReplica::new();
         let mut times = vec![];
         for ops in requests {
             times.push(copy.history.objects.clone());
@@ -357,6 +359,6 @@ proptest! {
             }
         }
         prop_assert_eq!(then == right && !findings.mismatches.is_empty(), false);
-        copy.mended(usize::MAX);
+        copy.repair(usize::MAX);
     }
 }

@@ -1,5 +1,5 @@
-//! Whatever a request does to whatever state: its changes applied to the state before give exactly the evaluated state,
-//! also after a trip through the stored form, and undone they give exactly the state before.
+//! Tests that a record's changes can be applied and undone, for any request and state. Applying them gives exactly the
+//! evaluated state, also after encoding and decoding. Undoing them gives exactly the earlier state.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -55,7 +55,7 @@ fn precondition() -> impl Strategy<Value = Precondition> {
         (key(), any::<bool>()).prop_map(|(key, absent)| Precondition::Absent { key, absent }),
         (key(), 0..5u64).prop_map(|(key, version)| Precondition::WrittenAt {
             key,
-            pair: LogPosition::new(1, version)
+            position: LogPosition::new(1, version)
         }),
         (key(), name(), -3..3i64).prop_map(|(key, name, counter)| {
             Precondition::ComponentValue {
@@ -94,12 +94,12 @@ fn set(state: &mut State, key: &Bytes, object: Option<Object>) {
     };
 }
 
-/// The record of the request as a copy gets it.
+/// Returns the request's record as a replica receives it: encoded and decoded again.
 fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
     let record = Record {
         format: Format::default(),
         shard: ShardId(1),
-        pair,
+        position: pair,
         previous: LogPosition::ZERO,
         previous_epoch_start: LogPosition::ZERO,
         previous_checksum: 0,
@@ -144,7 +144,7 @@ proptest! {
         }
         for (record, before) in history.into_iter().rev() {
             for change in record.changes() {
-                let undone = change.undo(state.get(&change.key).cloned(), record.pair);
+                let undone = change.undo(state.get(&change.key).cloned(), record.position);
                 set(&mut state, &change.key, undone.expect("the state is as the record left it"));
             }
             prop_assert_eq!(&state, &before);
@@ -153,7 +153,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_that_only_looked_leaves_the_last_writer_alone() {
+fn read_only_record_keeps_the_last_writer() {
     let key = Bytes::from_static(b"k");
     let mut state = State::new();
     let put = Op::Put {
@@ -168,12 +168,12 @@ fn a_record_that_only_looked_leaves_the_last_writer_alone() {
     state.insert(key.clone(), evaluated.written.after[0].1.clone().unwrap());
 
     let get = Op::Get { key: key.clone() };
-    let looked = run(
+    let read = run(
         &request(2, vec![get], vec![]),
         LogPosition::new(1, 2),
         &state,
     );
-    let change = &looked.changes[0];
+    let change = &read.changes[0];
     let object = state.get(&key).cloned();
     let id = RequestId {
         client: ClientId(9),
@@ -186,7 +186,7 @@ fn a_record_that_only_looked_leaves_the_last_writer_alone() {
 }
 
 #[test]
-fn what_would_not_fit_a_record_is_an_outcome() {
+fn request_that_exceeds_a_record_fails_as_too_large() {
     let mut state = State::new();
     let key = Bytes::from_static(b"large");
     let value = Bytes::from(vec![7; 1 << 20]);

@@ -1,21 +1,23 @@
-//! The threads on which a node's data are served. Each reads connections, steps the copies of its shards, and sends answers and records:
-//! so a request is handed from thread to thread only where another thread has its shard.
+//! The data threads of a node. Each reads connections, steps the replicas of its shards, and sends responses and
+//! records. A request only changes threads if another thread owns its shard.
 //!
-//! Nothing on them may compute for long or wait for a disk, but what a copy does itself: that belongs to the process' other threads.
+//! Apart from the replicas' own work, nothing on these threads may compute for long or wait for a disk. Such work
+//! belongs on the process's other threads.
 //!
-//! The connections to the public and the internal port, and the streams to other nodes, are spread over the threads. A write that arrives
-//! at the thread of its shard needs no other thread while the disk is quick. Otherwise it goes through the mailbox of the shard's thread.
+//! Connections to the public and internal ports, and streams to other nodes, are spread over the threads. While the
+//! disk is fast, a write that arrives on its shard's thread needs no other thread. A write that arrives elsewhere goes
+//! through the mailbox of the shard's thread.
 
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// After so many tasks the copies have their turn, however many wait.
-const TASKS_BETWEEN_TURNS: u32 = 61;
+/// The replicas get to run after this many tasks, however many more are ready.
+const EVENT_INTERVAL: u32 = 61;
 
-/// What such a thread runs. It begins when its copies are there, with `ShardHost::start`.
+/// The runtime of one data thread. `ShardHost::start` starts the thread, once the replicas are loaded.
 pub struct DataThread(Option<Runtime>);
 
-/// At least one.
+/// Creates the runtimes of `count` data threads. Panics if `count` is 0.
 pub fn data_threads(count: usize) -> io::Result<Vec<DataThread>> {
     assert!(count > 0, "a node has at least one data thread");
     (0..count).map(|_| DataThread::new()).collect()
@@ -24,29 +26,29 @@ pub fn data_threads(count: usize) -> io::Result<Vec<DataThread>> {
 impl DataThread {
     fn new() -> io::Result<DataThread> {
         let mut builder = Builder::new_current_thread();
-        let builder = builder.enable_all().event_interval(TASKS_BETWEEN_TURNS);
+        let builder = builder.enable_all().event_interval(EVENT_INTERVAL);
         builder.build().map(|runtime| DataThread(Some(runtime)))
     }
 
     fn runtime(&self) -> &Runtime {
-        self.0.as_ref().expect("only its end takes it")
+        self.0.as_ref().expect("the runtime exists until drop")
     }
 
-    /// Where tasks are spawned onto it.
+    /// Returns the handle for spawning tasks on this thread.
     pub fn handle(&self) -> Handle {
         self.runtime().handle().clone()
     }
 
-    /// Runs its tasks until the copies end, and then ends them.
-    pub fn run(self, copies: impl Future<Output = ()>) {
-        self.runtime().block_on(copies);
+    /// Runs the thread's tasks until `driver` completes, and then cancels them.
+    pub fn run(self, driver: impl Future<Output = ()>) {
+        self.runtime().block_on(driver);
     }
 }
 
 impl Drop for DataThread {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
-            // A read of the store that still runs is waited for by nobody.
+            // Shutdown does not wait for store reads that are still running.
             runtime.shutdown_background();
         }
     }

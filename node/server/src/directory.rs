@@ -1,12 +1,11 @@
-//! A node's copy of the naming and membership tables, as the managers' stream brings it.
+//! A node's cache of the managers' naming and membership tables, kept up to date by a stream from the managers.
 //!
-//! It may be behind; nothing is decided by it alone. A row makes a replica follow, and the replica judges by revision and
-//! promise.
+//! The cache may be stale, so no decision relies on it alone. A shard's row only prompts a replica to follow a primary.
+//! The replica checks the row against its revision and its promise.
 
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::{ClientId, CopyId, NamespaceId, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::policy::{
@@ -14,14 +13,15 @@ use understudy_protocol::policy::{
 };
 use understudy_protocol::shard::effect::{ClientSession, Clients};
 use understudy_protocol::tables::recovery::{
-    KnownTables, Led, RECOVERY, TablesVersion, recovery_bound,
+    CachedTables, LeaderMark, RECOVERY, TablesVersion, recovery_number,
 };
 use understudy_protocol::tables::{
     AccessTable, Binding, Changed, ClusterSettings, Namespace, NodeRow, NodeState, Session,
     SessionState, ShardRow, TableChange, Tables,
 };
+use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
-/// What the node knows of the cluster.
+/// This node's view of the cluster.
 #[derive(Debug, Default)]
 pub struct Directory {
     pub revision: Revision,
@@ -29,11 +29,12 @@ pub struct Directory {
     by_id: HashMap<NamespaceId, Arc<Namespace>>,
     shards: BTreeMap<ShardId, ShardRow>,
     nodes: BTreeMap<NodeId, NodeRow>,
-    /// Those that the tables know.
+    /// The client sessions that the tables contain.
     sessions: HashMap<ClientId, KnownSession>,
-    /// As in the tables that were read whole; later ones have at least this.
+    /// The registration floor. A client id contains its creation time, and ids up to this time can no longer be
+    /// registered. The managers' current value may be higher.
     registration_floor_ms: u64,
-    /// Public addresses of the managers, by the name of the binding that tells them.
+    /// The public addresses of the managers, keyed by binding name.
     managers: BTreeMap<String, String>,
     /// The number of the managers' last recovery.
     recovery: u64,
@@ -42,14 +43,14 @@ pub struct Directory {
     site: String,
 }
 
-/// Between two looks through all sessions, by the tables' clock.
+/// The minimum interval between two sweeps of the sessions, on the tables' clock.
 const FORGET_SESSIONS_EVERY_MS: u64 = 600_000;
 
-/// What a node has to know of a client's session.
+/// The part of a client's session that a node needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownSession {
     pub open: bool,
-    /// Who opened it, if that is known.
+    /// The identity that opened the session, if known.
     pub owner: Option<Box<str>>,
 }
 
@@ -62,7 +63,7 @@ impl From<Session> for KnownSession {
     }
 }
 
-/// What the shards' threads ask of it.
+/// The directory behind the `Clients` trait, through which the shards' threads query it.
 pub struct KnownClients(pub Arc<RwLock<Directory>>);
 
 impl Clients for KnownClients {
@@ -145,19 +146,21 @@ impl Directory {
         self.nodes.values()
     }
 
-    /// The session, if the tables have it.
+    /// Returns the session, if the tables contain it.
     pub fn session(&self, client: ClientId) -> Option<&KnownSession> {
         self.sessions.get(&client)
     }
 
-    /// The managers registered it. What the stream told of it meanwhile is newer.
-    pub fn know_session(&mut self, client: ClientId, session: Session) {
+    /// Caches a session that the managers have just registered. An existing entry from the stream is newer, and is
+    /// kept.
+    pub fn cache_session(&mut self, client: ClientId, session: Session) {
         self.sessions
             .entry(client)
             .or_insert_with(|| session.into());
     }
 
-    /// How the client's session stands. One that the tables do not have and that could not be registered any more has ended.
+    /// Returns the state of the client's session. A session that is not in the tables and can no longer be registered
+    /// has ended.
     pub fn client_session(&self, client: ClientId) -> ClientSession {
         match self.session(client).map(|session| session.open) {
             Some(true) => ClientSession::Open,
@@ -167,13 +170,14 @@ impl Directory {
         }
     }
 
-    /// Whether the floor has risen enough to look through all sessions.
+    /// Whether the registration floor has risen enough to justify a sweep of all sessions.
     pub fn may_forget_sessions(&self, floor_ms: u64) -> bool {
         floor_ms >= self.registration_floor_ms + FORGET_SESSIONS_EVERY_MS
     }
 
-    /// The managers forget those that ended when nobody can register them any more, and tell nobody of it. `floor_ms`: of tables that
-    /// this directory has already, so that whoever is unknown below it has ended.
+    /// Drops ended sessions that can no longer be registered. The managers drop them too, without publishing a change.
+    /// `floor_ms` must come from tables that this directory already has, so that an unknown client below it has
+    /// certainly ended.
     pub fn forget_sessions(&mut self, floor_ms: u64) {
         self.registration_floor_ms = self.registration_floor_ms.max(floor_ms);
         let floor_ms = self.registration_floor_ms;
@@ -181,7 +185,7 @@ impl Directory {
             .retain(|client, session| session.open || client.unix_ms() > floor_ms);
     }
 
-    /// Which outcomes the shard's namespace keeps.
+    /// Returns the dedup retention of the shard's namespace.
     pub fn dedup_retention(&self, shard: ShardId) -> DedupRetention {
         let namespace = self.namespace_of(shard);
         namespace.map_or(DedupRetention::default(), |namespace| {
@@ -193,22 +197,22 @@ impl Directory {
         self.by_id.get(&self.shards.get(&shard)?.namespace)
     }
 
-    /// What holds for the whole cluster.
+    /// Returns the cluster-wide settings.
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
     }
 
-    /// Who may do what.
+    /// Returns the permissions.
     pub fn access(&self) -> &AccessTable {
         &self.access
     }
 
-    /// Public addresses of the managers.
+    /// Returns the public addresses of the managers.
     pub fn managers(&self) -> Vec<String> {
         self.managers.values().cloned().collect()
     }
 
-    /// Which tables these are.
+    /// Returns the version of the cached tables.
     pub fn version(&self) -> TablesVersion {
         TablesVersion {
             recovery: self.recovery,
@@ -216,9 +220,9 @@ impl Directory {
         }
     }
 
-    fn bound(&mut self, name: String, binding: Option<&Binding>) {
+    fn on_binding(&mut self, name: String, binding: Option<&Binding>) {
         if name == RECOVERY {
-            self.recovery = recovery_bound(binding);
+            self.recovery = recovery_number(binding);
         }
         if !name.starts_with(MANAGER_BINDINGS) {
             return;
@@ -243,15 +247,15 @@ impl Directory {
         )
     }
 
-    /// Internal addresses of other nodes, those that are up first.
-    pub fn others_to_ask(&self, me: NodeId) -> Vec<String> {
+    /// Returns the internal addresses of the other nodes. Nodes that are up come first.
+    pub fn peer_addresses(&self, me: NodeId) -> Vec<String> {
         let mut others: Vec<&NodeRow> = self.nodes.values().filter(|n| n.id != me).collect();
         others.sort_by_key(|other| other.state != NodeState::Up);
         let address = |other: &&NodeRow| self.internal_address(other.id);
         others.iter().filter_map(address).collect()
     }
 
-    /// The public address as a caller of that site uses it.
+    /// Returns the node's public address for a caller at `site`.
     pub fn public_address(&self, node: NodeId, site: &str) -> Option<String> {
         let entry = self.nodes.get(&node)?;
         Some(entry.public.seen_from(site, &entry.site).to_string())
@@ -261,14 +265,14 @@ impl Directory {
         &self.site
     }
 
-    /// All of it, for managers that have to begin anew. `None`: no table arrived yet.
-    pub fn known(&self) -> Option<KnownTables> {
+    /// Exports the cache, for new managers that rebuild their tables. Returns `None` if no tables have arrived yet.
+    pub fn export(&self) -> Option<CachedTables> {
         let manager = |name: &String| name.strip_prefix(MANAGER_BINDINGS)?.parse().ok();
         let shards = self.shards.iter();
-        (self.revision > Revision::ZERO).then(|| KnownTables {
+        (self.revision > Revision::ZERO).then(|| CachedTables {
             recovery: self.recovery,
             revision: self.revision,
-            led: Led::default(),
+            led: LeaderMark::default(),
             settings: Some(self.settings.clone()),
             nodes: self.nodes.values().cloned().collect(),
             namespaces: self.by_id.values().map(|n| Namespace::clone(n)).collect(),
@@ -283,7 +287,7 @@ impl Directory {
         })
     }
 
-    /// All tables anew. Gives the shards whose rows there are.
+    /// Replaces the cache with a snapshot of the tables. Returns all shards in the snapshot, and those that it removed.
     pub fn replace(&mut self, tables: &Tables) -> Vec<ShardId> {
         let version = tables.version();
         (self.recovery, self.revision) = (version.recovery, version.revision);
@@ -293,7 +297,7 @@ impl Directory {
         self.by_name = namespaces.collect();
         let namespaces = self.by_name.values();
         self.by_id = namespaces.map(|n| (n.id, n.clone())).collect();
-        let gone: Vec<ShardId> = self
+        let removed: Vec<ShardId> = self
             .shards
             .keys()
             .filter(|shard| tables.shard(**shard).is_none())
@@ -302,7 +306,7 @@ impl Directory {
         self.shards = tables.shards().clone();
         self.managers.clear();
         for (name, binding) in tables.bindings(MANAGER_BINDINGS.trim_end_matches('/')) {
-            self.bound(name.to_string(), Some(binding));
+            self.on_binding(name.to_string(), Some(binding));
         }
         self.nodes = tables.nodes().map(|node| (node.id, node.clone())).collect();
         self.settings = tables.settings().clone();
@@ -313,11 +317,11 @@ impl Directory {
             .iter()
             .map(|(id, session)| (*id, session.clone().into()))
             .collect();
-        self.shards.keys().copied().chain(gone).collect()
+        self.shards.keys().copied().chain(removed).collect()
     }
 
-    /// Takes one change. Gives the shard whose row it was.
-    pub fn change(&mut self, change: TableChange) -> Option<ShardId> {
+    /// Applies one change. Returns the shard whose row changed, if any.
+    pub fn apply(&mut self, change: TableChange) -> Option<ShardId> {
         self.revision = self.revision.max(change.revision);
         match change.what {
             Changed::Shard(shard, entry) => {
@@ -343,15 +347,15 @@ impl Directory {
             Changed::Session(client, session) => {
                 self.sessions.insert(client, session.into());
             }
-            Changed::Bound(name, binding) => self.bound(name, Some(&binding)),
-            Changed::Unbound(name) => self.bound(name, None),
+            Changed::Bound(name, binding) => self.on_binding(name, Some(&binding)),
+            Changed::Unbound(name) => self.on_binding(name, None),
             Changed::Settings(settings) => self.settings = settings,
-            Changed::Access(update) => self.access.take(&update, change.revision),
+            Changed::Access(update) => self.access.apply(&update, change.revision),
         }
         None
     }
 
-    /// A shard's row as a replica needs it.
+    /// Returns the shard's assignment from the viewpoint of replica `me`.
     pub fn assignment(&self, shard: ShardId, me: CopyId) -> Option<Assignment> {
         Some(self.shards.get(&shard)?.assignment(me))
     }
@@ -362,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_that_ended_is_forgotten_once_nobody_can_open_it_again() {
+    fn an_ended_session_is_dropped_once_below_the_registration_floor() {
         let floor_ms = FORGET_SESSIONS_EVERY_MS;
         let [open, ended] = [1, 2].map(|n| ClientId::from_parts(floor_ms, n));
         let ended_above = ClientId::from_parts(floor_ms + 1, 3);

@@ -1,5 +1,6 @@
-//! Who may have what of a process that has no tables: what the cluster grants, asked for with the process's own certificate and kept in
-//! its folder, so that it holds without the cluster, too. Of a relay its settings may name who has it instead, and nobody else.
+//! Permissions for processes that have no copy of the tables (relays and agents). Such a process polls the cluster's
+//! grants with its own certificate, and caches them in its directory, so that they also apply while the cluster is
+//! unreachable. A relay's settings may instead name the only clients that it serves.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,23 +11,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::{Client, Settings};
-use understudy_ports::access::Access;
-use understudy_ports::admin::Admin;
-use understudy_ports::tls::Tls;
-use understudy_ports::wire::grants::to_grant;
 use understudy_proto::Revision;
 use understudy_proto::scope::Scope as Keys;
 use understudy_proto::v1::ListGrantsResponse;
 use understudy_protocol::tables::access::{AccessTable, AccessUpdate, Grant, Right, Scope};
+use understudy_runtime::access::Access;
+use understudy_runtime::admin::Admin;
+use understudy_runtime::tls::Tls;
+use understudy_wire::grants::to_grant;
 
-/// Managers are asked so often. A change of the grants counts here within about that.
-const ASK_EVERY: Duration = Duration::from_secs(2);
-/// The condition that tells why they are not known.
+/// The polling interval, which is about the time that a change of the grants takes to apply here.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The name of the health condition that reports why the grants cannot be fetched.
 const CONDITION: &str = "grants";
-/// CRC-32C of what follows.
-const HEAD: usize = 4;
+/// The length of the cache file's header, a CRC-32C of the rest.
+const CHECKSUM_BYTES: usize = 4;
 
-/// Those names may read all that the relay has.
+/// Returns a table in which only `names` may read the relay's keys.
 pub fn only_for(names: &[String], namespace: &str, keys: &Keys) -> AccessTable {
     let grant = |name: &String, prefix: &Bytes| Grant {
         name: name.clone(),
@@ -43,126 +44,126 @@ pub fn only_for(names: &[String], namespace: &str, keys: &Keys) -> AccessTable {
     table(true, all, Revision(1))
 }
 
-fn table(on: bool, grants: impl Iterator<Item = Grant>, revision: Revision) -> AccessTable {
+fn table(enforced: bool, grants: impl Iterator<Item = Grant>, revision: Revision) -> AccessTable {
     let mut table = AccessTable::default();
-    table.take(&AccessUpdate::Switched(on), revision);
+    table.apply(&AccessUpdate::Switched(enforced), revision);
     for grant in grants {
-        table.take(&AccessUpdate::Granted(grant), revision);
+        table.apply(&AccessUpdate::Granted(grant), revision);
     }
     table
 }
 
-/// What a process keeps back as long as nobody has told it the grants.
+/// The feature that a process refuses to provide until it knows the grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeptBack {
-    /// All that it is for, as a relay.
+pub enum Withheld {
+    /// The whole service, as for a relay.
     Service,
-    /// How it is, as an agent.
+    /// The status, as for an agent.
     Status,
 }
 
-/// Grants as managers tell them.
-pub struct Followed {
+/// Polls the managers for the grants, and applies them.
+pub struct GrantsPoller {
     client: Client,
     access: Access,
     admin: Admin,
     file: PathBuf,
-    /// What the file has.
-    kept: Option<ListGrantsResponse>,
-    kept_back: KeptBack,
+    /// The contents of the cache file.
+    cached: Option<ListGrantsResponse>,
+    withheld: Withheld,
 }
 
-/// For an agent, which tells how its processes are by them. `managers`: their public ports.
-pub async fn of_agent(
+/// Creates the poller of an agent, whose status is subject to the grants. `managers` are public addresses.
+pub async fn for_agent(
     managers: &[String],
     tls: Tls,
     access: Access,
     admin: Admin,
-    folder: &Path,
-) -> Result<Followed, String> {
-    access.wait_for_tables(Duration::ZERO);
+    dir: &Path,
+) -> Result<GrantsPoller, String> {
+    access.expect_tables(Duration::ZERO);
     let settings = Settings {
         tls: Some(tls),
         ..Settings::default()
     };
     let client = Client::connect_with(managers, settings).await;
     let client = client.map_err(|error| error.to_string())?;
-    let kept_back = KeptBack::Status;
-    Ok(Followed::new(client, access, admin, folder, kept_back))
+    let withheld = Withheld::Status;
+    Ok(GrantsPoller::new(client, access, admin, dir, withheld))
 }
 
-impl Followed {
-    /// Begins with what was told before the start, if that can be read.
+impl GrantsPoller {
+    /// Starts with the cached grants of an earlier run, if they are readable.
     pub fn new(
         client: Client,
         access: Access,
         admin: Admin,
-        folder: &Path,
-        kept_back: KeptBack,
-    ) -> Followed {
-        let file = folder.join("grants");
-        let kept = read(&file);
-        let followed = Followed {
+        dir: &Path,
+        withheld: Withheld,
+    ) -> GrantsPoller {
+        let file = dir.join("grants");
+        let cached = read(&file);
+        let poller = GrantsPoller {
             client,
             access,
             admin,
             file,
-            kept,
-            kept_back,
+            cached,
+            withheld,
         };
-        match &followed.kept {
-            Some(told) => followed.hold(told),
-            None => followed.tell("they were not told yet"),
+        match &poller.cached {
+            Some(grants) => poller.apply(grants),
+            None => poller.report_failure("they have not been fetched yet"),
         }
-        followed
+        poller
     }
 
-    /// For as long as the process runs.
+    /// Polls for as long as the process runs.
     pub async fn follow(mut self) {
         loop {
             match self.client.cluster().grants(None).await {
-                Ok(told) => {
+                Ok(grants) => {
                     self.admin.clear(CONDITION);
-                    if self.kept.as_ref() != Some(&told) {
-                        self.hold(&told);
-                        if let Err(error) = write(&self.file, &told) {
+                    if self.cached.as_ref() != Some(&grants) {
+                        self.apply(&grants);
+                        if let Err(error) = write(&self.file, &grants) {
                             let file = self.file.display();
-                            tracing::warn!(%file, %error, "grants cannot be kept for the next start");
+                            tracing::warn!(%file, %error, "failed to write the grants cache file");
                         }
-                        self.kept = Some(told);
+                        self.cached = Some(grants);
                     }
                 }
-                Err(error) => self.tell(&error.to_string()),
+                Err(error) => self.report_failure(&error.to_string()),
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn hold(&self, told: &ListGrantsResponse) {
-        // Of a later version: nobody gets anything by what is not understood.
-        let known = told.grants.iter().cloned().map(to_grant);
-        let known = known.filter_map(Result::ok);
-        let table = table(told.on, known, Revision(told.revision));
+    fn apply(&self, grants: &ListGrantsResponse) {
+        // Grants of a newer release that cannot be parsed are ignored, and so allow nothing.
+        let parsed = grants.grants.iter().cloned().map(to_grant);
+        let parsed = parsed.filter_map(Result::ok);
+        let table = table(grants.on, parsed, Revision(grants.revision));
         self.access.update(&table);
     }
 
-    /// Why nothing new is known of them.
-    fn tell(&self, why: &str) {
-        match (&self.kept, self.kept_back) {
+    /// Sets the health condition that explains why the grants are outdated or unknown.
+    fn report_failure(&self, why: &str) {
+        match (&self.cached, self.withheld) {
             (Some(_), _) => self.admin.set_warning(
                 CONDITION,
-                format!("it uses the grants that it heard of last, because it cannot ask for new ones: {why}"),
+                format!("using cached grants, because new ones cannot be fetched: {why}"),
             ),
-            (None, KeptBack::Status) => self.admin.set_warning(
+            (None, Withheld::Status) => self.admin.set_warning(
                 CONDITION,
                 format!(
-                    "only admins and the cluster's own processes are told how it is, before its grants are known: {why}"
+                    "only admins and the cluster's own processes can see the status until the grants are known: {why}"
                 ),
             ),
-            (None, KeptBack::Service) => self.admin.set_blocking(
+            (None, Withheld::Service) => self.admin.set_blocking(
                 CONDITION,
                 format!(
-                    "nobody is served before the cluster's grants are known: {why}; or name in serve_to who may have all"
+                    "no client is served until the cluster's grants are known: {why}; alternatively, list the allowed clients in serve_to"
                 ),
             ),
         }
@@ -171,21 +172,21 @@ impl Followed {
 
 fn read(file: &Path) -> Option<ListGrantsResponse> {
     let bytes = fs::read(file).ok()?;
-    let (sum, told) = bytes.split_first_chunk::<HEAD>()?;
-    let whole = u32::from_be_bytes(*sum) == crc32c::crc32c(told);
-    whole.then(|| ListGrantsResponse::decode(told).ok())?
+    let (sum, payload) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
+    let intact = u32::from_be_bytes(*sum) == crc32c::crc32c(payload);
+    intact.then(|| ListGrantsResponse::decode(payload).ok())?
 }
 
-fn write(file: &Path, told: &ListGrantsResponse) -> io::Result<()> {
-    let told = told.encode_to_vec();
-    let beside = file.with_extension("new");
+fn write(file: &Path, grants: &ListGrantsResponse) -> io::Result<()> {
+    let payload = grants.encode_to_vec();
+    let temporary = file.with_extension("new");
     let mut options = OpenOptions::new();
     let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut written = options.open(&beside)?;
-    written.write_all(&crc32c::crc32c(&told).to_be_bytes())?;
-    written.write_all(&told)?;
-    written.sync_all()?;
-    fs::rename(&beside, file)
+    let mut out = options.open(&temporary)?;
+    out.write_all(&crc32c::crc32c(&payload).to_be_bytes())?;
+    out.write_all(&payload)?;
+    out.sync_all()?;
+    fs::rename(&temporary, file)
 }
 
 #[cfg(test)]
@@ -203,36 +204,36 @@ mod tests {
     }
 
     #[test]
-    fn who_is_named_gets_what_the_relay_has_and_others_get_nothing() {
+    fn only_named_clients_may_read_the_relays_keys() {
         let keys = Keys::new(["all/".into(), "host/".into()]).unwrap();
         let access = Access::default();
-        access.wait_for_tables(Duration::ZERO);
+        access.expect_tables(Duration::ZERO);
         access.update(&only_for(&["web-1".to_string()], "config", &keys));
         assert!(may(&access, "web-1", "all/") && may(&access, "web-1", "host/web-1/"));
         assert!(!may(&access, "web-1", "") && !may(&access, "web-2", "all/"));
     }
 
     #[tokio::test]
-    async fn what_was_told_holds_after_a_start_without_managers_and_damage_gives_nobody_anything() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn cached_grants_apply_without_managers_and_a_corrupt_cache_grants_nothing() {
+        let dir = tempfile::tempdir().unwrap();
         let read_all = Grant {
             name: "web-1".to_string(),
             right: Right::Read,
             scope: Scope::AllNamespaces,
         };
-        let told = ListGrantsResponse {
+        let grants = ListGrantsResponse {
             on: true,
-            grants: vec![understudy_ports::wire::grants::grant(&read_all)],
+            grants: vec![understudy_wire::grants::grant(&read_all)],
             revision: 7,
         };
-        let file = folder.path().join("grants");
-        write(&file, &told).unwrap();
+        let file = dir.path().join("grants");
+        write(&file, &grants).unwrap();
         let start = async || {
             let client = Client::connect(["127.0.0.1:1"]).await.unwrap();
             let access = Access::default();
-            access.wait_for_tables(Duration::ZERO);
-            let (admin, kept_back) = (Admin::default(), KeptBack::Service);
-            Followed::new(client, access.clone(), admin, folder.path(), kept_back);
+            access.expect_tables(Duration::ZERO);
+            let (admin, withheld) = (Admin::default(), Withheld::Service);
+            GrantsPoller::new(client, access.clone(), admin, dir.path(), withheld);
             access
         };
         let access = start().await;

@@ -1,17 +1,17 @@
-//! The processes that serve data, and the agent that starts processes.
+//! Data nodes and relays, which serve data, and the agent, which starts processes.
 
 pub mod agent;
 pub mod data_node;
 pub mod relay;
 
-// What a data node is made of.
+// The components of a data node.
 pub mod data_threads;
 pub mod directory;
 pub mod peers;
 pub mod shard;
 
-// What data nodes and relays give to subscribers.
+// The distribution of data from nodes and relays to subscribers.
 pub mod distribution;
 
-// What agents and relays know of who may have what.
+// The access grants, as agents and relays follow them.
 mod grants;

@@ -1,11 +1,16 @@
-//! Outgoing messages between data nodes: one stream to each other node, fed by all data threads, over a connection of its own that one
-//! of them serves. The messages of a shard stay in order. [`understudy_protocol::flow`] decides how shards share the stream.
+//! Outgoing messages between data nodes. There is one stream to each other node, fed by all data threads. Each stream
+//! has its own connection, which one data thread serves. The messages of a shard stay in order.
+//! [`understudy_protocol::flow`] decides how shards share the stream.
 //!
-//! A stream that breaks is opened again after a pause; what was on it, and what gathers beyond the bound, is lost. The
-//! protocol expects that: whoever waits asks again.
+//! A broken stream is reopened after a delay. Messages in flight, and messages beyond the queue's limit, are lost. The
+//! protocol tolerates that, because a replica that waits for a message retries.
 //!
-//! The peer's receipts count as activity, so a connection gets a keep-alive ping only when no bytes have arrived for a while. The ping
-//! then waits behind one send window at most, however large a record is.
+//! The peer confirms the batches that it has received with *receipts*. The *send window* limits the bytes that are sent
+//! but not yet confirmed. Large messages are cut into *pieces* that fit the window.
+//!
+//! Receipts count as activity, so a connection gets a keep-alive ping only when nothing has arrived for a while.
+//! Because of the window, little data is queued ahead of that ping, so even a very large record does not make the ping
+//! time out.
 
 mod breaks;
 mod outbox;
@@ -16,7 +21,7 @@ pub use parts::Joiner;
 use crate::directory::Directory;
 use breaks::Breaks;
 use bytes::Bytes;
-use outbox::{GATHER, Outbox};
+use outbox::{BATCH_DELAY, Outbox};
 use parking_lot::RwLock;
 use parts::Splitter;
 use std::collections::HashMap;
@@ -27,8 +32,6 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
-use understudy_ports::channels::Channels;
-use understudy_ports::identity::{Channel, ServerId};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -40,13 +43,15 @@ use understudy_protocol::control::leaving::Stage;
 use understudy_protocol::flow::{Batch, Piece};
 use understudy_protocol::shard::effect::{Bulk, InTransit};
 use understudy_protocol::shard::message::Message;
+use understudy_runtime::channels::Channels;
+use understudy_runtime::identity::{Channel, ServerId};
 
-/// Batches between the outbox and the connection.
+/// The number of batches buffered between the outbox and the connection.
 const BATCHES_WAITING: usize = 4;
-/// Before a broken stream is opened again.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The delay before a broken stream is reopened.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// The ways to all other nodes.
+/// The outgoing streams to all other nodes.
 pub struct Peers {
     me: ProcessId,
     cluster: ClusterId,
@@ -55,11 +60,11 @@ pub struct Peers {
     threads: Vec<Handle>,
     outboxes: RwLock<HashMap<NodeId, Arc<Outbox>>>,
     sent: SentBytes,
-    /// What every batch tells of this node's own stop.
+    /// This node's shutdown stage, which every batch carries.
     stage: AtomicU32,
 }
 
-/// Bytes of messages that were handed to the streams, by what brings a copy up to date.
+/// The bytes passed to the streams, counted separately for log records, deltas and full copies.
 #[derive(Default, Debug)]
 pub struct SentBytes {
     pub records: AtomicU64,
@@ -68,14 +73,14 @@ pub struct SentBytes {
 }
 
 /// Why a stream ended.
-enum Ended {
+enum StreamEnd {
     /// The peer was not reached, or refused the stream.
     NotOpened(String),
     Broke(String),
 }
 
 impl Peers {
-    /// `channels`: which nobody else uses, for a connection lives on the thread that first asks for it.
+    /// `channels` must not be shared, because a connection runs on the thread that first requests it.
     pub fn new(
         me: ProcessId,
         cluster: ClusterId,
@@ -99,8 +104,9 @@ impl Peers {
         &self.sent
     }
 
-    /// A message counts when its first piece is sent.
-    fn count(&self, piece: &Piece<v1::PeerMessage>) {
+    /// Adds a message's size to the counter of its kind. Only the first piece carries the message, so it is counted
+    /// once.
+    fn count_bytes(&self, piece: &Piece<v1::PeerMessage>) {
         let counter = match piece.message.as_ref().and_then(|it| it.kind.as_ref()) {
             Some(Kind::Records(_)) => &self.sent.records,
             Some(Kind::Delta(_)) => &self.sent.deltas,
@@ -110,28 +116,30 @@ impl Peers {
         counter.fetch_add(piece.message_bytes as u64, Relaxed);
     }
 
-    /// Whether the send queue to that node needs more data of this kind.
-    pub fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
+    /// Whether the send queue to that node has space for more bulk data of this kind.
+    pub fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
         let outbox = self.outboxes.read().get(&to).cloned();
         outbox.is_none_or(|outbox| outbox.inspect(|queue| queue.has_room(bulk)))
     }
 
-    /// The records of the shard that still wait for that node.
+    /// Returns the shard's records that are still queued for that node.
     pub fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
         let outbox = self.outboxes.read().get(&to).cloned()?;
         outbox.inspect(|queue| queue.in_transit(shard))
     }
 
-    /// Puts a message on the way. Never waits. `awaited`: somebody waits for it.
+    /// Queues a message without blocking. `awaited` means that something waits for the message, so it is not delayed
+    /// for batching.
     pub fn send(self: &Arc<Self>, to: NodeId, shard: ShardId, message: Message, awaited: bool) {
         self.outbox(to).push(shard, message, awaited);
     }
 
-    /// Tells other nodes how far this one is with its stop. Said again and again, it gets over streams that break.
-    pub fn tell(self: &Arc<Self>, others: &[NodeId], stage: Stage) {
-        let new = self.stage.swap(stage as u32, Relaxed) != stage as u32;
+    /// Announces this node's shutdown stage to other nodes. The caller repeats the call, because an announcement is
+    /// lost if its stream breaks.
+    pub fn announce_stage(self: &Arc<Self>, others: &[NodeId], stage: Stage) {
+        let changed = self.stage.swap(stage as u32, Relaxed) != stage as u32;
         for other in others {
-            self.outbox(*other).tell(new);
+            self.outbox(*other).announce(changed);
         }
     }
 
@@ -152,34 +160,34 @@ impl Peers {
     async fn run(self: Arc<Self>, to: NodeId, outbox: Arc<Outbox>) {
         let mut breaks = Breaks::default();
         loop {
-            // To a node that was removed nothing is sent any more.
-            outbox.has_some().await;
+            // A stream is only opened when there is something to send, so a removed node causes no reconnects.
+            outbox.wait_until_sendable().await;
             match self.stream(to, &outbox).await {
-                Ended::NotOpened(why) => {
-                    tracing::debug!(%to, %why, "cannot open a stream to a node")
+                StreamEnd::NotOpened(why) => {
+                    tracing::debug!(%to, %why, "cannot open the replication stream to a node")
                 }
-                Ended::Broke(why) => match breaks.count(Instant::now()) {
+                StreamEnd::Broke(why) => match breaks.count(Instant::now()) {
                     Some(times) => tracing::warn!(
                         %to, times, %why,
                         "the replication stream to a node keeps breaking; check the link, or raise network.keepalive_ms"
                     ),
-                    None => tracing::debug!(%to, %why, "the stream to a node broke"),
+                    None => tracing::debug!(%to, %why, "the replication stream to a node broke"),
                 },
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             outbox.reset();
         }
     }
 
-    /// One stream, until it ends.
-    async fn stream(&self, to: NodeId, outbox: &Outbox) -> Ended {
+    /// Opens one stream, and runs it until it ends.
+    async fn stream(&self, to: NodeId, outbox: &Outbox) -> StreamEnd {
         let Some(address) = self.directory.read().internal_address(to) else {
-            return Ended::NotOpened("its address is not known".to_string());
+            return StreamEnd::NotOpened("its address is not known".to_string());
         };
         let expected = ServerId::node(self.cluster, to);
         let channel = match self.channels.get(&address, expected) {
             Ok(channel) => channel,
-            Err(why) => return Ended::NotOpened(why),
+            Err(why) => return StreamEnd::NotOpened(why),
         };
         let mut client =
             PeerClient::new(channel.clone()).max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
@@ -192,15 +200,15 @@ impl Peers {
             Err(status) if status.code() == Code::Unimplemented => {
                 self.stream_without_receipts(channel, to, outbox).await
             }
-            Err(status) => return Ended::NotOpened(describe(&address, &status)),
+            Err(status) => return StreamEnd::NotOpened(describe(&address, &status)),
         };
-        Ended::Broke(match end {
+        StreamEnd::Broke(match end {
             Ok(()) => format!("{address} closed it"),
             Err(status) => describe(&address, &status),
         })
     }
 
-    /// The stream to a node of a release that has no `Peer` service.
+    /// Runs the stream to a node of an older release, which has no `Peer` service.
     async fn stream_without_receipts(
         &self,
         channel: Channel,
@@ -226,7 +234,7 @@ impl Peers {
         let sending = async {
             let mut splitter = Splitter::default();
             while let Ok(permit) = batches.reserve().await {
-                permit.send(self.batch(to, outbox.take(GATHER).await, &mut splitter));
+                permit.send(self.encode_batch(to, outbox.take(BATCH_DELAY).await, &mut splitter));
             }
         };
         tokio::select! {
@@ -236,7 +244,7 @@ impl Peers {
         }
     }
 
-    fn batch(
+    fn encode_batch(
         &self,
         to: NodeId,
         batch: Batch<v1::PeerMessage>,
@@ -251,7 +259,7 @@ impl Peers {
             messages: batch
                 .pieces
                 .into_iter()
-                .inspect(|piece| self.count(piece))
+                .inspect(|piece| self.count_bytes(piece))
                 .map(|piece| splitter.encode(piece))
                 .collect(),
             feature_level: self.directory.read().settings().feature_level.0,

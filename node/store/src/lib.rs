@@ -1,4 +1,4 @@
-//! What lies on a disk: a data node's store on RocksDB with its journal, and how logs of writes are checked after a power cut.
+//! On-disk storage: a data node's RocksDB store with its journal, and the check of write-ahead logs after a power cut.
 
 pub mod journal;
 pub mod panics;

@@ -1,20 +1,20 @@
-//! Threads without which a process cannot work: whoever watches it ends the process when one panics, and a supervisor starts it again.
-//! Left alone it would go on beside what the thread did for it.
+//! Detects panics in threads that a process cannot work without. The watcher then ends the process, and a supervisor
+//! restarts it. Otherwise the process would keep running without the thread's work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Whether one of some threads has panicked.
+/// A flag that is set when any watched thread panics.
 #[derive(Clone, Debug, Default)]
 pub struct Panics(Arc<AtomicBool>);
 
-/// Held by a thread for as long as it runs.
+/// A guard that a watched thread holds while it runs.
 #[derive(Debug)]
-pub struct Watched(Arc<AtomicBool>);
+pub struct PanicGuard(Arc<AtomicBool>);
 
 impl Panics {
-    pub fn watch(&self) -> Watched {
-        Watched(self.0.clone())
+    pub fn watch(&self) -> PanicGuard {
+        PanicGuard(self.0.clone())
     }
 
     pub fn happened(&self) -> bool {
@@ -22,7 +22,7 @@ impl Panics {
     }
 }
 
-impl Drop for Watched {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.store(true, Relaxed);
@@ -36,7 +36,7 @@ mod tests {
     use std::thread::spawn;
 
     #[test]
-    fn a_thread_that_ends_is_no_panic() {
+    fn a_normal_thread_exit_is_not_a_panic() {
         let panics = Panics::default();
         let watched = panics.watch();
         spawn(move || drop(watched)).join().unwrap();

@@ -1,10 +1,11 @@
-//! The end of docs/security.md: what each gRPC method demands, from the rules by which the ports decide.
+//! Generates the end of docs/security.md: the permission that each gRPC method needs, taken from the rules that the
+//! ports enforce.
 
-use crate::made::{is_up_to_date, row};
-use understudy_ports::access::calls::{Needs, needs_of};
+use crate::made::{assert_up_to_date, row};
 use understudy_proto::Call;
+use understudy_runtime::access::calls::{Needs, needs_of};
 
-fn words(needs: Needs) -> String {
+fn describe(needs: Needs) -> String {
     match needs {
         Needs::Nothing => "nothing".to_string(),
         Needs::Role(roles) => {
@@ -14,12 +15,12 @@ fn words(needs: Needs) -> String {
                 .collect();
             format!("a certificate with the role {}", roles.join(" or "))
         }
-        Needs::Cluster(right) => format!("`{} --cluster`", right.word()),
-        Needs::Content => "the right to what it names".to_string(),
+        Needs::Cluster(right) => format!("`{} --cluster`", right.as_str()),
+        Needs::Content => "the right to the data that the request names".to_string(),
     }
 }
 
-/// Service by service.
+/// Lists the methods that have this requirement, grouped by service.
 fn methods_that_need(needs: Needs) -> String {
     let calls = Call::ALL.iter().filter(|call| needs_of(**call) == needs);
     let names: Vec<_> = calls.map(|call| call.names()).collect();
@@ -31,14 +32,14 @@ fn methods_that_need(needs: Needs) -> String {
 }
 
 #[test]
-fn the_page_of_security_says_what_each_call_needs() {
+fn security_page_lists_the_permission_of_each_call() {
     let mut table = row(["need", "methods"]) + &row(["---", "---"]);
     let mut listed = Vec::new();
     for needs in Call::ALL.iter().map(|call| needs_of(*call)) {
         if !listed.contains(&needs) {
             listed.push(needs);
-            table += &row([&words(needs), &methods_that_need(needs)]);
+            table += &row([&describe(needs), &methods_that_need(needs)]);
         }
     }
-    is_up_to_date("docs/security.md", &table);
+    assert_up_to_date("docs/security.md", &table);
 }

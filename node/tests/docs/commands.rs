@@ -1,12 +1,12 @@
-//! The commands of `understudy`, on all pages and above all on docs/cli.md.
+//! Checks the `understudy` commands and flags in the docs, above all in docs/cli.md, against the program's definitions.
 
 use crate::calls::{self, Call, Page, pages, refused};
 use clap::{Command, CommandFactory};
 use std::collections::BTreeSet;
 use understudy_cli::Cli;
 
-/// Their flags are those of cargo and of `understudy-jepsen`.
-const OF_OTHER_TOOLS: [&str; 3] = [
+/// Pages whose flags belong to cargo, `understudy-jepsen` or the checker.
+const OTHER_TOOL_PAGES: [&str; 3] = [
     "docs/building.md",
     "docs/testing.md",
     "jepsen/checker/README.md",
@@ -30,9 +30,9 @@ fn every_command_in_the_documents_is_accepted() {
     calls::are_accepted::<Cli>("understudy", "understudy-node");
 }
 
-/// There `cluster status` stands for `understudy cluster status`.
+/// On that page, `cluster status` is short for `understudy cluster status`.
 #[test]
-fn the_page_of_the_commands_names_them_as_they_are() {
+fn commands_on_the_cli_page_are_accepted() {
     let known = definitions();
     let named = |call: &Call| {
         let first = call.words.first();
@@ -49,7 +49,7 @@ fn the_page_of_the_commands_names_them_as_they_are() {
     );
 }
 
-/// What `bench` measures is on the page of the benchmarks.
+/// The subcommands of `bench` are documented in docs/benchmarks.md.
 #[test]
 fn every_command_is_on_its_page() {
     let pages = [page("docs/cli.md"), page("docs/benchmarks.md")];
@@ -78,12 +78,12 @@ fn find_missing(path: &str, command: &Command, named: &BTreeSet<&str>, missing: 
 }
 
 #[test]
-fn every_flag_in_a_sentence_is_one_of_some_command() {
+fn every_flag_in_prose_belongs_to_a_command() {
     let mut known = BTreeSet::new();
     find_flags(&definitions(), &mut known);
     let mut unknown = Vec::new();
     for page in pages() {
-        if OF_OTHER_TOOLS.contains(&page.name.as_str()) {
+        if OTHER_TOOL_PAGES.contains(&page.name.as_str()) {
             continue;
         }
         for call in page.spans() {
@@ -93,7 +93,7 @@ fn every_flag_in_a_sentence_is_one_of_some_command() {
             let first = call.words.first().map(String::as_str);
             let others = matches!(first, Some("cargo" | "curl"));
             for flag in flags.filter(|flag| !others && !known.contains(*flag)) {
-                unknown.push(format!("{}: {flag}", call.place));
+                unknown.push(format!("{}: {flag}", call.location));
             }
         }
     }

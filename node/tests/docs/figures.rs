@@ -1,8 +1,9 @@
-//! A measured figure stands in docs/benchmarks.md, with its command and hardware. README.md shows some of them, and these are the same.
+//! Checks that the measured figures in README.md are the same as in docs/benchmarks.md, which gives their command and
+//! hardware.
 
 use crate::calls::pages;
 
-/// Numbers of four digits and more, as the pages write them: 10,300.
+/// Returns the numbers that have a thousands separator, such as 10,300.
 fn large_numbers(text: &str) -> Vec<&str> {
     let words = text.split(|c: char| !c.is_ascii_digit() && c != ',');
     let words = words.map(|word| word.trim_matches(','));
@@ -22,11 +23,11 @@ fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
         .split_once("| operations a second |")
         .expect("README.md compares how fast the stores are");
     let rows = measured.lines().take_while(|line| !line.is_empty());
-    let shown: Vec<&str> = rows.flat_map(large_numbers).collect();
-    assert!(shown.len() >= 8, "only {shown:?} were found");
+    let figures: Vec<&str> = rows.flat_map(large_numbers).collect();
+    assert!(figures.len() >= 8, "only {figures:?} were found");
     let known = large_numbers(text("docs/benchmarks.md"));
-    for figure in shown {
-        let says = format!("README.md says {figure}, which docs/benchmarks.md does not know");
-        assert!(known.contains(&figure), "{says}");
+    for figure in figures {
+        let message = format!("README.md says {figure}, which docs/benchmarks.md does not know");
+        assert!(known.contains(&figure), "{message}");
     }
 }

@@ -1,22 +1,22 @@
-//! Pages that end with tables made from the program. They are compared, and written when somebody asks for it.
+//! Compares the generated tables at the end of a page with the program. With `UNDERSTUDY_REWRITE` set, rewrites them.
 
 use crate::calls::root;
 use std::fs;
 
-const MADE: &str = "<!-- A test makes the rest from the program: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci --workspace --run-ignored all -E 'binary(docs)' -->\n";
+const MARKER: &str = "<!-- A test makes the rest from the program: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci --workspace --run-ignored all -E 'binary(docs)' -->\n";
 
-/// Whether what follows the mark in a page is this.
-pub fn is_up_to_date(page: &str, made: &str) {
+/// Asserts that the text after the page's marker equals `generated`, or rewrites it.
+pub fn assert_up_to_date(page: &str, generated: &str) {
     let path = root().join(page);
     let text = fs::read_to_string(&path).unwrap();
     let (written, before) = text
-        .split_once(MADE)
-        .unwrap_or_else(|| panic!("{page} has no line {MADE}"));
-    if before.trim() == made.trim() {
+        .split_once(MARKER)
+        .unwrap_or_else(|| panic!("{page} has no line {MARKER}"));
+    if before.trim() == generated.trim() {
         return;
     }
     if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
-        fs::write(&path, format!("{written}{MADE}\n{}\n", made.trim())).unwrap();
+        fs::write(&path, format!("{written}{MARKER}\n{}\n", generated.trim())).unwrap();
         return;
     }
     let differ = |one: &str, other: &str| {
@@ -27,14 +27,14 @@ pub fn is_up_to_date(page: &str, made: &str) {
     };
     panic!(
         "{page} differs from the program. The program has\n{}and the page\n{}The first line of the page's tables says how they are made.",
-        differ(made, before),
-        differ(before, made)
+        differ(generated, before),
+        differ(before, generated)
     );
 }
 
-/// A row of a table.
+/// Formats a row of a Markdown table.
 pub fn row<const N: usize>(cells: [&str; N]) -> String {
     let cells = cells.map(|cell| cell.replace('|', "\\|"));
-    // An empty cell has one blank.
+    // An empty cell contains a single space.
     format!("| {} |\n", cells.join(" | ")).replace("  ", " ")
 }

@@ -1,4 +1,4 @@
-//! What README.md and docs/ say of the program is compared with the program: its commands, its settings and its metrics.
+//! Checks README.md and docs/ against the program: its commands, its settings and its metrics.
 
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 

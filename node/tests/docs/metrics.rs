@@ -1,21 +1,23 @@
-//! docs/metrics.md has every metric that a cluster's processes show, and no other page names one that they do not.
+//! Checks that docs/metrics.md lists every metric that a cluster's processes export, and that no other page names an
+//! unknown one.
 
 use crate::asked::{ask, command};
 use crate::calls::pages;
-use crate::made::{is_up_to_date, row};
+use crate::made::{assert_up_to_date, row};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
-use understudy_ports::tls::{Authority, CertificateRequest, Files, Role, Tls};
-use understudy_tools::local_cluster::{LocalCluster, MemberRole, Shape, http_get_over};
+use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, Shape, http_get_over};
+use understudy_runtime::tls::{Authority, CertificateRequest, Files, Role, Tls};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Shown only while there is something to tell, so a look at the processes does not say who may show them.
-const AT_TIMES: [(&str, &str); 3] = [
+/// Metrics that are exported only in certain states, so a scrape does not reveal which processes can export them. Each
+/// is listed with those processes.
+const CONDITIONAL: [(&str, &str); 3] = [
     ("understudy_condition", "all"),
     ("understudy_relay_age_seconds", "relays"),
     (
@@ -24,22 +26,22 @@ const AT_TIMES: [(&str, &str); 3] = [
     ),
 ];
 
-/// A metric as the processes explain it.
+/// A metric as the processes describe it.
 #[derive(Default)]
 struct Metric {
     help: String,
-    /// As a query has it: with the ending of its kind, and the names of its labels.
+    /// The name as used in a query: with the suffix of its type, and the names of its labels.
     name: String,
-    shown_by: BTreeSet<&'static str>,
+    exported_by: BTreeSet<&'static str>,
 }
 
-/// Reads an answer in the OpenMetrics format.
+/// Parses a response in the OpenMetrics format.
 fn read(text: &str, role: &'static str, metrics: &mut BTreeMap<String, Metric>) {
     for line in text.lines() {
         if let Some((family, help)) = line.strip_prefix("# HELP ").and_then(|l| l.split_once(' ')) {
             let metric = metrics.entry(family.to_string()).or_default();
             metric.help = help.trim_end_matches('.').to_string();
-            metric.shown_by.insert(role);
+            metric.exported_by.insert(role);
             // A family with labels has no sample in a healthy cluster.
             if metric.name.is_empty() {
                 metric.name = family.to_string();
@@ -66,8 +68,8 @@ fn read(text: &str, role: &'static str, metrics: &mut BTreeMap<String, Metric>) 
     }
 }
 
-/// What all of them show at present. Nothing unless all answer: on a busy machine one may be late.
-async fn shown(tls: &Tls, ports: &[(&'static str, u16)]) -> BTreeMap<String, Metric> {
+/// Scrapes all processes. Returns nothing unless all respond, because on a busy machine one may be late.
+async fn scrape(tls: &Tls, ports: &[(&'static str, u16)]) -> BTreeMap<String, Metric> {
     let mut metrics = BTreeMap::new();
     for (role, port) in ports {
         match http_get_over(Some(tls), *port, "/metrics").await {
@@ -79,37 +81,37 @@ async fn shown(tls: &Tls, ports: &[(&'static str, u16)]) -> BTreeMap<String, Met
 }
 
 /// One certificate for every process and command of this machine.
-fn certificate(folder: &Path) -> Tls {
-    Authority::create(folder, 1).unwrap();
-    let wanted = CertificateRequest {
+fn certificate(dir: &Path) -> Tls {
+    Authority::create(dir, 1).unwrap();
+    let request = CertificateRequest {
         name: "here".to_string(),
-        // Its commands make a namespace.
+        // The test's commands create a namespace, which needs the admin role.
         roles: vec![Role::Manager, Role::Node, Role::Agent, Role::Admin],
         hosts: vec!["127.0.0.1".to_string(), "node-1".to_string()],
         days: 1,
         renew: false,
     };
-    let authority = Authority::open(folder).unwrap();
-    authority.issue(wanted).unwrap();
-    Tls::load(Files::beside(folder.join("here.crt"))).unwrap()
+    let authority = Authority::open(dir).unwrap();
+    authority.issue(request).unwrap();
+    Tls::load(Files::beside(dir.join("here.crt"))).unwrap()
 }
 
-/// A relay of the namespace `short`, which ends with this.
+/// A relay of the namespace `short`, which is killed on drop.
 struct Relay {
     process: Child,
     admin: u16,
 }
 
 impl Relay {
-    fn start(endpoints: &str, folder: &Path, certificate: &str) -> Relay {
+    fn start(endpoints: &str, dir: &Path, certificate: &str) -> Relay {
         let free = TcpListener::bind("127.0.0.1:0").unwrap();
         let admin = free.local_addr().unwrap().port();
         drop(free);
         let listen = format!("127.0.0.1:{admin}");
         let what = ["relay", "--namespace", "short", "--follow", endpoints];
-        let folder = ["--data-dir", folder.to_str().unwrap()];
+        let dir = ["--data-dir", dir.to_str().unwrap()];
         let how = ["--listen-public", "127.0.0.1:0", "--listen-admin", &listen];
-        let args = [&what[..], &folder, &how, &["--tls-cert", certificate]].concat();
+        let args = [&what[..], &dir, &how, &["--tls-cert", certificate]].concat();
         let process = command("", &args).stderr(Stdio::null()).spawn().unwrap();
         Relay { process, admin }
     }
@@ -124,20 +126,20 @@ impl Drop for Relay {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn the_page_has_every_metric_as_the_processes_explain_it() {
-    let folder = tempfile::tempdir().unwrap();
-    // Some metrics are those of certificates.
-    let tls = certificate(&folder.path().join("certs"));
+async fn page_lists_every_exported_metric() {
+    let dir = tempfile::tempdir().unwrap();
+    // Some metrics exist only with TLS.
+    let tls = certificate(&dir.path().join("certs"));
     let shape = Shape {
         port_base: 0,
         executable: Some(PathBuf::from(env!("CARGO_BIN_EXE_understudy"))),
         agent: true,
         tls: Some(tls.clone()),
-        ..Shape::new(3, 1, folder.path())
+        ..Shape::new(3, 1, dir.path())
     };
     let mut cluster = LocalCluster::start(&shape).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
-    // With one node it lacks copies, which is a condition.
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    // With one node the namespace lacks replicas, which raises a health condition.
     let endpoints = cluster.endpoints().join(",");
     let certificate = tls.files().certificate.display().to_string();
     let create = ["namespace", "create", "short", "--tls-cert", &certificate];
@@ -151,43 +153,46 @@ async fn the_page_has_every_metric_as_the_processes_explain_it() {
     });
     let mut ports: Vec<(&'static str, u16)> = members.collect();
     ports.push(("agents", cluster.agent().unwrap().ports.admin));
-    let relay = Relay::start(&endpoints, &folder.path().join("relay"), &certificate);
+    let relay = Relay::start(&endpoints, &dir.path().join("relay"), &certificate);
     ports.push(("relays", relay.admin));
     let began = Instant::now();
     let metrics = loop {
-        let metrics = shown(&tls, &ports).await;
+        let metrics = scrape(&tls, &ports).await;
         let has = |(name, _): &(&str, &str)| metrics.contains_key(*name);
-        if AT_TIMES.iter().all(has) {
+        if CONDITIONAL.iter().all(has) {
             break metrics;
         }
         assert!(
-            began.elapsed() < PATIENCE,
-            "nobody shows all of {AT_TIMES:?}"
+            began.elapsed() < TIMEOUT,
+            "the processes do not export all of {CONDITIONAL:?}"
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
 
-    let mut made = row(["metric", "of", "meaning"]) + "|---|---|---|\n";
+    let mut generated = row(["metric", "exported by", "meaning"]) + "|---|---|---|\n";
     for (family, metric) in &metrics {
-        let at_times = AT_TIMES.iter().find(|(name, _)| name == family);
-        let shown_by: Vec<&str> = metric.shown_by.iter().copied().collect();
-        let shown_by = match (at_times, shown_by.len()) {
-            (Some((_, who)), _) => who.to_string(),
+        let conditional = CONDITIONAL.iter().find(|(name, _)| name == family);
+        let exported_by: Vec<&str> = metric.exported_by.iter().copied().collect();
+        let exported_by = match (conditional, exported_by.len()) {
+            (Some((_, roles)), _) => roles.to_string(),
             (None, 4) => "all".to_string(),
-            (None, _) => shown_by.join(", "),
+            (None, _) => exported_by.join(", "),
         };
-        made += &row([&format!("`{}`", metric.name), &shown_by, &metric.help]);
+        generated += &row([&format!("`{}`", metric.name), &exported_by, &metric.help]);
     }
-    is_up_to_date("docs/metrics.md", &made);
+    assert_up_to_date("docs/metrics.md", &generated);
 }
 
-/// `understudy_store_full`, also where a command looks for it.
+/// Checks every name like `understudy_store_full`, also inside a command.
 #[test]
 fn metrics_that_other_pages_name_exist() {
     let pages = pages();
     let page = pages.iter().find(|page| page.name == "docs/metrics.md");
     let page = page.expect("the page of the metrics is there");
-    let (_, table) = page.text.split_once("| metric | of |").expect("its table");
+    let (_, table) = page
+        .text
+        .split_once("| metric | exported by |")
+        .expect("its table");
     let rows = table
         .lines()
         .filter_map(|line| line.strip_prefix("| `understudy_"));
@@ -201,7 +206,7 @@ fn metrics_that_other_pages_name_exist() {
             for rest in line.split("understudy_").skip(1) {
                 let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
                 let name = &rest[..end.unwrap_or(rest.len())];
-                // Also the name of a crate, in a filter of the log.
+                // `understudy_node` is the name of a crate in a log filter.
                 if !name.is_empty() && !known.contains(name) && name != "node" {
                     unknown.push(format!("{}:{number}: understudy_{name}", page.name));
                 }

@@ -1,5 +1,6 @@
-//! What node/packaging has for operators fits the program: the alerts and the dashboard name metrics, labels, conditions and chapters
-//! that are there, and the default settings start nothing before a person has set them up.
+//! Checks the operator files in node/packaging against the program. Alerts and the dashboard must name existing
+//! metrics, labels, conditions and chapters, and the default settings must start nothing until the operator has
+//! completed them.
 
 use crate::calls::{Page, pages, root};
 use serde::de::DeserializeOwned;
@@ -9,19 +10,19 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use understudy_ports::config::{
+use understudy_runtime::config::{
     AgentConfig, Layers, ManagerConfig, NodeConfig, Problem, Section, load,
 };
 
 const RULES: &str = "node/packaging/prometheus/understudy.rules.yml";
 const DASHBOARD: &str = "node/packaging/grafana/understudy.json";
 
-/// What Prometheus adds to all that it reads.
-const OF_PROMETHEUS: [&str; 2] = ["instance", "job"];
+/// The labels that Prometheus adds to every scraped series.
+const SCRAPE_LABELS: [&str; 2] = ["instance", "job"];
 
-/// What docs/metrics.md tells.
+/// The metrics and conditions that docs/metrics.md lists.
 struct Known {
-    /// With their labels.
+    /// Each metric with its labels.
     metrics: BTreeMap<String, BTreeSet<String>>,
     conditions: BTreeSet<String>,
 }
@@ -38,13 +39,15 @@ impl Known {
             let names = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
             names.map(str::to_string).collect::<Vec<_>>()
         };
-        let metrics = first_cells("| metric | of |").into_iter().map(|metric| {
-            let (name, labels) = metric.split_once('{').unwrap_or((&metric, ""));
-            let labels = labels.trim_end_matches('}').split(',');
-            let labels = labels.filter(|label| !label.is_empty());
-            (name.to_string(), labels.map(str::to_string).collect())
-        });
-        // Whether a process answers; Prometheus makes it.
+        let metrics = first_cells("| metric | exported by |")
+            .into_iter()
+            .map(|metric| {
+                let (name, labels) = metric.split_once('{').unwrap_or((&metric, ""));
+                let labels = labels.trim_end_matches('}').split(',');
+                let labels = labels.filter(|label| !label.is_empty());
+                (name.to_string(), labels.map(str::to_string).collect())
+            });
+        // Prometheus generates `up`, which says whether a process responds.
         let up = [("up".to_string(), BTreeSet::new())];
         let known = Known {
             metrics: metrics.chain(up).collect(),
@@ -54,11 +57,11 @@ impl Known {
         known
     }
 
-    /// What is wrong with the names in an expression, and in a text that is filled with the labels of its result.
-    fn wrong(&self, expression: &str, texts: &[&str]) -> Vec<String> {
+    /// Returns the unknown names in an expression, and in templates that are filled with the labels of its result.
+    fn problems(&self, expression: &str, texts: &[&str]) -> Vec<String> {
         let used = Used::read(expression);
         let mut wrong = Vec::new();
-        let mut labels: BTreeSet<&str> = OF_PROMETHEUS.into();
+        let mut labels: BTreeSet<&str> = SCRAPE_LABELS.into();
         for metric in &used.metrics {
             match self.metrics.get(metric) {
                 Some(known) => labels.extend(known.iter().map(String::as_str)),
@@ -69,7 +72,7 @@ impl Known {
             if !labels.contains(label.as_str()) {
                 wrong.push(format!("there is no label {label}"));
             }
-            // The only values that we know, apart from variables of a dashboard.
+            // Condition names are the only label values that can be checked. Others may be variables of a dashboard.
             let named = used.metrics.iter().any(|m| m == "understudy_condition");
             for name in value.split('|').filter(|_| named && label == "name") {
                 if !self.conditions.contains(name) {
@@ -96,11 +99,11 @@ impl Known {
     }
 }
 
-/// The names in an expression of PromQL.
+/// The names in a PromQL expression.
 #[derive(Default)]
 struct Used {
     metrics: Vec<String>,
-    /// What stands in braces: labels and their values.
+    /// The label matchers in braces: labels and their values.
     matchers: Vec<(String, String)>,
     /// Labels after `by` and the like.
     grouped: Vec<String>,
@@ -146,7 +149,7 @@ impl Used {
     }
 }
 
-/// Words, with numbers and variables; texts with their quotes; and single marks.
+/// Splits an expression into words (including numbers and variables), quoted strings and single punctuation marks.
 fn tokens(expression: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut rest = expression.trim_start();
@@ -164,11 +167,11 @@ fn tokens(expression: &str) -> Vec<String> {
 }
 
 #[test]
-fn names_that_are_not_there_are_found() {
+fn unknown_names_are_detected() {
     let known = Known::read(&pages());
     let right =
         r#"max by (name) (understudy_condition{name=~"disk|leases", job="a"}) > 0 or up == 0"#;
-    assert_eq!(known.wrong(right, &["{{ $labels.name }}"]), [""; 0]);
+    assert_eq!(known.problems(right, &["{{ $labels.name }}"]), [""; 0]);
     let wrong = r#"sum by (zone) (rate(understudy_gone_total[5m])) / understudy_condition{name="dsk",shard="1"}"#;
     let expected = [
         "there is no metric understudy_gone_total",
@@ -177,12 +180,12 @@ fn names_that_are_not_there_are_found() {
         "there is no label zone",
         "the result has no label name",
     ];
-    assert_eq!(known.wrong(wrong, &["{{name}} {{zone}}"]), expected);
+    assert_eq!(known.problems(wrong, &["{{name}} {{zone}}"]), expected);
 }
 
 /// Each alert has its expression on one line, and names a chapter of the documentation.
 #[test]
-fn alerts_name_what_is_there() {
+fn alerts_use_only_known_names() {
     let pages = pages();
     let known = Known::read(&pages);
     let text = fs::read_to_string(root().join(RULES)).unwrap();
@@ -197,7 +200,7 @@ fn alerts_name_what_is_there() {
             value.unwrap_or_else(|| panic!("{name} has no {key}"))
         };
         let texts = [value("summary"), value("description")];
-        let mut found = known.wrong(value("expr"), &texts);
+        let mut found = known.problems(value("expr"), &texts);
         let manual = value("manual").trim_matches('"');
         let (file, chapter) = manual.split_once(": ").unwrap_or((manual, ""));
         let page = pages
@@ -215,7 +218,7 @@ fn alerts_name_what_is_there() {
 }
 
 #[test]
-fn the_dashboard_names_what_is_there() {
+fn dashboard_uses_only_known_names() {
     let known = Known::read(&pages());
     let text = fs::read_to_string(root().join(DASHBOARD)).unwrap();
     let dashboard: Value = serde_json::from_str(&text).unwrap();
@@ -230,9 +233,9 @@ fn the_dashboard_names_what_is_there() {
     for target in targets {
         let expression = target["expr"].as_str().expect("a target has an expression");
         let legend = target["legendFormat"].as_str().unwrap_or_default();
-        let found = known.wrong(expression, &[legend]);
+        let found = known.problems(expression, &[legend]);
         wrong.extend(found.iter().map(|why| format!("{expression}: {why}")));
-        // A text of JSON is one of YAML.
+        // A JSON string is also a valid YAML string.
         let expression = Value::from(expression.replace("$__rate_interval", "5m"));
         let number = rules.lines().count();
         write!(
@@ -248,18 +251,18 @@ fn the_dashboard_names_what_is_there() {
         let inside = query.strip_prefix("label_values(");
         let inside = inside.and_then(|rest| rest.strip_suffix(')')?.rsplit_once(", "));
         if let Some((metric, label)) = inside {
-            let found = known.wrong(metric, &[&format!("{{{{{label}}}}}")]);
+            let found = known.problems(metric, &[&format!("{{{{{label}}}}}")]);
             wrong.extend(found.iter().map(|why| format!("{query}: {why}")));
         }
     }
     assert!(wrong.is_empty(), "{DASHBOARD}: {wrong:#?}");
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("dashboard.yml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("dashboard.yml");
     fs::write(&path, rules).unwrap();
     promtool_accepts(&path);
 }
 
-/// Prometheus's own tool, where it is installed.
+/// Checks the rules with `promtool`, if it is installed.
 fn promtool_accepts(rules: &Path) {
     let mut promtool = Command::new("promtool");
     match promtool.args(["check", "rules"]).arg(rules).output() {
@@ -277,8 +280,9 @@ fn promtool_accepts(rules: &Path) {
     }
 }
 
-/// As they are, they lack what only a person knows; with the lines after a `#` without a blank they are whole.
-fn wait_for_a_person<C: Section + Default + DeserializeOwned>(
+/// Asserts that a role's default file lacks settings that only the operator knows, and becomes valid once the lines
+/// that start with `#` and no space are uncommented.
+fn assert_needs_operator<C: Section + Default + DeserializeOwned>(
     role: &str,
     validate: fn(&C) -> Vec<Problem>,
 ) {
@@ -288,9 +292,9 @@ fn wait_for_a_person<C: Section + Default + DeserializeOwned>(
         Some(setting) if !setting.starts_with(' ') => format!("{setting}\n"),
         _ => format!("{line}\n"),
     });
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let problems = |text: &str| {
-        let file = folder.path().join("settings.toml");
+        let file = dir.path().join("settings.toml");
         fs::write(&file, text).unwrap();
         let layers = Layers {
             file: Some(file),
@@ -308,7 +312,7 @@ fn wait_for_a_person<C: Section + Default + DeserializeOwned>(
 
 #[test]
 fn the_default_settings_start_nothing_and_say_what_is_missing() {
-    wait_for_a_person("manager", ManagerConfig::validate);
-    wait_for_a_person("node", NodeConfig::validate);
-    wait_for_a_person("agent", AgentConfig::validate);
+    assert_needs_operator("manager", ManagerConfig::validate);
+    assert_needs_operator("node", NodeConfig::validate);
+    assert_needs_operator("agent", AgentConfig::validate);
 }

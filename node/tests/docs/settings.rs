@@ -1,20 +1,21 @@
-//! docs/settings.md has every setting once, as the program describes it; and what other pages say of settings is true.
+//! Checks that docs/settings.md lists every setting once, as the program describes it, and that other pages name only
+//! valid settings.
 
 use crate::calls::{Page, pages};
-use crate::made::{is_up_to_date, row};
+use crate::made::{assert_up_to_date, row};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use toml::Value;
 use understudy_forecast::Scenario;
-use understudy_ports::config::{
+use understudy_runtime::config::{
     AgentConfig, ClientConfig, Described, Layers, ManagerConfig, NodeConfig, Problem, RelayConfig,
     Section, described, load,
 };
 
-/// Who has the setting, in the order of the page.
+/// The roles that have a setting, in the order of the page.
 type Roles = Vec<&'static str>;
 
-/// Each setting once: what several roles describe in the same way is one.
+/// Returns each setting once. Settings that several roles describe identically are merged.
 fn all() -> Vec<(Roles, Described)> {
     let roles = [
         ("managers", described::<ManagerConfig>()),
@@ -35,7 +36,7 @@ fn all() -> Vec<(Roles, Described)> {
     all
 }
 
-/// Like `Managers, nodes and agents`.
+/// Formats a title like `Managers, nodes and agents`.
 fn title(roles: &[&str]) -> String {
     let (last, others) = roles.split_last().expect("somebody has the setting");
     let title = match others {
@@ -63,22 +64,22 @@ fn the_page_has_every_setting_with_its_default_and_bounds() {
             groups.push(roles);
         }
     }
-    // What most have in common comes first.
+    // Settings that the most roles share come first.
     groups.sort_by_key(|roles| std::cmp::Reverse(roles.len()));
-    let mut made = String::new();
+    let mut generated = String::new();
     for group in groups {
-        made += &format!("\n## {}\n\n", title(group));
-        made += &row(["setting", "default", "bounds", "meaning"]);
-        made += "|---|---|---|---|\n";
+        generated += &format!("\n## {}\n\n", title(group));
+        generated += &row(["setting", "default", "bounds", "meaning"]);
+        generated += "|---|---|---|---|\n";
         for (_, setting) in all.iter().filter(|(roles, _)| roles == group) {
             let key = format!("`{}`", setting.key);
-            made += &row([&key, &default(setting), &setting.range(), &setting.about]);
+            generated += &row([&key, &default(setting), &setting.range(), &setting.about]);
         }
     }
-    is_up_to_date("docs/settings.md", &made);
+    assert_up_to_date("docs/settings.md", &generated);
 }
 
-/// `storage.open_files` in a sentence, and `[storage]`.
+/// Checks names like `storage.open_files` in prose.
 #[test]
 fn settings_that_other_pages_name_exist() {
     let keys: BTreeSet<String> = all().into_iter().map(|(_, setting)| setting.key).collect();
@@ -95,7 +96,7 @@ fn settings_that_other_pages_name_exist() {
             if section.is_some_and(|section| sections.contains(section)) {
                 found += 1;
                 if !keys.contains(word) {
-                    unknown.push(format!("{}: {word}", span.place));
+                    unknown.push(format!("{}: {word}", span.location));
                 }
             }
         }
@@ -107,13 +108,13 @@ fn settings_that_other_pages_name_exist() {
     );
 }
 
-/// What is wrong with a file: its keys, and its values if it is a whole one.
+/// Returns the problems of a settings file: unknown keys, and invalid values if the file is complete.
 fn problems<C: Section + Default + DeserializeOwned>(
     text: &str,
     validate: fn(&C) -> Vec<Problem>,
 ) -> Vec<String> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("page.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("page.toml");
     std::fs::write(&path, text).unwrap();
     let layers = Layers {
         file: Some(path),
@@ -127,9 +128,9 @@ fn problems<C: Section + Default + DeserializeOwned>(
     found.iter().map(Problem::to_string).collect()
 }
 
-/// Settings of some role, or a scenario for `understudy forecast`.
+/// Each TOML block must hold valid settings of some role, or a scenario for `understudy forecast`.
 #[test]
-fn the_files_that_the_documents_show_are_right() {
+fn toml_examples_are_valid() {
     let files = |page: &Page| {
         let blocks = page.blocks().into_iter();
         let files = blocks.filter(|(_, language, _)| *language == "toml");
@@ -138,7 +139,7 @@ fn the_files_that_the_documents_show_are_right() {
     };
     let files: Vec<(String, String)> = pages().iter().flat_map(files).collect();
     assert!(files.len() > 3, "the files were not found");
-    for (place, text) in files {
+    for (location, text) in files {
         let of_roles = [
             problems(&text, ManagerConfig::validate),
             problems(&text, NodeConfig::validate),
@@ -146,18 +147,18 @@ fn the_files_that_the_documents_show_are_right() {
             problems(&text, RelayConfig::validate),
             problems(&text, ClientConfig::validate),
         ];
-        let scenario = Scenario::read(&place, &text);
+        let scenario = Scenario::read(&location, &text);
         let right = of_roles.iter().any(Vec::is_empty) || scenario.is_ok();
         assert!(
             right,
-            "{place} is a file of no role: {of_roles:#?}, and no scenario: {:#?}",
+            "{location} is a file of no role: {of_roles:#?}, and no scenario: {:#?}",
             scenario.err()
         );
     }
 }
 
-/// What a person reads, as the program shows it: `10 s` is `10s`, and `32 MiB` so many bytes.
-fn as_shown(cell: &str) -> String {
+/// Converts a documented default to the program's debug format: `10 s` becomes `10s`, and `32 MiB` a number of bytes.
+fn to_debug_format(cell: &str) -> String {
     let text = cell.replace([',', ' ', '`'], "");
     let mebibytes: Option<u64> = text.strip_suffix("MiB").and_then(|text| text.parse().ok());
     match mebibytes {
@@ -184,10 +185,10 @@ fn the_page_of_the_rust_client_has_its_settings_and_their_defaults() {
         let names: Vec<&str> = cells[1].split(", ").collect();
         let defaults: Vec<&str> = cells[2].split(", ").collect();
         for (index, name) in names.iter().enumerate() {
-            // Else one default is that of all names, or one name has several.
+            // Otherwise all names share one default, or one name has several values.
             let each = defaults.len() == names.len();
             let default = if each { defaults[index] } else { cells[2] };
-            documented.insert(name.trim_matches('`').to_string(), as_shown(default));
+            documented.insert(name.trim_matches('`').to_string(), to_debug_format(default));
         }
     }
 
@@ -198,7 +199,7 @@ fn the_page_of_the_rust_client_has_its_settings_and_their_defaults() {
             continue;
         };
         let value = value.trim_end_matches(',');
-        // What is inside of a setting belongs to it.
+        // Nested fields belong to the enclosing setting.
         if !name.starts_with("        ") {
             last = name.trim().to_string();
         }

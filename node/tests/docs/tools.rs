@@ -1,12 +1,13 @@
-//! What the pages do with other programs than ours: parts of the gate, cargo's packages and tests, and tools of the system.
+//! Checks the docs' invocations of other programs: make targets, parts of the CI gate, cargo packages and tests, and
+//! system tools.
 
 use crate::calls::{Call, pages, root};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-/// Whoever adds one makes sure that the first word of the block is a command at all.
-const OF_THE_SYSTEM: [&str; 18] = [
+/// The system tools that code blocks may call. Before you add one, make sure that the block is a command at all.
+const SYSTEM_TOOLS: [&str; 18] = [
     "apt",
     "cat",
     "cp",
@@ -31,7 +32,7 @@ const OURS: [&str; 3] = ["understudy", "understudy-check", "understudy-jepsen"];
 struct Tools {
     targets: Vec<String>,
     parts: Vec<String>,
-    /// Folders by the names of their packages.
+    /// The directory of each package, by name.
     packages: BTreeMap<String, PathBuf>,
 }
 
@@ -47,15 +48,15 @@ impl Tools {
         let gate = read(".ci/run");
         let functions = gate.lines().filter_map(|line| line.strip_suffix("() {"));
         let workspace: toml::Table = read("Cargo.toml").parse().unwrap();
-        let folders = workspace["workspace"]["members"].as_array().unwrap();
-        let packages = folders.iter().map(|folder| {
-            let folder = folder.as_str().unwrap();
-            let manifest = read(&format!("{folder}/Cargo.toml"));
+        let dirs = workspace["workspace"]["members"].as_array().unwrap();
+        let packages = dirs.iter().map(|dir| {
+            let dir = dir.as_str().unwrap();
+            let manifest = read(&format!("{dir}/Cargo.toml"));
             let name = manifest
                 .lines()
                 .find_map(|line| line.strip_prefix("name = "));
             let name = name.expect("a package has a name").trim_matches('"');
-            (name.to_string(), root().join(folder))
+            (name.to_string(), root().join(dir))
         });
         Tools {
             targets: rules
@@ -67,8 +68,8 @@ impl Tools {
         }
     }
 
-    /// What is wrong with a command.
-    fn wrong(&self, words: &[String]) -> Option<String> {
+    /// Returns the problem with a command, if there is one.
+    fn problem(&self, words: &[String]) -> Option<String> {
         let (program, rest) = words.split_first()?;
         let program = program.rsplit('/').next().unwrap_or_default();
         match program {
@@ -85,15 +86,15 @@ impl Tools {
                 Some((script, _)) if root().join(script).exists() => None,
                 _ => Some("there is no such script".to_string()),
             },
-            "cargo" => self.wrong_for_cargo(rest),
-            known if OURS.contains(&known) || OF_THE_SYSTEM.contains(&known) => None,
-            _ => {
-                Some("that is no command; a block of something else names its language".to_string())
-            }
+            "cargo" => self.cargo_problem(rest),
+            known if OURS.contains(&known) || SYSTEM_TOOLS.contains(&known) => None,
+            _ => Some(
+                "unknown command; a block that is not shell must name its language".to_string(),
+            ),
         }
     }
 
-    fn wrong_for_cargo(&self, words: &[String]) -> Option<String> {
+    fn cargo_problem(&self, words: &[String]) -> Option<String> {
         let after = |flags: &[&str]| {
             let pairs = words.windows(2);
             let pairs = pairs.take_while(|pair| pair[0] != "--");
@@ -108,15 +109,15 @@ impl Tools {
             return Some(format!("there is no package {name}"));
         }
         let kinds = [("--test", "tests"), ("--example", "examples")];
-        kinds.into_iter().find_map(|(flag, folder)| {
+        kinds.into_iter().find_map(|(flag, dir)| {
             after(&[flag]).into_iter().find_map(|name| {
                 let within = packages
                     .iter()
-                    .map(|package| self.packages[package].join(folder));
-                let mut files = within.flat_map(|folder| {
+                    .map(|package| self.packages[package].join(dir));
+                let mut files = within.flat_map(|dir| {
                     [
-                        folder.join(format!("{name}.rs")),
-                        folder.join(&name).join("main.rs"),
+                        dir.join(format!("{name}.rs")),
+                        dir.join(&name).join("main.rs"),
                     ]
                 });
                 (!files.any(|file| file.exists()))
@@ -127,7 +128,7 @@ impl Tools {
 }
 
 #[test]
-fn what_the_documents_call_is_there() {
+fn documented_tools_and_targets_exist() {
     let tools = Tools::read();
     assert!(tools.parts.len() > 5 && tools.targets.len() > 5);
     let pages = pages();
@@ -139,8 +140,12 @@ fn what_the_documents_call_is_there() {
     };
     let wrong = commands.into_iter().chain(spans.filter(begins));
     let wrong = wrong.filter_map(|call| {
-        let why = tools.wrong(&call.words)?;
-        Some(format!("{}: {}: {why}", call.place, call.words.join(" ")))
+        let why = tools.problem(&call.words)?;
+        Some(format!(
+            "{}: {}: {why}",
+            call.location,
+            call.words.join(" ")
+        ))
     });
     let wrong: Vec<String> = wrong.collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

@@ -1,15 +1,16 @@
-//! The command line asked as a shell asks it: what came out, and with which status it ended.
+//! Runs the `understudy` command line as a shell would, and captures its output and exit status.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+/// The result of a finished command.
 pub struct Ended {
     pub status: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-/// Runs a verb against these endpoints.
+/// Runs a command against these endpoints, with `input` on its standard input.
 pub fn ask(endpoints: &str, args: &[&str], input: &[u8]) -> Ended {
     run(&mut command(endpoints, args), input)
 }
@@ -31,7 +32,7 @@ pub fn run(command: &mut Command, input: &[u8]) -> Ended {
         .spawn()
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    // A verb that reads nothing may be gone already.
+    // A command that reads no input may have exited already.
     let _ = stdin.write_all(input);
     drop(stdin);
     let output = child.wait_with_output().unwrap();

@@ -1,7 +1,9 @@
-//! Headless Chromium, driven as a person would: it opens pages, types, clicks, and tells what is to be seen.
+//! Drives headless Chromium like a user: opens pages, types, clicks, and reads the content.
 //!
-//! By ChromeDriver's protocol (WebDriver), which is JSON over HTTP on loopback. With UNDERSTUDY_SCREENSHOTS=FOLDER it leaves pictures.
+//! Uses ChromeDriver's protocol (WebDriver), which is JSON over HTTP on loopback. With `UNDERSTUDY_SCREENSHOTS=DIR` it
+//! saves screenshots.
 
+use crate::polling::{Polling, pause};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
@@ -9,14 +11,13 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::sleep;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// As WebDriver names an element in an answer.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The key under which WebDriver returns an element reference.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 pub struct Browser {
@@ -26,16 +27,16 @@ pub struct Browser {
     _profile: TempDir,
 }
 
-/// With its session the browser ends; without that word it would outlive its driver.
+/// Deleting the session ends the browser, which would otherwise outlive its driver.
 impl Drop for Browser {
     fn drop(&mut self) {
-        let asked = format!(
+        let request = format!(
             "DELETE /session/{} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nContent-Length: 0\r\n\r\n",
             self.session, self.port
         );
         if let Ok(mut stream) = std::net::TcpStream::connect(("127.0.0.1", self.port)) {
             let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
-            let _ = stream.write_all(asked.as_bytes());
+            let _ = stream.write_all(request.as_bytes());
             let _ = stream.read(&mut [0; 64]);
         }
         let _ = kill_process(Pid::from_child(&self.driver), Signal::TERM);
@@ -64,7 +65,7 @@ impl Browser {
             session: String::new(),
             _profile: profile,
         };
-        let folder = browser._profile.path().display();
+        let dir = browser._profile.path().display();
         let mut args = vec![
             "--headless".to_string(),
             "--disable-gpu".to_string(),
@@ -75,36 +76,36 @@ impl Browser {
             "--disable-component-update".to_string(),
             "--disable-sync".to_string(),
             "--window-size=1280,900".to_string(),
-            format!("--user-data-dir={folder}"),
+            format!("--user-data-dir={dir}"),
         ];
-        // It does not start otherwise.
+        // Chromium does not start as root otherwise.
         if geteuid().is_root() {
             args.push("--no-sandbox".to_string());
         }
-        let wanted = json!({ "capabilities": { "alwaysMatch": {
-            // Those of a test's own cluster, whose CA no browser knows.
+        let capabilities = json!({ "capabilities": { "alwaysMatch": {
+            // Accepts the certificates of the test's own cluster, whose CA the browser does not know.
             "acceptInsecureCerts": true,
             "goog:chromeOptions": { "args": args },
             "goog:loggingPrefs": { "browser": "ALL" },
         }}});
-        let made = browser.ask("POST", "/session", &wanted).await;
+        let made = browser.send("POST", "/session", &capabilities).await;
         browser.session = made["sessionId"].as_str().unwrap().to_string();
         browser
     }
 
-    /// The answer's value; an error ends the test.
-    async fn ask(&self, method: &str, path: &str, body: &Value) -> Value {
+    /// Sends a WebDriver request and returns the response's value. Panics on an error.
+    async fn send(&self, method: &str, path: &str, body: &Value) -> Value {
         let body = match method {
             "GET" => String::new(),
             _ => body.to_string(),
         };
-        let asked = format!(
+        let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             self.port,
             body.len()
         );
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
-        stream.write_all(asked.as_bytes()).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
         let mut text = Vec::new();
         let answer = loop {
             let read = stream.read_buf(&mut text).await.unwrap();
@@ -126,60 +127,55 @@ impl Browser {
         value
     }
 
-    async fn tell(&self, path: &str, body: Value) -> Value {
+    async fn post(&self, path: &str, body: Value) -> Value {
         let path = format!("/session/{}/{path}", self.session);
-        self.ask("POST", &path, &body).await
+        self.send("POST", &path, &body).await
     }
 
     pub async fn open(&self, address: &str) {
-        self.tell("url", json!({ "url": address })).await;
+        self.post("url", json!({ "url": address })).await;
     }
 
-    /// What the expression gives in the page.
-    pub async fn see(&self, expression: &str) -> Value {
+    /// Evaluates a JavaScript expression in the page.
+    pub async fn eval(&self, expression: &str) -> Value {
         let script = format!("return ({expression});");
-        self.tell("execute/sync", json!({ "script": script, "args": [] }))
+        self.post("execute/sync", json!({ "script": script, "args": [] }))
             .await
     }
 
     pub async fn text(&self) -> String {
-        let text = self.see("document.body.innerText").await;
+        let text = self.eval("document.body.innerText").await;
         text.as_str().unwrap().to_string()
     }
 
-    /// Until the expression is true.
+    /// Waits until the expression is true.
     pub async fn until(&self, expression: &str) {
-        let began = Instant::now();
-        while self.see(expression).await != json!(true) {
-            assert!(
-                began.elapsed() < PATIENCE,
-                "not true: {expression}\n{}",
-                self.text().await
-            );
-            sleep(Duration::from_millis(50)).await;
+        let polling = Polling::every_ms(50, TIMEOUT);
+        while self.eval(expression).await != json!(true) {
+            pause!(polling, "not true: {expression}\n{}", self.text().await);
         }
     }
 
     async fn find(&self, selector: &str) -> String {
-        let wanted = json!({ "using": "css selector", "value": selector });
-        let found = self.tell("element", wanted).await;
+        let query = json!({ "using": "css selector", "value": selector });
+        let found = self.post("element", query).await;
         found[ELEMENT].as_str().unwrap().to_string()
     }
 
     pub async fn click(&self, selector: &str) {
         let element = self.find(selector).await;
-        self.tell(&format!("element/{element}/click"), json!({}))
+        self.post(&format!("element/{element}/click"), json!({}))
             .await;
     }
 
     pub async fn write(&self, selector: &str, text: &str) {
         let element = self.find(selector).await;
-        self.tell(&format!("element/{element}/value"), json!({ "text": text }))
+        self.post(&format!("element/{element}/value"), json!({ "text": text }))
             .await;
     }
 
     async fn command(&self, name: &str, params: Value) {
-        self.tell("goog/cdp/execute", json!({ "cmd": name, "params": params }))
+        self.post("goog/cdp/execute", json!({ "cmd": name, "params": params }))
             .await;
     }
 
@@ -190,7 +186,7 @@ impl Browser {
             .await;
     }
 
-    /// As wide as a telephone, or as a screen.
+    /// Sets the viewport width. Below 600 pixels, a phone is emulated.
     pub async fn set_width(&self, width: u32) {
         let size =
             json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 600 });
@@ -198,22 +194,22 @@ impl Browser {
             .await;
     }
 
-    /// What went wrong in the page since the last time: scripts that failed, and what its policy refused.
+    /// Returns the page's errors since the last call: failed scripts and content security policy violations.
     pub async fn errors(&self) -> Vec<String> {
-        let entries = self.tell("se/log", json!({ "type": "browser" })).await;
+        let entries = self.post("se/log", json!({ "type": "browser" })).await;
         let entries = entries.as_array().cloned().unwrap_or_default();
         let severe = entries.iter().filter(|entry| entry["level"] == "SEVERE");
         severe.map(|entry| entry["message"].to_string()).collect()
     }
 
-    /// For whoever wants to look himself.
-    pub async fn picture(&self, name: &str) {
-        let Some(folder) = std::env::var_os("UNDERSTUDY_SCREENSHOTS") else {
+    /// Saves a screenshot if `UNDERSTUDY_SCREENSHOTS` is set.
+    pub async fn screenshot(&self, name: &str) {
+        let Some(dir) = std::env::var_os("UNDERSTUDY_SCREENSHOTS") else {
             return;
         };
         let path = format!("/session/{}/screenshot", self.session);
-        let png = self.ask("GET", &path, &Value::Null).await;
+        let png = self.send("GET", &path, &Value::Null).await;
         let png = STANDARD.decode(png.as_str().unwrap()).unwrap();
-        std::fs::write(PathBuf::from(folder).join(format!("{name}.png")), png).unwrap();
+        std::fs::write(PathBuf::from(dir).join(format!("{name}.png")), png).unwrap();
     }
 }

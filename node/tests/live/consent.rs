@@ -1,6 +1,8 @@
-//! Updates that subscribers have to accept first, with real processes: one refuses, all accept while the primary dies, one is gone.
+//! Tests updates that need the consent of subscribers, with real processes: one subscriber refuses, all accept while
+//! the primary dies, and one is gone.
 
 use crate::asked::{Ended, ask, command};
+use crate::distribution::document;
 use crate::real;
 use crate::subscribing::Subscribing;
 use serde_json::{Value, json};
@@ -9,7 +11,7 @@ use std::process::Stdio;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Publisher {
     endpoints: String,
@@ -27,7 +29,7 @@ impl Publisher {
         document(&ended)
     }
 
-    /// In the background; it waits for consent.
+    /// Starts a command in the background, because it waits for consent.
     fn begin(&self, args: &[&str]) -> JoinHandle<Ended> {
         let all = [args, &["-n", "config", "-o", "json"]].concat();
         let mut command = command(&self.endpoints, &all);
@@ -43,36 +45,31 @@ impl Publisher {
         })
     }
 
-    /// As soon as the list is so.
-    async fn listed(&self, is_so: impl Fn(&Value) -> bool) -> Value {
+    /// Polls the subscriber list until it satisfies `predicate`.
+    async fn listed(&self, predicate: impl Fn(&Value) -> bool) -> Value {
         loop {
             let listed = self.done(&["subscribers", "list"]);
-            if is_so(&listed) {
+            if predicate(&listed) {
                 return listed;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The update that waits for one subscriber alone.
+    /// Waits until an open update lacks only the consent of `name`, and returns the update.
     async fn waits_for(&self, name: &str) -> Value {
-        let is_so = |listed: &Value| {
+        let predicate = |listed: &Value| {
             let missing = &listed["open"][0]["missing"];
             missing.as_array().is_some_and(|all| all.len() == 1) && missing[0]["name"] == name
         };
-        self.listed(is_so).await["open"][0].clone()
+        self.listed(predicate).await["open"][0].clone()
     }
-}
-
-fn document(ended: &Ended) -> Value {
-    serde_json::from_str(&ended.stdout)
-        .unwrap_or_else(|_| panic!("{} {}", ended.stdout, ended.stderr))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn an_update_that_one_refuses_reaches_nobody_and_a_better_one_all_though_the_primary_dies() {
-    let (mut cluster, folder) = real::cluster(1, 3, &[]).await;
+async fn refused_update_reaches_no_subscriber_and_an_accepted_one_survives_a_failover() {
+    let (mut cluster, dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints().join(",");
     let publisher = Publisher {
         endpoints: endpoints.clone(),
@@ -81,7 +78,7 @@ async fn an_update_that_one_refuses_reaches_nobody_and_a_better_one_all_though_t
     let created = ask(&endpoints, &[&create[..], &["--shards", "1"]].concat(), b"");
     assert_eq!(created.status, 0, "{}", created.stderr);
 
-    let files = folder.path().join("files");
+    let files = dir.path().join("files");
     fs::create_dir(&files).unwrap();
     let write = |name: &str, text: &str| fs::write(files.join(name), text).unwrap();
     write("motd", "one\n");
@@ -90,28 +87,27 @@ async fn an_update_that_one_refuses_reaches_nobody_and_a_better_one_all_though_t
     let with_consent = [&publish[..], &["--consent-ms", "50000"]].concat();
     publisher.done(&publish);
 
-    // One wants a number, and one takes its time.
-    let go = folder.path().join("go");
+    // One subscriber requires a number, and one is slow.
+    let go = dir.path().join("go");
     fs::write(&go, "").unwrap();
     let number = "grep -qx '[0-9]*' threads || { echo threads is no number; exit 1; }";
-    // It ends with this test, too.
+    // The loop also ends when this test's directory is removed.
     let slow = format!(
         "while test -d '{}' && ! test -e '{}'; do sleep 0.05; done",
-        folder.path().display(),
+        dir.path().display(),
         go.display()
     );
     let checks = [("a", "true"), ("b", number), ("c", slow.as_str())];
-    let subscribers = checks.map(|(name, check)| {
-        Subscribing::start(&endpoints, &folder.path().join(name), name, check)
-    });
+    let subscribers = checks
+        .map(|(name, check)| Subscribing::start(&endpoints, &dir.path().join(name), name, check));
     for subscriber in &subscribers {
         subscriber.next("applied");
     }
-    let all_are_asked = |listed: &Value| {
+    let all_registered = |listed: &Value| {
         let all = listed["subscribers"].as_array().unwrap();
         all.len() == 3 && all.iter().all(|each| !each["asked_since"].is_null())
     };
-    publisher.listed(all_are_asked).await;
+    publisher.listed(all_registered).await;
 
     write("threads", "many");
     let refused = publisher.ask(&with_consent);
@@ -127,10 +123,10 @@ async fn an_update_that_one_refuses_reaches_nobody_and_a_better_one_all_though_t
     assert_eq!(written["outcome"], "declined", "{written}");
     assert_eq!(written["declined"]["cause"], "refused", "{written}");
     assert_eq!(written["declined"]["subscribers"][0]["name"], "b");
-    let told = subscribers[1].next("refused");
-    assert_eq!(told["waits_for_consent"], true, "{told}");
+    let event = subscribers[1].next("refused");
+    assert_eq!(event["waits_for_consent"], true, "{event}");
 
-    // The better one waits for the slow subscriber when the primary dies.
+    // The corrected update is waiting for the slow subscriber when the primary dies.
     write("threads", "8");
     write("motd", "two\n");
     fs::remove_file(&go).unwrap();
@@ -160,15 +156,15 @@ async fn an_update_that_one_refuses_reaches_nobody_and_a_better_one_all_though_t
         assert_eq!(subscriber.read("../../told"), "one\ntwo\n");
     }
 
-    // What waits can be cancelled, and who was killed can be removed.
+    // An open update can be cancelled, and a killed subscriber can be removed.
     fs::remove_file(&go).unwrap();
     let put = ["put", "all/threads", "9", "--consent-ms", "50000"];
     let putting = publisher.begin(&put);
     let open = publisher.waits_for("c").await;
     let request = open["request_id"].as_str().unwrap();
-    let asked = publisher.ask(&["request", request, "--look-only"]);
-    assert_eq!(asked.status, 6, "{}", asked.stderr);
-    assert_eq!(document(&asked)["open"]["missing"][0]["name"], "c");
+    let lookup = publisher.ask(&["request", request, "--look-only"]);
+    assert_eq!(lookup.status, 6, "{}", lookup.stderr);
+    assert_eq!(document(&lookup)["open"]["missing"][0]["name"], "c");
     let cancelled = publisher.done(&["request", request, "--cancel"]);
     assert_eq!(cancelled["found"][0]["outcome"], "declined", "{cancelled}");
     let put = putting.join().unwrap();

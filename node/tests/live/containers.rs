@@ -1,18 +1,19 @@
-//! The binary as the first process of a container: of a process namespace, in which only root can start one.
+//! Runs the binary as PID 1 of a PID namespace, as in a container. Only root can create such a namespace.
 
 use crate::asked::ask;
 use crate::plain::understudy;
 use crate::real;
+use crate::running::Running;
 use crate::subscribed_folder::{text, until};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Ends with the process that made it.
-struct Container(Child);
+/// An `unshare` process. The container ends with it.
+struct Container(Running);
 
 impl Container {
     fn start(args: &[&str], log: &Path) -> Container {
@@ -30,33 +31,26 @@ impl Container {
                 container.env_remove(name);
             }
         }
-        Container(container.spawn().unwrap())
+        Container(Running(container.spawn().unwrap()))
     }
 
     fn first_process(&self) -> Pid {
-        let id = self.0.id();
+        let id = self.0.0.id();
         let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
         let first = children.split_whitespace().next();
         Pid::from_raw(first.expect("it runs").parse().unwrap()).unwrap()
     }
 
-    /// What `docker stop` does.
+    /// Sends SIGTERM, as `docker stop` does.
     fn stop(&mut self) -> Option<i32> {
         kill_process(self.first_process(), Signal::TERM).unwrap();
-        self.0.wait().unwrap().code()
-    }
-}
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        self.0.0.wait().unwrap().code()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn it_takes_in_what_others_leave_behind_and_stops_in_good_order() {
+async fn pid_1_reaps_orphaned_children_and_stops_cleanly() {
     if !geteuid().is_root() {
         eprintln!("skipped: only root can make a process namespace");
         return;
@@ -104,21 +98,21 @@ async fn it_takes_in_what_others_leave_behind_and_stops_in_good_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn an_agent_stops_its_processes_when_all_end_with_it() {
+async fn agent_stops_its_processes_when_the_container_or_machine_stops() {
     if !geteuid().is_root() {
         eprintln!("skipped: only root can make a process namespace");
         return;
     }
     let root = tempfile::tempdir().unwrap();
     let at = |name: &str| root.path().join(name).display().to_string();
-    // No manager answers: the node waits for one, and stops in good order all the same.
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap();
+    // No manager responds. The node waits for one, and still stops cleanly.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let config = format!(
         "data_dir = \"{}\"\n[listen]\ninternal = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\n[processes]\n\
          n = \"understudy node --name n --data-dir {} --managers {} --port-base 0\"\n",
         at("agent"),
         at("n"),
-        nobody.local_addr().unwrap()
+        silent.local_addr().unwrap()
     );
     fs::write(at("agent.toml"), config).unwrap();
     let log = root.path().join("agent/logs/n.log");
@@ -134,7 +128,7 @@ async fn an_agent_stops_its_processes_when_all_end_with_it() {
     assert!(text(&log).contains(stopped), "{}", text(&log));
     fs::remove_file(&log).unwrap();
 
-    // The same when the machine is stopped, as systemd tells it.
+    // The same happens when systemd reports that the machine is stopping.
     let tools = root.path().join("tools");
     fs::create_dir(&tools).unwrap();
     let systemctl = tools.join("systemctl");

@@ -1,12 +1,12 @@
-//! Alters a closed store behind everybody's back, as a failing disk does.
+//! Corrupts a closed store directly, as a failing disk would.
 
 use std::path::Path;
 use understudy_store::storage::keys::Family;
 use understudy_store::storage::{Database, Options};
 
-/// Opens a closed store behind everybody's back.
+/// Opens a closed store with plain RocksDB, bypassing all checks.
 pub fn raw(data: &Path, act: impl FnOnce(&rocksdb::DB)) {
-    // What is in the journal comes into RocksDB's files when a store is closed. One that was damaged before may not open.
+    // Closing a store flushes its journal into RocksDB's files. A store that is already corrupt may fail to open.
     drop(Database::open(data, &Options::default()));
     let names = Family::ALL.map(Family::name);
     let options = rocksdb::Options::default();
@@ -20,7 +20,7 @@ pub fn overwrite(data: &Path, family: Family, key: &[u8], value: &[u8]) {
     });
 }
 
-/// The first key of the family that satisfies it.
+/// Returns a key of the column family that satisfies the predicate.
 pub fn find(data: &Path, family: Family, is: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let mut found = None;
     raw(data, |db| {

@@ -1,22 +1,24 @@
-//! A distribution with real processes: a folder is published, reaches subscribers through faults, and is there without the cluster.
+//! Tests a distribution with real processes: a directory is published, reaches its subscribers despite faults, and
+//! stays available without the cluster.
 
 use crate::asked::{Ended, ask};
 use crate::real;
+use crate::serving;
 use crate::subscribing::{LIMIT, Subscribing};
 use serde_json::{Value, json};
 use std::fs;
 use std::time::Duration;
-use understudy_client::{Error, Settings, Subscription};
+use understudy_client::{Error, Subscription};
 
-fn document(ended: &Ended) -> Value {
+pub fn document(ended: &Ended) -> Value {
     serde_json::from_str(&ended.stdout)
         .unwrap_or_else(|_| panic!("{} {}", ended.stdout, ended.stderr))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
-    let (mut cluster, folder) = real::cluster(1, 3, &[]).await;
+async fn published_files_reach_subscribers_and_outlive_the_cluster() {
+    let (mut cluster, temp_dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints().join(",");
     let done = |args: &[&str]| {
         let ended = ask(
@@ -38,7 +40,7 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
     ];
     assert_eq!(ask(&endpoints, &created, b"").status, 0);
 
-    let files = folder.path().join("files");
+    let files = temp_dir.path().join("files");
     fs::create_dir_all(files.join("sub")).unwrap();
     let write = |name: &str, text: &str| fs::write(files.join(name), text).unwrap();
     write("motd", "one\n");
@@ -57,7 +59,7 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
     done(&["put", "host/a/threads", "8"]);
     done(&["put", "host/b/threads", "9"]);
 
-    let dir = folder.path().join("kept");
+    let dir = temp_dir.path().join("kept");
     let check = "grep -qx '[0-9]*' threads || { echo threads is no number; exit 1; }";
     let subscribing = Subscribing::start(&endpoints, &dir, "a", check);
     subscribing.next("applied");
@@ -68,10 +70,7 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
     );
 
     // The same for a program, without a cache.
-    let settings = Settings {
-        deadline: LIMIT,
-        ..Settings::default()
-    };
+    let settings = serving::settings(LIMIT);
     let subscription =
         || Subscription::to("config", cluster.endpoints()).settings(settings.clone());
     let program = subscription()
@@ -88,7 +87,7 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
         matches!(&refused, Err(Error::Refused(why)) if why.message.contains("'nothing' is not there"))
     );
 
-    // One refuses a version: it keeps the last good one, and says why. The others go on.
+    // One subscriber refuses a version, keeps the last good one, and reports why. The others continue.
     done(&["put", "host/a/threads", "many"]);
     let why = subscribing.next("refused");
     assert!(
@@ -129,9 +128,9 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
     fs::remove_file(files.join("sub/x")).unwrap();
     done(&["delete", "host/a/threads"]);
     let published = done(&["publish", from, "--prefix", "all/"]);
-    let pair = &published["written"]["pair"];
-    let pair = format!("{}.{}", pair["epoch"], pair["version"]);
-    done(&["subscribers", "wait", &pair, "--deadline-ms", "60000"]);
+    let position = &published["written"]["pair"];
+    let position = format!("{}.{}", position["epoch"], position["version"]);
+    done(&["subscribers", "wait", &position, "--deadline-ms", "60000"]);
     while program.get("motd").unwrap().unwrap() != "two\n" {
         program.changed().await.unwrap();
     }
@@ -141,7 +140,7 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
     assert_eq!(read("threads"), "4");
     assert!(!dir.join("current/sub/x").exists());
 
-    // One request wrote both: without the first, the second counts.
+    // One request writes both keys. When the host's key is deleted, the general one applies.
     let line = |key: &str, value: &str| {
         format!("{{\"op\": \"put\", \"key\": \"{key}\", \"value\": \"{value}\"}}\n")
     };
@@ -157,11 +156,11 @@ async fn what_is_published_reaches_its_subscribers_and_outlives_the_cluster() {
         subscribing.next("applied");
     }
 
-    // Nobody is left: it begins with what it has, and says how old that is.
+    // With the cluster gone, the subscriber starts from its cache and reports the cache's age.
     subscribing.kill();
     cluster.stop().await;
-    // Who wants to know what is new, and who has nothing yet, does not begin.
-    for kept in [&dir, &folder.path().join("new")] {
+    // `--once` needs the newest state, so it fails both with and without a cache.
+    for kept in [&dir, &temp_dir.path().join("new")] {
         let once = ["subscribe", "-n", "config", "--scope", "host/a/,all/"];
         let kept = ["--dir", kept.to_str().unwrap(), "--once"];
         let soon = ["--deadline-ms", "500"];

@@ -1,28 +1,30 @@
-//! Files that are too large for a value: published and subscribed to by processes that are killed in between, with no more memory than for
-//! small ones.
+//! Tests files that are too large for a value. Publisher and subscriber are killed midway, and need little more memory
+//! than for small files.
 
 use crate::asked::{ask, command};
 use crate::real;
+use crate::running::Running;
+use crate::serving;
 use futures::StreamExt;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
-use understudy_client::{Client, Namespace, Settings, Subscription};
+use understudy_client::{Client, Namespace, Subscription};
 use understudy_proto::large_file::FileHash;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: usize = 1024 * 1024;
-/// Files of 8 MiB that are published before a large one.
+/// The number of 8 MiB files that are published before the large one.
 const FIRST: usize = 4;
 const LARGE: usize = 96 * MIB + 3;
-/// What a process may need more for that. How full its buffers are at a moment makes a good part of it.
+/// The extra memory that a process may use for the large file. Much of it depends on how full its buffers happen to be.
 const MORE_BYTES_MAX: u64 = 48 * MIB as u64;
 
-/// Bytes that nothing can shorten, others for each seed.
+/// Returns incompressible bytes that depend on the seed.
 fn content(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed << 32;
     let mut next = || {
@@ -39,7 +41,7 @@ fn hash(content: &[u8]) -> FileHash {
     FileHash::from_slice(digest(&SHA256, content).as_ref()).unwrap()
 }
 
-/// The most memory that a process had; `None`: it has ended.
+/// Returns the peak resident memory of a process, or `None` if it has exited.
 fn peak(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status
@@ -62,23 +64,13 @@ async fn count(config: &Namespace, prefix: &'static str) -> usize {
     objects.map(|object| object.unwrap()).count().await
 }
 
-/// It ends with this.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-struct Place {
+struct Fixture {
     endpoints: String,
     files: PathBuf,
     dir: PathBuf,
 }
 
-impl Place {
+impl Fixture {
     fn start(&self, args: &[&str]) -> Running {
         let mut command = command(&self.endpoints, &[args, &["-n", "config"]].concat());
         Running(command.stdout(Stdio::null()).spawn().unwrap())
@@ -93,7 +85,7 @@ impl Place {
         self.start(&[&args[..], more].concat())
     }
 
-    /// Publishes the folder, and gives the most memory that it took.
+    /// Publishes the directory, and returns the publisher's peak memory.
     async fn publish(&self, more: &[&str]) -> u64 {
         let (mut sending, mut most) = (self.send(more), 0);
         let child = &mut sending.0;
@@ -111,7 +103,7 @@ impl Place {
         self.start(&["subscribe", "--scope", "all/", "--dir", dir])
     }
 
-    /// In the subscriber's cache.
+    /// Returns a path in the subscriber's cache.
     fn cached(&self, hash: FileHash, ending: &str) -> PathBuf {
         self.dir.join(format!("cache/files/{hash}{ending}"))
     }
@@ -123,7 +115,7 @@ impl Place {
     }
 
     /// Whether updates wait for the consent of the subscriber.
-    fn is_asked(&self) -> bool {
+    fn is_registered(&self) -> bool {
         let args = ["subscribers", "list", "-n", "config", "-o", "json"];
         let listed = ask(&self.endpoints, &args, b"").stdout;
         let listed: Value = serde_json::from_str(&listed).unwrap();
@@ -137,23 +129,23 @@ fn length(path: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_large_file_arrives_whole_through_processes_that_are_killed() {
+async fn large_file_arrives_intact_although_processes_are_killed() {
     let flags = [
         "--storage-cache-bytes",
         "16777216",
         "--storage-write-buffer-bytes",
         "4194304",
     ];
-    let (cluster, folder) = real::cluster(1, 2, &flags).await;
-    let place = Place {
+    let (cluster, dir) = real::cluster(1, 2, &flags).await;
+    let fixture = Fixture {
         endpoints: cluster.endpoints().join(","),
-        files: folder.path().join("files"),
-        dir: folder.path().join("kept"),
+        files: dir.path().join("files"),
+        dir: dir.path().join("kept"),
     };
-    fs::create_dir(&place.files).unwrap();
+    fs::create_dir(&fixture.files).unwrap();
     let created = "namespace create config --mode in_sync --shards 1 --copies 2";
     let created: Vec<&str> = created.split(' ').collect();
-    assert_eq!(ask(&place.endpoints, &created, b"").status, 0);
+    assert_eq!(ask(&fixture.endpoints, &created, b"").status, 0);
     let client = Client::connect(cluster.endpoints()).await.unwrap();
     let config = client.namespace("config");
     let peaks = || {
@@ -162,26 +154,26 @@ async fn a_large_file_arrives_whole_through_processes_that_are_killed() {
         pids.filter_map(peak).collect::<Vec<u64>>()
     };
 
-    // Files of some size, to compare with. Afterwards the servers' buffers have what they may.
+    // Medium files give the baseline, and let the servers' buffers reach their full size.
     let (mut first, mut publisher) = (Vec::new(), 0);
     for seed in 100..100 + FIRST as u64 {
         first = content(seed, 8 * MIB);
-        place.write(&first);
-        publisher = place.publish(&[]).await;
+        fixture.write(&first);
+        publisher = fixture.publish(&[]).await;
     }
-    let subscribing = place.subscribe();
-    until("the first file", || place.has(&first)).await;
+    let subscribing = fixture.subscribe();
+    until("the first file", || fixture.has(&first)).await;
     let (subscriber, servers) = (peak(subscribing.0.id()).unwrap(), peaks());
     drop(subscribing);
 
-    // The publisher is killed while it sends a larger one. If it was too quick for that, it gets another file.
+    // Kill the publisher while it sends a larger file. If it finishes too soon, try another file.
     let mut seed = 2;
     let (second, sent) = loop {
         assert!(seed < 20, "it is never caught while it sends");
         let second = content(seed, LARGE);
-        place.write(&second);
+        fixture.write(&second);
         let part = hash(&second).part_key(5);
-        let mut sending = place.send(&[]);
+        let mut sending = fixture.send(&[]);
         let sent = loop {
             let found = config.get(part.clone()).await.unwrap();
             if found.is_some() || sending.0.try_wait().unwrap().is_some() {
@@ -195,36 +187,36 @@ async fn a_large_file_arrives_whole_through_processes_that_are_killed() {
         }
         seed += 1;
     };
-    let more = place.publish(&[]).await.saturating_sub(publisher);
+    let more = fixture.publish(&[]).await.saturating_sub(publisher);
     assert!(
         more < MORE_BYTES_MAX,
         "the publisher took {more} bytes more"
     );
     let again = config.get(sent.key.clone()).await.unwrap().unwrap();
     assert_eq!(again.pair, sent.pair, "it was not sent twice");
-    // What was replaced so soon is still there for slow subscribers.
+    // Recently replaced files are kept for slow subscribers.
     let parts = count(&config, ".understudy/parts/").await;
     let files = count(&config, ".understudy/files/").await;
     assert_eq!((parts, files), (8 * FIRST + 97, 2 * (FIRST + 1)));
 
-    // So is the subscriber, while it gets the file.
-    let coming = place.cached(hash(&second), ".coming");
+    // Kill the subscriber too, while it downloads the file.
+    let coming = fixture.cached(hash(&second), ".coming");
     loop {
-        let subscribing = place.subscribe();
-        let whole = place.cached(hash(&second), "");
+        let subscribing = fixture.subscribe();
+        let complete = fixture.cached(hash(&second), "");
         until("some parts", || {
-            length(&coming) > 2 * MIB as u64 || whole.exists()
+            length(&coming) > 2 * MIB as u64 || complete.exists()
         })
         .await;
         drop(subscribing);
-        if !whole.exists() {
+        if !complete.exists() {
             break;
         }
-        fs::remove_dir_all(&place.dir).unwrap();
+        fs::remove_dir_all(&fixture.dir).unwrap();
     }
-    assert!(!place.has(&second) && length(&coming) > 0);
-    let subscribing = place.subscribe();
-    until("the second file", || place.has(&second)).await;
+    assert!(!fixture.has(&second) && length(&coming) > 0);
+    let subscribing = fixture.subscribe();
+    until("the second file", || fixture.has(&second)).await;
     let more = peak(subscribing.0.id()).unwrap().saturating_sub(subscriber);
     assert!(
         more < MORE_BYTES_MAX,
@@ -236,10 +228,7 @@ async fn a_large_file_arrives_whole_through_processes_that_are_killed() {
     }
 
     // A program without a cache reads it piece by piece.
-    let settings = Settings {
-        deadline: LIMIT,
-        ..Settings::default()
-    };
+    let settings = serving::settings(LIMIT);
     let program = Subscription::to("config", cluster.endpoints()).scope(["all/"]);
     let program = program.without_consent().settings(settings).start();
     let program = program.await.unwrap();
@@ -250,26 +239,26 @@ async fn a_large_file_arrives_whole_through_processes_that_are_killed() {
     assert!(read == second);
     program.leave().await;
 
-    // Who is asked for consent has the file before it gives it.
-    until("the subscriber takes part", || place.is_asked()).await;
+    // A subscriber downloads the file before it gives its consent.
+    until("the subscriber takes part", || fixture.is_registered()).await;
     let third = content(99, 12 * MIB);
-    place.write(&third);
-    place.publish(&["--consent-ms", "60000"]).await;
-    assert!(place.cached(hash(&third), "").exists());
-    until("the third file", || place.has(&third)).await;
+    fixture.write(&third);
+    fixture.publish(&["--consent-ms", "60000"]).await;
+    assert!(fixture.cached(hash(&third), "").exists());
+    until("the third file", || fixture.has(&third)).await;
 
-    // Without the cluster it is made again from the cache, which has only what is needed.
+    // Without the cluster, the directory is rebuilt from the cache, which holds only the needed file.
     let cached = || {
-        let files = fs::read_dir(place.dir.join("cache/files"));
+        let files = fs::read_dir(fixture.dir.join("cache/files"));
         files.unwrap().count()
     };
     until("the older files are gone", || cached() == 1).await;
     drop(subscribing);
     cluster.stop().await;
-    fs::remove_dir_all(place.dir.join("versions")).unwrap();
-    fs::remove_file(place.dir.join("current")).unwrap();
-    let subscribing = place.subscribe();
-    until("the file without the cluster", || place.has(&third)).await;
+    fs::remove_dir_all(fixture.dir.join("versions")).unwrap();
+    fs::remove_file(fixture.dir.join("current")).unwrap();
+    let subscribing = fixture.subscribe();
+    until("the file without the cluster", || fixture.has(&third)).await;
     assert_eq!(cached(), 1);
     drop(subscribing);
 }

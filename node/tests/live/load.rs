@@ -1,14 +1,14 @@
-//! A load that a fault must not disturb: clients that write without pause, and no write may fail.
+//! A write load that a fault must not disturb: clients write without pause, and no write may fail.
 
+use crate::polling::{Polling, pause};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use understudy_client::Client;
 
 const CLIENTS: u64 = 8;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Clients that write without pause, each its own keys.
 pub struct Load {
@@ -50,16 +50,15 @@ impl Load {
         self.count.load(Ordering::Relaxed)
     }
 
-    pub async fn some_more(&self, writes: u64) {
-        let wanted = self.count() + writes;
-        let began = Instant::now();
-        while self.count() < wanted {
-            assert!(began.elapsed() < PATIENCE, "writes are acknowledged");
-            sleep(Duration::from_millis(20)).await;
+    pub async fn wait_for_writes(&self, writes: u64) {
+        let target = self.count() + writes;
+        let polling = Polling::every_ms(20, TIMEOUT);
+        while self.count() < target {
+            pause!(polling, "writes are acknowledged");
         }
     }
 
-    /// The writes; fails when one of them did.
+    /// Stops the load and returns the number of writes. Panics if any write failed.
     pub async fn end(mut self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = 0;
@@ -69,7 +68,7 @@ impl Load {
         all
     }
 
-    /// Ends it, and reads back that every acknowledged write is there.
+    /// Stops the load, and checks that every acknowledged write can be read.
     pub async fn end_and_count(self, client: &Client, namespace: &str) {
         let written = self.end().await;
         let mut there = 0;

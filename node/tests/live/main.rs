@@ -1,7 +1,8 @@
-//! What shows only with real processes: the binary started as people, agents and scripts start it, alone or as a cluster.
+//! Tests that need real processes: the binary as operators, agents and scripts start it, alone or as a cluster.
 //!
-//! Each folder is a subject; the files beside it are what tests share. All are one binary, because each binary links the whole
-//! server. nextest runs every test in a process of its own, so that ports, environment and signals are nobody else's.
+//! Each directory covers one subject, and the other files hold single tests and shared helpers. All form one binary,
+//! because each test binary links the entire server. nextest runs every test in its own process, so ports, environment
+//! and signals are isolated.
 
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 
@@ -25,8 +26,10 @@ mod manual;
 mod page;
 mod panics;
 mod plain;
+mod polling;
 mod real;
 mod relay;
+mod running;
 mod serving;
 mod small_disk;
 mod subscribed_folder;

@@ -1,8 +1,9 @@
-//! The page on the admin port in a real browser: light and dark, on a screen and a telephone, with few shards and a thousand; and a
-//! conflict that a person decides there.
+//! Tests the admin port's web page in a real browser: light and dark, on a desktop and a phone, with few shards and a
+//! thousand, and with a conflict that the operator resolves there.
 
 use crate::browser::Browser;
 use crate::failover::conflicts::{name_of, other_node};
+use crate::polling::{Polling, pause};
 use crate::subscribing::Subscribing;
 use crate::{asked, real, serving};
 use serde_json::{Value, json};
@@ -10,15 +11,14 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_client::tls::{Files, Tls};
 use understudy_client::{Client, DeclineCause};
-use understudy_proto::v1::NamespacePolicy;
+use understudy_devcluster::local_cluster::{LocalCluster, Shape, http_get};
 use understudy_proto::v1::namespace_policy::Mode;
-use understudy_tools::local_cluster::{LocalCluster, Shape, http_get};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// It would run, if a page took it for more than text.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A key that would run as a script if the page did not escape it.
 const KEY: &str = "<img src=x onerror=\"document.title='run'\">&";
 
-/// Text that is too faint for its background, by the rule for small text (WCAG 2, AA), and fields without a label.
+/// A script that finds text with too little contrast (WCAG 2 AA for small text), and form fields without a label.
 const HARD_TO_READ: &str = "(() => {
   const light = (color) => { const [r, g, b] = color.map((part) => { part /= 255; return part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4; });
     return 0.2126 * r + 0.7152 * g + 0.0722 * b; };
@@ -53,24 +53,24 @@ impl Site {
         self.browser.open(&format!("{}/{path}", self.address)).await;
     }
 
-    /// Looks at a page in both colours and both widths.
-    async fn is_fine(&self, path: &str, name: &str) {
+    /// Checks a page in both colour schemes and both widths.
+    async fn check_rendering(&self, path: &str, name: &str) {
         for (colour, dark) in [("light", false), ("dark", true)] {
             self.browser.set_dark(dark).await;
             for (device, width) in [("screen", 1_280), ("telephone", 375)] {
                 self.browser.set_width(width).await;
                 self.open(path).await;
                 self.browser
-                    .picture(&format!("{name}-{colour}-{device}"))
+                    .screenshot(&format!("{name}-{colour}-{device}"))
                     .await;
                 let what = format!("{path}, {colour}, {device}");
-                assert_eq!(self.browser.see(HARD_TO_READ).await, json!([]), "{what}");
-                // They would miss the path of a proxy.
+                assert_eq!(self.browser.eval(HARD_TO_READ).await, json!([]), "{what}");
+                // Absolute links would break behind a proxy with a path prefix.
                 let absolute = "document.querySelectorAll('[href^=\"/\"], [action^=\"/\"]').length";
-                assert_eq!(self.browser.see(absolute).await, json!(0), "{what}");
+                assert_eq!(self.browser.eval(absolute).await, json!(0), "{what}");
                 let wide = self
                     .browser
-                    .see("document.documentElement.scrollWidth")
+                    .eval("document.documentElement.scrollWidth")
                     .await;
                 assert!(wide.as_u64() <= Some(width.into()), "{what}: {wide} wide");
             }
@@ -81,12 +81,8 @@ impl Site {
 }
 
 async fn with_namespace(cluster: &LocalCluster, nodes: u16, shards: u32, copies: u32) -> Client {
-    let client = serving::client(cluster, PATIENCE).await;
-    let policy = NamespacePolicy {
-        shards,
-        copies,
-        ..NamespacePolicy::default()
-    };
+    let client = serving::client(cluster, TIMEOUT).await;
+    let policy = serving::policy(shards, copies);
     serving::create(&client, nodes, "orders", policy).await;
     client
 }
@@ -100,8 +96,8 @@ fn json_of(cluster: &LocalCluster, args: &[&str]) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_person_sees_a_failover_and_decides_its_conflict() {
-    let (mut cluster, _folder) = real::cluster(1, 2, &[]).await;
+async fn operator_sees_a_failover_and_resolves_its_conflict() {
+    let (mut cluster, _dir) = real::cluster(1, 2, &[]).await;
     let client = with_namespace(&cluster, 2, 3, 2).await;
     let orders = client.namespace("orders");
     let before = orders.put(KEY, "before").copies(1).await.unwrap();
@@ -110,8 +106,7 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
     cluster.kill(&other).await.unwrap();
     orders.put(KEY, "cut off").await.unwrap();
     cluster.kill(&primary).await.unwrap();
-    cluster.restart(&other).unwrap();
-    cluster.wait_member_ready(&other, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
     let second = client.new_session();
     let put = second.namespace("orders").put(KEY, "here");
     put.await.unwrap();
@@ -123,18 +118,16 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
         text.contains("no heartbeat from") && text.contains("1 of 2"),
         "{text}"
     );
-    site.browser.picture("a-node-is-away").await;
-    cluster.restart(&primary).unwrap();
-    cluster.wait_member_ready(&primary, PATIENCE).await.unwrap();
-    // The page is not loaded again.
+    site.browser.screenshot("a-node-is-away").await;
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
+    // The page updates without a reload.
     site.browser
         .until("document.body.innerText.includes('Nothing is missing')")
         .await;
 
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     while json_of(&cluster, &["conflicts", "list"])["conflicts"] == json!([]) {
-        assert!(began.elapsed() < PATIENCE, "there is no conflict");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "there is no conflict");
     }
     site.browser.errors().await;
     for (path, name) in [
@@ -144,7 +137,7 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
         ("/conflicts", "conflicts"),
         ("/subscribers", "no-subscribers"),
     ] {
-        site.is_fine(path, name).await;
+        site.check_rendering(path, name).await;
     }
     let text = site.browser.text().await;
     assert!(text.contains("This cluster has no distribution."), "{text}");
@@ -156,7 +149,7 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
     site.open("/failovers").await;
     assert_eq!(
         site.browser
-            .see("document.querySelectorAll('svg a').length > 0")
+            .eval("document.querySelectorAll('svg a').length > 0")
             .await,
         json!(true)
     );
@@ -167,10 +160,10 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
         .await;
     let link = site
         .browser
-        .see("document.querySelector('td a').getAttribute('href')")
+        .eval("document.querySelector('td a').getAttribute('href')")
         .await;
     let link = link.as_str().unwrap();
-    site.is_fine(&format!("/{link}"), "conflict").await;
+    site.check_rendering(&format!("/{link}"), "conflict").await;
     site.open("/conflicts").await;
     site.browser.click("td a").await;
     let shown = "document.querySelector('button[value=take]') !== null";
@@ -183,7 +176,7 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
         "{text}"
     );
 
-    // Somebody writes meanwhile, so what was shown is no more.
+    // A write in between makes the displayed state stale.
     let put = second.namespace("orders").put(KEY, "later");
     put.await.unwrap();
     site.browser.click("button[value=take]").await;
@@ -201,7 +194,7 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
     let object = orders.get(KEY).await.unwrap().unwrap();
     assert_eq!(object.value().unwrap(), "cut off");
     assert_eq!(
-        site.browser.see("document.title.includes('run')").await,
+        site.browser.eval("document.title.includes('run')").await,
         json!(false)
     );
     drop(site);
@@ -211,11 +204,11 @@ async fn a_person_sees_a_failover_and_decides_its_conflict() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_thousand_shards_are_as_quick_as_three() {
-    let (mut cluster, _folder) = real::cluster(1, 2, &[]).await;
+    let (mut cluster, _dir) = real::cluster(1, 2, &[]).await;
     let _client = with_namespace(&cluster, 2, 1_000, 1).await;
     let site = Site::of(&cluster, "manager-1").await;
-    site.is_fine("/", "thousand-overview").await;
-    site.is_fine("/shards", "thousand-shards").await;
+    site.check_rendering("/", "thousand-overview").await;
+    site.check_rendering("/shards", "thousand-shards").await;
     let text = site.browser.text().await;
     assert!(text.contains("1,000 shards, page 1 of 10"), "{text}");
 
@@ -224,8 +217,8 @@ async fn a_thousand_shards_are_as_quick_as_three() {
         .until("document.querySelectorAll('tbody tr').length === 1")
         .await;
     assert!(site.browser.text().await.contains("orders/777"));
-    let asked = site.browser.see("location.search").await;
-    assert!(asked.as_str().unwrap().contains("777"), "{asked}");
+    let query = site.browser.eval("location.search").await;
+    assert!(query.as_str().unwrap().contains("777"), "{query}");
 
     let port = cluster.member("manager-1").unwrap().ports.admin;
     let began = Instant::now();
@@ -233,14 +226,14 @@ async fn a_thousand_shards_are_as_quick_as_three() {
         let (status, text) = http_get(port, "/shards?q=orders&page=9").await.unwrap();
         assert!(status == 200 && text.len() < 100_000, "{status}");
     }
-    // One gathering a second, and twenty pages of it.
+    // The data is gathered once per second, and all twenty pages are rendered from it.
     assert!(
         began.elapsed() < Duration::from_secs(5),
         "{:?}",
         began.elapsed()
     );
 
-    // Without managers the page shows what it knew, and says so.
+    // Without managers, the page shows its last known state and says so.
     let node = Site::of(&cluster, "node-1").await;
     node.open("/").await;
     cluster.kill("manager-1").await.unwrap();
@@ -248,93 +241,88 @@ async fn a_thousand_shards_are_as_quick_as_three() {
         .until("document.body.innerText.includes('No manager answers')")
         .await;
     assert!(node.browser.text().await.contains("1,000"));
-    node.browser.picture("without-managers").await;
+    node.browser.screenshot("without-managers").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_person_sees_who_refused_a_version_and_cancels_an_update() {
-    let (cluster, folder) = real::cluster(1, 1, &[]).await;
-    let client = serving::client(&cluster, PATIENCE).await;
-    let policy = NamespacePolicy {
-        mode: Mode::InSync.into(),
-        shards: 1,
-        copies: 1,
-        min_in_sync: 1,
-        ..NamespacePolicy::default()
-    };
+async fn operator_sees_which_subscriber_refused_and_cancels_an_update() {
+    let (cluster, temp_dir) = real::cluster(1, 1, &[]).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let policy = serving::with_mode(Mode::InSync, 1, serving::policy(1, 1));
     serving::create(&client, 1, "config", policy).await;
     let config = client.namespace("config");
     config.put("all/motd", "hello\n").await.unwrap();
     config.put("all/threads", "4").await.unwrap();
-    // With the folder it goes, so that no check outlives the test.
-    let wait = folder.path().join("wait");
+    // This file is removed with the directory, so that no check script outlives the test.
+    let wait = temp_dir.path().join("wait");
     let slow = format!("while test -e '{}'; do sleep 0.05; done", wait.display());
     let number = "grep -qx '[0-9]*' threads || { echo '<b>threads</b> is no number'; exit 1; }";
     let endpoints = cluster.endpoints().join(",");
     let subscribers =
         [("picky", KEY, number), ("slow", "slow", &slow)].map(|(dir, name, check)| {
-            Subscribing::start(&endpoints, &folder.path().join(dir), name, check)
+            Subscribing::start(&endpoints, &temp_dir.path().join(dir), name, check)
         });
     for subscriber in &subscribers {
         subscriber.next("applied");
     }
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let listed = config.subscribers().await.unwrap().subscribers;
         if listed.iter().filter(|one| one.since.is_some()).count() == 2 {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{listed:?}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{listed:?}");
     }
 
     let site = Site::of(&cluster, "manager-1").await;
     site.open("/subscribers").await;
-    let says = |words: &str| format!("document.body.innerText.includes('{words}')");
-    site.browser.until(&says("2 subscribers: 2 in step")).await;
-    config.put("all/threads", "many").await.unwrap();
-    // The page is not loaded again.
+    let has_text = |words: &str| format!("document.body.innerText.includes('{words}')");
     site.browser
-        .until(&says("2 subscribers: 1 refused, 1 in step"))
+        .until(&has_text("2 subscribers: 2 in step"))
+        .await;
+    config.put("all/threads", "many").await.unwrap();
+    // The page updates without a reload.
+    site.browser
+        .until(&has_text("2 subscribers: 1 refused, 1 in step"))
         .await;
     let text = site.browser.text().await;
     assert!(text.contains(KEY), "{text}");
     assert!(text.contains("<b>threads</b> is no number"), "{text}");
 
     std::fs::write(&wait, "").unwrap();
-    let put = config.put("all/threads", "8").consent(PATIENCE);
+    let put = config.put("all/threads", "8").consent(TIMEOUT);
     let putting = tokio::spawn(async move { put.await });
     site.browser
-        .until(&says("1 of 2 subscribers accepted it"))
+        .until(&has_text("1 of 2 subscribers accepted it"))
         .await;
     let text = site.browser.text().await;
     assert!(text.contains("slow has not answered"), "{text}");
-    site.is_fine("/subscribers", "subscribers").await;
-    // A page of somebody else does not know the word.
+    site.check_rendering("/subscribers", "subscribers").await;
+    // A foreign page does not know the form's CSRF token (`word`).
     let strange = "fetch('/subscribers', { method: 'POST', body: new URLSearchParams({ namespace: 'config', \
                    request: document.querySelector('input[name=request]').value, word: 'strange' }) }).then((answer) => answer.status)";
-    assert_eq!(site.browser.see(strange).await, json!(403));
+    assert_eq!(site.browser.eval(strange).await, json!(403));
     site.browser.click("form button").await;
     site.browser
-        .until(&says("Cancelled, and nothing was changed"))
+        .until(&has_text("Cancelled, and nothing was changed"))
         .await;
     let written = putting.await.unwrap().unwrap();
     let declined = written.declined.expect("it did not take effect");
     assert_eq!(declined.cause, DeclineCause::Cancelled);
     let text = site.browser.text().await;
     assert!(!text.contains("waits for consent"), "{text}");
-    let title = site.browser.see("document.title.includes('run')").await;
+    let title = site.browser.eval("document.title.includes('run')").await;
     assert_eq!(title, json!(false));
     drop(site);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn who_shows_no_certificate_logs_in_with_a_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let place = |name: &str| folder.path().join(name).display().to_string();
-    let certificates = place("certs");
+async fn user_without_a_certificate_logs_in_with_a_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
+    let certificates = path_of("certs");
     for args in [
         &["create-ca"][..],
         &[
@@ -351,13 +339,13 @@ async fn who_shows_no_certificate_logs_in_with_a_token() {
         let ended = asked::ask("", &args, b"");
         assert_eq!(ended.status, 0, "{}", ended.stderr);
     }
-    let tls = Tls::load(Files::beside(place("certs/here.crt"))).unwrap();
+    let tls = Tls::load(Files::beside(path_of("certs/here.crt"))).unwrap();
     let shape = Shape {
         tls: Some(tls),
-        ..real::shape(1, 1, folder.path())
+        ..real::shape(1, 1, dir.path())
     };
     let cluster = real::start(&shape).await;
-    let token = place("carol.token");
+    let token = path_of("carol.token");
     let began = Instant::now();
     for args in [
         &["token", "create", "carol", "--file", &token][..],
@@ -365,10 +353,10 @@ async fn who_shows_no_certificate_logs_in_with_a_token() {
     ] {
         let ended = loop {
             let mut command = asked::command(&cluster.endpoints().join(","), args);
-            command.env("UNDERSTUDY_TLS_CERT", place("certs/alice.crt"));
+            command.env("UNDERSTUDY_TLS_CERT", path_of("certs/alice.crt"));
             let ended = asked::run(&mut command, b"");
-            // A cluster that was founded just now has no grants yet.
-            if ended.status == 0 || began.elapsed() > PATIENCE {
+            // A newly founded cluster does not support grants yet.
+            if ended.status == 0 || began.elapsed() > TIMEOUT {
                 break ended;
             }
             sleep(Duration::from_millis(200)).await;
@@ -381,8 +369,8 @@ async fn who_shows_no_certificate_logs_in_with_a_token() {
     site.address = site.address.replace("http:", "https:");
     site.open("/shards").await;
     let metrics = "fetch('/metrics').then((answer) => answer.status)";
-    assert_eq!(site.browser.see(metrics).await, json!(401));
-    site.browser.picture("log-in").await;
+    assert_eq!(site.browser.eval(metrics).await, json!(401));
+    site.browser.screenshot("log-in").await;
     let log_in = async |token: &str, then: &str| {
         site.browser.write("input[name=token]", token).await;
         site.browser.click("form[action='login'] button").await;
@@ -392,9 +380,9 @@ async fn who_shows_no_certificate_logs_in_with_a_token() {
     log_in("understudy-nobodys", "the token").await;
     log_in(token.trim(), "1 of 1").await;
     site.browser.click("form[action='logout'] button").await;
-    let asks = "document.querySelector('input[name=token]') !== null";
-    site.browser.until(asks).await;
+    let has_login_form = "document.querySelector('input[name=token]') !== null";
+    site.browser.until(has_login_form).await;
     site.open("/").await;
-    site.browser.until(asks).await;
+    site.browser.until(has_login_form).await;
     drop(site);
 }

@@ -1,30 +1,21 @@
-//! A node ends with status 1 when a thread panics that it cannot do without, so that its supervisor starts it again.
+//! Tests that a node exits with status 1 when an essential thread panics, so that its supervisor restarts it.
 //!
-//! The program has no way to ask for a panic. A preloaded library, `failing_clock.c`, takes the clock from one thread, which asserts
-//! that it has one.
+//! The program has no hook for a panic. A preloaded library, `failing_clock.c`, makes the clock fail for one thread,
+//! which asserts that the clock works.
 
+use crate::polling::{Polling, pause};
+use crate::running::Running;
 use crate::{plain, real};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use understudy_tools::local_cluster::http_get;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use understudy_devcluster::local_cluster::http_get;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ends the process with a test that fails.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn compile_library(folder: &Path) -> PathBuf {
-    let (source, library) = (folder.join("clock.c"), folder.join("clock.so"));
+fn compile_library(dir: &Path) -> PathBuf {
+    let (source, library) = (dir.join("clock.c"), dir.join("clock.so"));
     fs::write(&source, include_str!("failing_clock.c")).unwrap();
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"])
@@ -34,11 +25,11 @@ fn compile_library(folder: &Path) -> PathBuf {
     library
 }
 
-/// Lets that thread of a node panic once the node is ready, and gives the node's last words.
+/// Makes that thread of a node panic once the node is ready, and returns the node's log.
 async fn ends_after_a_panic_of(thread: &str) -> String {
-    let (cluster, _cluster_folder) = real::cluster(1, 0, &[]).await;
-    let folder = tempfile::tempdir().unwrap();
-    let (log, fail) = (folder.path().join("log"), folder.path().join("fail"));
+    let (cluster, _cluster_dir) = real::cluster(1, 0, &[]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (log, fail) = (dir.path().join("log"), dir.path().join("fail"));
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let admin = free.local_addr().unwrap();
     drop(free);
@@ -49,46 +40,44 @@ async fn ends_after_a_panic_of(thread: &str) -> String {
         .args(["--listen-internal", "127.0.0.1:0"])
         .args(["--listen-admin", &admin.to_string()])
         .arg("--data-dir")
-        .arg(folder.path().join("node"))
-        .env("LD_PRELOAD", compile_library(folder.path()))
+        .arg(dir.path().join("node"))
+        .env("LD_PRELOAD", compile_library(dir.path()))
         .env("FAILING_CLOCK_THREAD", thread)
         .env("FAILING_CLOCK_FILE", &fail)
         .stdout(Stdio::null())
         .stderr(File::create(&log).unwrap());
     let mut node = Running(node.spawn().unwrap());
-    let said = || fs::read_to_string(&log).unwrap();
-    let began = Instant::now();
+    let read_log = || fs::read_to_string(&log).unwrap();
+    let polling = Polling::every_ms(20, TIMEOUT);
     while !matches!(http_get(admin.port(), "/readyz").await, Ok((200, _))) {
-        assert!(began.elapsed() < PATIENCE, "it is not ready: {}", said());
-        sleep(Duration::from_millis(20)).await;
+        pause!(polling, "it is not ready: {}", read_log());
     }
 
     File::create(fail).unwrap();
-    let began = Instant::now();
+    let polling = Polling::every_ms(20, TIMEOUT);
     let ended = loop {
         if let Some(ended) = node.0.try_wait().unwrap() {
             break ended;
         }
-        assert!(began.elapsed() < PATIENCE, "it runs on: {}", said());
-        sleep(Duration::from_millis(20)).await;
+        pause!(polling, "it runs on: {}", read_log());
     };
-    let said = said();
-    assert_eq!(ended.code(), Some(1), "{said}");
+    let output = read_log();
+    assert_eq!(ended.code(), Some(1), "{output}");
     let panicked = format!("thread '{thread}' panicked");
-    assert!(said.contains(&panicked), "{said}");
-    said
+    assert!(output.contains(&panicked), "{output}");
+    output
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_node_ends_when_one_of_its_data_threads_panics() {
-    let said = ends_after_a_panic_of("data-1").await;
-    assert!(said.contains("of its shards has panicked"), "{said}");
+    let output = ends_after_a_panic_of("data-1").await;
+    assert!(output.contains("a data thread has panicked"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_node_ends_when_the_thread_that_writes_its_store_panics() {
-    let said = ends_after_a_panic_of("writer").await;
-    assert!(said.contains("writes its store has panicked"), "{said}");
+    let output = ends_after_a_panic_of("writer").await;
+    assert!(output.contains("writer thread has panicked"), "{output}");
 }

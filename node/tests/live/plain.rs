@@ -1,4 +1,4 @@
-//! The binary without any setting from the environment of whoever runs the tests.
+//! Builds a command for the binary without any `UNDERSTUDY_` setting from the test's environment.
 
 use std::process::{Command, Stdio};
 

@@ -1,35 +1,35 @@
-//! A cluster of real processes for one test, on free ports and in a folder that goes with it.
+//! Starts a cluster of real processes for one test, on free ports and in a temporary directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
-use understudy_tools::local_cluster::{LocalCluster, Shape};
+use understudy_devcluster::local_cluster::{LocalCluster, Shape};
 
-/// Until all are ready; a slow machine needs a part of it.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The time for all processes to become ready. A slow machine needs a good part of it.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The processes come first: they end before their folder goes.
+/// The cluster comes first in the result, so that its processes end before their directory is removed.
 pub async fn cluster(managers: u16, nodes: u16, node_flags: &[&str]) -> (LocalCluster, TempDir) {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let shape = Shape {
         node_flags: node_flags.iter().map(ToString::to_string).collect(),
-        ..shape(managers, nodes, folder.path())
+        ..shape(managers, nodes, dir.path())
     };
-    (start(&shape).await, folder)
+    (start(&shape).await, dir)
 }
 
-/// Of the binary under test, on free ports.
-pub fn shape(managers: u16, nodes: u16, folder: &Path) -> Shape {
+/// Returns a cluster shape that uses the binary under test and free ports.
+pub fn shape(managers: u16, nodes: u16, dir: &Path) -> Shape {
     Shape {
         port_base: 0,
         executable: Some(PathBuf::from(env!("CARGO_BIN_EXE_understudy"))),
-        ..Shape::new(managers, nodes, folder)
+        ..Shape::new(managers, nodes, dir)
     }
 }
 
-/// Gives the processes when all are ready.
+/// Starts the processes, and returns when all are ready.
 pub async fn start(shape: &Shape) -> LocalCluster {
     let mut cluster = LocalCluster::start(shape).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     cluster
 }

@@ -1,14 +1,14 @@
-//! A small disk that others fill up: a file system in memory, until it is dropped. Only root can mount one.
+//! A small disk that tests can fill: a tmpfs that is mounted until drop. Only root can mount one.
 
+use crate::polling::{Polling, pause};
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use understudy_tools::local_cluster::LocalCluster;
+use std::time::Duration;
+use understudy_devcluster::local_cluster::LocalCluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Disk(pub PathBuf);
 
@@ -22,11 +22,12 @@ impl Disk {
     }
 
     pub fn free_mib(&self) -> u64 {
-        let room = rustix::fs::statvfs(&self.0).unwrap();
-        (room.f_bavail * room.f_frsize) >> 20
+        let stats = rustix::fs::statvfs(&self.0).unwrap();
+        (stats.f_bavail * stats.f_frsize) >> 20
     }
 
-    /// Until no more than so much is left; 0: until nothing fits. Gives the file that takes the room, which grows with each call.
+    /// Fills the disk until at most `left_mib` are free; 0 means until nothing fits. Returns the filler file, which
+    /// grows with each call.
     pub fn fill_to(&self, left_mib: u64) -> PathBuf {
         let filler = self.0.join("of-others");
         let mut options = OpenOptions::new();
@@ -40,12 +41,12 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Lazily: a process that is still ending may hold files on it.
+        // Unmount lazily, because an exiting process may still hold files on the disk.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
-/// What the command says when it fails.
+/// Runs a command, and returns its standard error if it fails.
 pub fn done(command: &mut Command) -> Result<(), String> {
     let output = command.output().map_err(|error| error.to_string())?;
     match output.status.success() {
@@ -54,16 +55,15 @@ pub fn done(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// Until a process that was started without any room says that it waits for some.
-pub async fn until_it_waits_for_room(cluster: &mut LocalCluster, name: &str) {
-    let began = Instant::now();
+/// Waits until a process that was started on a full disk reports that it waits for free space.
+pub async fn until_it_waits_for_space(cluster: &mut LocalCluster, name: &str) {
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let waits = cluster.wait_member_ready(name, Duration::ZERO).await;
         let waits = waits.unwrap_err().to_string();
         if waits.contains("waits for room: the disk of") {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{waits}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{waits}");
     }
 }

@@ -1,21 +1,23 @@
-//! The folder of `understudy subscribe` while people, commands and full disks do to it what they do: it has what was published.
+//! Tests that the directory of `understudy subscribe` keeps matching what was published, despite users, commands and
+//! full disks.
 
 use crate::asked::{Ended, ask, command};
 use crate::real;
+use crate::running::Running;
 use crate::small_disk::Disk;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A distribution, a folder that is published, and one that is subscribed.
+/// A distribution, with a published and a subscribed directory.
 struct World {
     _cluster: LocalCluster,
     endpoints: String,
@@ -45,8 +47,8 @@ impl World {
         for (name, content) in files {
             fs::write(self.at("files").join(name), content).unwrap();
         }
-        let folder = self.at("files");
-        let publish = ["publish", folder.to_str().unwrap(), "-n", "config"];
+        let dir = self.at("files");
+        let publish = ["publish", dir.to_str().unwrap(), "-n", "config"];
         let published = ask(
             &self.endpoints,
             &[&publish[..], &["--prefix", "all/"], flags].concat(),
@@ -64,31 +66,24 @@ impl World {
             .stdout(Stdio::null())
             .spawn();
         Subscriber {
-            process: process.unwrap(),
+            process: Running(process.unwrap()),
         }
     }
 }
 
 struct Subscriber {
-    process: Child,
+    process: Running,
 }
 
 impl Subscriber {
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process), signal).unwrap();
+        kill_process(Pid::from_child(&self.process.0), signal).unwrap();
     }
 
     fn stop(mut self) {
         self.signal(Signal::TERM);
-        let status = self.process.wait().unwrap();
+        let status = self.process.0.wait().unwrap();
         assert!(status.success(), "{status}");
-    }
-}
-
-impl Drop for Subscriber {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 
@@ -106,7 +101,7 @@ pub fn text(path: &Path) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn it_has_what_was_published_whoever_changed_it() {
+async fn directory_is_restored_after_local_changes() {
     let world = World::start().await;
     let script = "#!/bin/sh\necho it runs\n";
     world.publish(
@@ -120,7 +115,7 @@ async fn it_has_what_was_published_whoever_changed_it() {
     let ran = Command::new(file("run")).output().unwrap();
     assert_eq!(ran.stdout, b"it runs\n");
 
-    // Somebody writes into a file that all versions share, and works in the folder of this one.
+    // A user edits a file that all versions share, and has a process running in this version's directory.
     let first = fs::canonicalize(dir.join("current")).unwrap();
     let mut worker = Command::new("sleep")
         .arg("60")
@@ -139,7 +134,7 @@ async fn it_has_what_was_published_whoever_changed_it() {
     worker.kill().unwrap();
     worker.wait().unwrap();
 
-    // The same while nobody looks after it.
+    // The same happens while no subscriber runs.
     subscriber.stop();
     fs::remove_file(file("b")).unwrap();
     fs::write(file("added"), "by hand").unwrap();
@@ -147,10 +142,10 @@ async fn it_has_what_was_published_whoever_changed_it() {
     until("the deleted file is back", || text(&file("b")) == "two");
     assert!(!file("added").exists());
     let status = || serde_json::from_str::<Value>(&text(&dir.join("status.json"))).unwrap();
-    let folder = fs::canonicalize(dir.join("current")).unwrap();
+    let current = fs::canonicalize(dir.join("current")).unwrap();
     until("it says how it stands", || {
         let status = status();
-        status["folder"] == folder.to_str().unwrap() && status["newest_at"].is_string()
+        status["folder"] == current.to_str().unwrap() && status["newest_at"].is_string()
     });
     drop(subscriber);
 }
@@ -170,23 +165,23 @@ async fn two_commands_of_apply_never_run_at_once() {
         let mut first = world.subscribe(&dir, &["--apply", &apply]);
         until("the command begins", || text(&runs) == "begin\n");
         first.signal(signal);
-        first.process.wait().unwrap();
+        first.process.0.wait().unwrap();
         let _second = world.subscribe(&dir, &["--apply", &apply]);
-        // One that came to its end in good order is not run again.
-        let wanted = match signal {
+        // A command that completed during a clean stop is not run again.
+        let expected = match signal {
             Signal::TERM => "begin\nend\n",
             _ => "begin\nend\nbegin\nend\n",
         };
-        until("the command ends", || text(&runs) == wanted);
+        until("the command ends", || text(&runs) == expected);
         std::thread::sleep(Duration::from_millis(300));
-        assert_eq!(text(&runs), wanted);
+        assert_eq!(text(&runs), expected);
         fs::remove_file(&runs).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_version_for_which_there_was_no_room_is_used_when_there_is() {
+async fn version_that_did_not_fit_is_applied_once_space_is_free() {
     if !geteuid().is_root() {
         eprintln!("skipped: only root can mount a small disk");
         return;
@@ -201,7 +196,7 @@ async fn a_version_for_which_there_was_no_room_is_used_when_there_is() {
     until("the first version comes", || text(&file("a")) == "one");
     let filler = disk.fill_to(1);
     world.publish(&[("big", &big), ("other", &big)], &[]);
-    // No room for a status either.
+    // There is no space for a status file either.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!file("other").exists());
     fs::remove_file(filler).unwrap();

@@ -1,4 +1,4 @@
-//! The commands and their flags.
+//! Checks that the released commands and flags still exist.
 
 use crate::facts::{self, ASKS_FOR};
 use clap::{Arg, ArgAction, Command, CommandFactory};
@@ -27,7 +27,7 @@ fn command_facts(path: &str, command: &Command, facts: &mut BTreeSet<String>) {
     for each in command.get_subcommands() {
         let aliases = each.get_all_aliases();
         for name in std::iter::once(each.get_name()).chain(aliases) {
-            // What clap's `help` shows of the others is no command of its own.
+            // The subcommands of clap's `help` only mirror the other commands.
             if name != "help" {
                 command_facts(&format!("{path} {name}"), each, facts);
             }
@@ -35,10 +35,10 @@ fn command_facts(path: &str, command: &Command, facts: &mut BTreeSet<String>) {
     }
 }
 
-/// All names under which an argument can be given: that of its place, or `--long` and `-s`.
+/// Returns all names of an argument: its position, or its `--long` and `-s` forms.
 fn names(argument: &Arg) -> Vec<String> {
-    if let Some(place) = argument.get_index() {
-        return vec![format!("<{place}>")];
+    if let Some(index) = argument.get_index() {
+        return vec![format!("<{index}>")];
     }
     let aliases = argument.get_all_aliases().unwrap_or_default();
     let long = argument.get_long().into_iter().chain(aliases);

@@ -1,7 +1,7 @@
-//! What programs, scripts and data folders of the released version rely on holds in this one.
+//! Checks that everything on which the released version's programs, scripts and data directories rely still holds.
 //!
-//! `recorded/` says what that is: made by the released version, and only ever added to. The client crate's interface is
-//! compared by `client/tests/released.rs`.
+//! `recorded/` holds these facts. The released version generated them, and they are only ever added to.
+//! `client/tests/released.rs` compares the client crate's interface.
 
 #[path = "../live/asked.rs"]
 mod asked;

@@ -1,4 +1,5 @@
-//! The gRPC calls, messages and fields, internal ones too: a cluster is upgraded one process after another.
+//! Checks the released gRPC calls, messages and fields, including internal ones, because a cluster is upgraded one
+//! process at a time.
 
 use crate::facts;
 use prost::Message;

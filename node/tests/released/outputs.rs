@@ -1,12 +1,14 @@
-//! What commands print with `-o json`, and their exit statuses, against a real cluster.
+//! Checks the commands' `-o json` output and exit statuses against a real cluster.
 //!
-//! A fact is a field with its kind (`put apple 3: .pair.epoch number`) or a status. Fields may come; none may go.
+//! A fact is a field with its type (`put apple 3: .pair.epoch number`) or a status. Fields may be added, but never
+//! removed.
 
 use crate::{asked::ask, facts, real};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// One command a line, in their order; `ID` is a request id that the test draws, `STORE` the store of node 3.
+/// One command per line, run in order. `ID` is a request id that the test creates, and `STORE` is the store id of node
+/// 3.
 const COMMANDS: &str = "
 session new
 put apple 3 --request-id ID
@@ -70,7 +72,7 @@ nonsense
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; the gate's part `released` runs it"]
 async fn outputs_and_exit_statuses_are_those_that_were_released() {
-    let (cluster, _folder) = real::cluster(1, 3, &[]).await;
+    let (cluster, _dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints().join(",");
     let made = [
         "namespace",
@@ -112,7 +114,7 @@ async fn outputs_and_exit_statuses_are_those_that_were_released() {
     facts::still_hold("outputs.txt", &facts);
 }
 
-/// What is null says nothing of its kind.
+/// Records the path and type of every field. A null value has no type.
 fn fields(path: &str, value: &Value, facts: &mut BTreeSet<String>) {
     let kind = match value {
         Value::Null => return,

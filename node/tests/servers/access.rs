@@ -1,14 +1,14 @@
-//! Who gets in at a port, by which certificate or token, and what the guard lets through: every call of every service. The services are
-//! not there; what they ask for themselves is tried with real processes.
+//! Tests authentication at a port, by certificate or token, and the guard's decision for every call of every service.
+//! The services themselves are absent; their own permission checks are tested with real processes.
 
+use crate::nodes::exchange;
 use axum::http::StatusCode;
 use axum::routing::get;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -19,28 +19,28 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
 use understudy_client::AccessToken;
-use understudy_ports::access::Access;
-use understudy_ports::access::calls::{Needs, needs_of};
-use understudy_ports::admin::{Admin, Readiness};
-use understudy_ports::listening::{Listener, serve, server};
-use understudy_ports::stop::{Stopper, stopper};
-use understudy_ports::tls::{Acceptor, Authority, CertificateRequest, Files, Role, Tls};
-use understudy_ports::transport::connector;
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::{Call, Revision};
 use understudy_protocol::tables::AccessTable;
 use understudy_protocol::tables::access::{AccessUpdate, Right, TokenRow};
+use understudy_runtime::access::Access;
+use understudy_runtime::access::calls::{Needs, needs_of};
+use understudy_runtime::admin::{Admin, Readiness};
+use understudy_runtime::listening::{Listener, serve, server};
+use understudy_runtime::stop::{Stopper, stopper};
+use understudy_runtime::tls::{Acceptor, Authority, CertificateRequest, Files, Role, Tls};
+use understudy_runtime::transport::connector;
 
-/// A change of the tables counts everywhere within that.
+/// A change of the tables takes effect everywhere within this time.
 const SOON: Duration = Duration::from_secs(1);
 
-/// A path whose service asks who calls.
+/// A path whose service requires an identified caller.
 const REFUSED: &str = "/v1/shop/objects/apple";
 
 const CHALLENGE: &str = "\r\nwww-authenticate: Bearer realm=";
 
 struct Cluster {
-    folder: TempDir,
+    dir: TempDir,
     table: AccessTable,
     access: Access,
 }
@@ -51,22 +51,22 @@ struct Port {
 }
 
 impl Cluster {
-    /// One that goes by grants, of which there are none.
+    /// Creates a cluster with grants switched on, and no grants.
     fn new() -> Cluster {
-        let folder = tempfile::tempdir().unwrap();
-        Authority::create(folder.path(), 2).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        Authority::create(dir.path(), 2).unwrap();
         let mut cluster = Cluster {
-            folder,
+            dir,
             table: AccessTable::default(),
             access: Access::default(),
         };
-        cluster.take(AccessUpdate::Switched(true));
+        cluster.apply(AccessUpdate::Switched(true));
         cluster
     }
 
-    fn take(&mut self, update: AccessUpdate) {
+    fn apply(&mut self, update: AccessUpdate) {
         let next = self.table.revision().next();
-        self.table.take(&update, next.max(Revision(1)));
+        self.table.apply(&update, next.max(Revision(1)));
         self.access.update(&self.table);
     }
 
@@ -76,25 +76,25 @@ impl Cluster {
             Role::Client | Role::Admin => Vec::new(),
             _ => vec!["127.0.0.1".to_string()],
         };
-        let file = self.folder.path().join(format!("{name}.crt"));
-        let authority = Authority::open(self.folder.path()).unwrap();
-        let wanted = CertificateRequest {
+        let file = self.dir.path().join(format!("{name}.crt"));
+        let authority = Authority::open(self.dir.path()).unwrap();
+        let request = CertificateRequest {
             name: name.to_string(),
             roles: vec![role],
             hosts,
             days: 1,
             renew: file.exists(),
         };
-        authority.issue(wanted).unwrap();
+        authority.issue(request).unwrap();
         Tls::load(Files::beside(file)).unwrap()
     }
 
-    /// Of somebody without a certificate.
+    /// Returns the TLS settings of a client without a certificate.
     fn only_ca(&self) -> Tls {
-        Tls::load(Files::of_ca(self.folder.path().join("ca.crt"))).unwrap()
+        Tls::load(Files::of_ca(self.dir.path().join("ca.crt"))).unwrap()
     }
 
-    /// For carol.
+    /// Creates a token for carol.
     fn token(&mut self) -> (AccessToken, TokenRow) {
         let token = AccessToken::random();
         let row = TokenRow {
@@ -102,22 +102,22 @@ impl Cluster {
             sha256: token.sha256(),
             until_ms: u64::MAX,
         };
-        self.take(AccessUpdate::TokenCreated(row.clone()));
+        self.apply(AccessUpdate::TokenCreated(row.clone()));
         (token, row)
     }
 
-    /// `public`: as clients use it, with tokens and over HTTP.
+    /// Starts a port. With `public`, it also accepts tokens and HTTP/1, as the clients' port does.
     async fn port(&self, tls: Option<Tls>, public: bool) -> Port {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap();
-        let listener = Listener::over(port, tls.map(Acceptor::new)).guarded(self.access.clone());
+        let listener = Listener::new(port, tls.map(Acceptor::new)).with_access(self.access.clone());
         let listener = match public {
-            true => listener.and_tokens().and_http1(),
+            true => listener.with_tokens().with_http1(),
             false => listener,
         };
         let (_stopper, stop) = stopper();
         let (_reporter, health) = tonic_health::server::health_reporter();
-        // As a service refuses whom it does not know.
+        // Mimics a service that refuses unidentified callers.
         let refusing = get(async || StatusCode::UNAUTHORIZED);
         let services = Routes::new(health).into_axum_router();
         let routes = Routes::from(services.route(REFUSED, refusing));
@@ -136,24 +136,24 @@ impl Port {
 fn with_token<T>(message: T, token: Option<&AccessToken>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
-        let shown = format!("Bearer {}", token.text()).parse().unwrap();
-        request.metadata_mut().insert("authorization", shown);
+        let header = format!("Bearer {}", token.text()).parse().unwrap();
+        request.metadata_mut().insert("authorization", header);
     }
     request
 }
 
-/// An empty message, which every method takes.
+/// Calls a method with an empty message, which every method can decode.
 async fn call(channel: &Channel, path: &str, token: Option<&AccessToken>) -> Status {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let path: PathAndQuery = path.parse().unwrap();
     let codec = ProstCodec::<(), ()>::default();
-    let asked = client.unary(with_token((), token), path, codec);
-    let answer = timeout(Duration::from_secs(10), asked).await.unwrap();
+    let response = client.unary(with_token((), token), path, codec);
+    let answer = timeout(Duration::from_secs(10), response).await.unwrap();
     answer.expect_err("there is no service")
 }
 
-/// Every call, as it is answered.
+/// Returns the status code of every call.
 async fn calls(channel: &Channel, token: Option<&AccessToken>) -> BTreeMap<String, Code> {
     let mut codes = BTreeMap::new();
     for (service, method) in Call::ALL.iter().map(|call| call.names()) {
@@ -165,7 +165,7 @@ async fn calls(channel: &Channel, token: Option<&AccessToken>) -> BTreeMap<Strin
     codes
 }
 
-/// What is expected of each call. Nobody serves it, so whoever may go on hears that.
+/// Returns the expected code of each call. No service is registered, so an allowed call gets `Unimplemented`.
 fn expected(may: impl Fn(Needs) -> Result<(), Code>) -> BTreeMap<String, Code> {
     let calls = Call::ALL.iter().map(|call| {
         let (service, method) = call.names();
@@ -206,31 +206,32 @@ async fn each_certificate_opens_what_its_role_is_for() {
 #[tokio::test]
 async fn while_grants_are_off_no_certificate_needs_a_role() {
     let mut cluster = Cluster::new();
-    cluster.take(AccessUpdate::Switched(false));
+    cluster.apply(AccessUpdate::Switched(false));
     let port = cluster.port(Some(cluster.tls(Role::Node)), true).await;
     for role in [Role::Agent, Role::Client] {
         let tls = cluster.tls(role);
         let answered = calls(&port.channel(Some(&tls)), None).await;
         assert_eq!(answered, expected(|_| Ok(())), "{role:?}");
     }
-    // Managers bring the tables, so they get in before; and an agent has none, and hears from managers whether grants are off.
+    // Managers deliver the tables, so they are admitted before the tables arrive. An agent has no tables, and learns
+    // from the managers whether grants are off.
     let raft = "/understudy.v1.Raft/Call";
-    let asked = async |role| {
+    let call_as = async |role| {
         let tls = cluster.tls(role);
         call(&port.channel(Some(&tls)), raft, None).await.code()
     };
-    cluster.access.wait_for_tables(Duration::ZERO);
-    assert_eq!(asked(Role::Agent).await, Code::Unimplemented);
-    assert_eq!(asked(Role::Client).await, Code::PermissionDenied);
+    cluster.access.expect_tables(Duration::ZERO);
+    assert_eq!(call_as(Role::Agent).await, Code::Unimplemented);
+    assert_eq!(call_as(Role::Client).await, Code::PermissionDenied);
     cluster.access.update(&cluster.table);
-    cluster.access.ask_for_roles(true);
-    assert_eq!(asked(Role::Agent).await, Code::PermissionDenied);
-    cluster.access.ask_for_roles(false);
-    assert_eq!(asked(Role::Client).await, Code::Unimplemented);
+    cluster.access.set_requires_roles(true);
+    assert_eq!(call_as(Role::Agent).await, Code::PermissionDenied);
+    cluster.access.set_requires_roles(false);
+    assert_eq!(call_as(Role::Client).await, Code::Unimplemented);
 }
 
 #[tokio::test]
-async fn a_token_is_for_clients_calls_and_neither_is_for_none() {
+async fn token_opens_only_client_calls_and_no_credentials_open_none() {
     let mut cluster = Cluster::new();
     let (token, _) = cluster.token();
     let port = cluster.port(Some(cluster.tls(Role::Node)), true).await;
@@ -240,25 +241,25 @@ async fn a_token_is_for_clients_calls_and_neither_is_for_none() {
         _ => Ok(()),
     };
     assert_eq!(calls(&channel, Some(&token)).await, expected(may));
-    let nobody = expected(|_| Err(Code::Unauthenticated));
-    assert_eq!(calls(&channel, None).await, nobody);
+    let unauthenticated = expected(|_| Err(Code::Unauthenticated));
+    assert_eq!(calls(&channel, None).await, unauthenticated);
     let unknown = AccessToken::random();
-    assert_eq!(calls(&channel, Some(&unknown)).await, nobody);
+    assert_eq!(calls(&channel, Some(&unknown)).await, unauthenticated);
 }
 
 #[tokio::test]
-async fn nobody_is_known_in_plain_text() {
+async fn no_caller_is_authenticated_in_plain_text() {
     let mut cluster = Cluster::new();
     let (token, _) = cluster.token();
     let port = cluster.port(None, false).await;
-    // Services refuse what is about objects, once they look.
+    // Calls about objects pass the guard, and are refused later by their service.
     let may = |needs| match needs {
         Needs::Cluster(_) => Err(Code::Unauthenticated),
         _ => Ok(()),
     };
     let answered = calls(&port.channel(None), Some(&token)).await;
     assert_eq!(answered, expected(may));
-    cluster.take(AccessUpdate::Switched(false));
+    cluster.apply(AccessUpdate::Switched(false));
     let answered = calls(&port.channel(None), None).await;
     assert_eq!(
         answered,
@@ -268,7 +269,7 @@ async fn nobody_is_known_in_plain_text() {
 }
 
 #[tokio::test]
-async fn a_port_says_what_it_wants_instead() {
+async fn port_reports_which_credentials_it_needs() {
     let mut cluster = Cluster::new();
     let (token, _) = cluster.token();
     let foreign = Cluster::new().tls(Role::Client);
@@ -290,7 +291,7 @@ async fn a_port_says_what_it_wants_instead() {
 }
 
 #[tokio::test]
-async fn an_open_answer_ends_soon_after_its_token_was_revoked() {
+async fn open_stream_ends_soon_after_its_token_is_revoked() {
     let mut cluster = Cluster::new();
     let (token, row) = cluster.token();
     let port = cluster.port(Some(cluster.tls(Role::Node)), true).await;
@@ -298,7 +299,7 @@ async fn an_open_answer_ends_soon_after_its_token_was_revoked() {
     let watch = with_token(HealthCheckRequest::default(), Some(&token));
     let mut answers = client.watch(watch).await.unwrap().into_inner();
     assert!(answers.message().await.unwrap().is_some());
-    cluster.take(AccessUpdate::TokenRevoked(row.sha256));
+    cluster.apply(AccessUpdate::TokenRevoked(row.sha256));
     let ended = timeout(SOON, answers.message()).await.expect("it ends");
     let status = ended.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status:?}");
@@ -312,74 +313,74 @@ async fn an_open_answer_ends_soon_after_its_token_was_revoked() {
 }
 
 #[tokio::test]
-async fn until_its_tables_are_there_a_process_lets_in_whom_certificates_let_in() {
+async fn before_its_tables_arrive_a_process_admits_callers_by_certificate_role() {
     let cluster = Cluster::new();
-    cluster.access.wait_for_tables(Duration::ZERO);
+    cluster.access.expect_tables(Duration::ZERO);
     let port = cluster.port(Some(cluster.tls(Role::Node)), true).await;
     let status = "/understudy.v1.Cluster/Status";
-    let asked = async |role| {
+    let call_as = async |role| {
         let tls = cluster.tls(role);
         call(&port.channel(Some(&tls)), status, None).await
     };
-    assert_eq!(asked(Role::Admin).await.code(), Code::Unimplemented);
-    assert_eq!(asked(Role::Client).await.code(), Code::Unavailable);
+    assert_eq!(call_as(Role::Admin).await.code(), Code::Unimplemented);
+    assert_eq!(call_as(Role::Client).await.code(), Code::Unavailable);
     let began = SystemTime::now();
     cluster.access.update(&cluster.table);
-    assert_eq!(asked(Role::Client).await.code(), Code::PermissionDenied);
+    assert_eq!(call_as(Role::Client).await.code(), Code::PermissionDenied);
     assert!(began.elapsed().unwrap() < SOON);
 }
 
-/// What a port answers over HTTP/1.1 to a browser or a probe that names the machine so.
-async fn ask_over_http(port: &Port, path: &str, host: &str) -> String {
-    let mut stream = TcpStream::connect(port.address).await.unwrap();
+/// Returns the port's HTTP/1.1 response to a browser or probe that sends this `Host` header.
+async fn http_get(port: &Port, path: &str, host: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    exchange(port.address, &request).await
 }
 
 #[tokio::test]
-async fn whoever_has_to_show_who_he_is_hears_how() {
+async fn unauthenticated_http_request_gets_a_challenge() {
     let cluster = Cluster::new();
     let port = cluster.port(None, true).await;
-    let refused = ask_over_http(&port, REFUSED, "127.0.0.1").await;
+    let refused = http_get(&port, REFUSED, "127.0.0.1").await;
     assert!(refused.contains(" 401 "), "{refused}");
     assert!(refused.contains(CHALLENGE), "{refused}");
 }
 
 #[tokio::test]
-async fn the_admin_port_tells_strangers_and_other_sites_nothing_of_the_cluster() {
+async fn admin_port_reveals_nothing_to_strangers_or_foreign_hosts() {
     let mut cluster = Cluster::new();
     let admin = Admin::default();
     admin.set_names(vec!["db1.example.com".to_string()]);
     admin.set_readiness(Readiness::NotReady("waits for 10.0.0.7".to_string()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let listener = Listener::over(listener, None).guarded(cluster.access.clone());
+    let listener = Listener::new(listener, None).with_access(cluster.access.clone());
     let (_stopper, stop) = stopper();
     tokio::spawn(admin.serve(listener, 8, stop));
     let port = Port { address, _stopper };
 
-    let ready = ask_over_http(&port, "/readyz", "127.0.0.1").await;
+    let ready = http_get(&port, "/readyz", "127.0.0.1").await;
     assert!(
         ready.contains(" 503 ") && !ready.contains("10.0.0.7"),
         "{ready}"
     );
-    let status = ask_over_http(&port, "/status", "127.0.0.1").await;
+    let status = http_get(&port, "/status", "127.0.0.1").await;
     assert!(status.contains(" 401 "), "{status}");
     assert!(status.contains(CHALLENGE), "{status}");
-    cluster.take(AccessUpdate::Switched(false));
-    for (host, told) in [
+    cluster.apply(AccessUpdate::Switched(false));
+    for (host, is_revealed) in [
         ("127.0.0.1", true),
         ("db1.example.com:7422", true),
         ("evil.example", false),
     ] {
-        let ready = ask_over_http(&port, "/readyz", host).await;
-        assert_eq!(ready.contains("10.0.0.7"), told, "{host}: {ready}");
+        let ready = http_get(&port, "/readyz", host).await;
+        assert_eq!(ready.contains("10.0.0.7"), is_revealed, "{host}: {ready}");
         for path in ["/status", "/metrics"] {
-            let answer = ask_over_http(&port, path, host).await;
-            assert_eq!(answer.contains(" 200 "), told, "{host}{path}: {answer}");
+            let answer = http_get(&port, path, host).await;
+            assert_eq!(
+                answer.contains(" 200 "),
+                is_revealed,
+                "{host}{path}: {answer}"
+            );
         }
     }
 }

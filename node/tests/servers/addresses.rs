@@ -1,6 +1,6 @@
 //! Addresses that lead to another cluster or another member for a while, as when pods restart and their DNS names follow late.
 
-use crate::nodes::process;
+use crate::nodes::{create, manager_config, policy, process};
 use futures::future::{LocalBoxFuture, join_all};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,8 +15,8 @@ use understudy_client::{
     Class, Client, ClusterId, Error, Namespace, ReadLevel, Settings, Subscription, Transport, v1,
 };
 use understudy_managers::manager;
-use understudy_ports::config::{ManagerConfig, NodeConfig};
-use understudy_ports::process::{Bound, RoleError, Stopper};
+use understudy_runtime::config::{ManagerConfig, NodeConfig};
+use understudy_runtime::process::{BoundAddrs, RoleError, Stopper};
 use understudy_server::data_node;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,15 +84,10 @@ struct Cluster {
 impl Servers {
     async fn add_cluster(&mut self, directory: &Path) -> Cluster {
         let (managing, stopper) = process().await;
-        let Bound {
+        let BoundAddrs {
             public, internal, ..
         } = managing.bound;
-        let config = ManagerConfig {
-            id: 1,
-            data_dir: directory.join("manager"),
-            initial_managers: vec![format!("1@{internal}/{public}")],
-            ..ManagerConfig::default()
-        };
+        let config = manager_config(directory, managing.bound);
         self.running.push(manager::run(config, managing));
         self.stoppers.push(stopper);
         let mut nodes = Vec::new();
@@ -137,15 +132,8 @@ impl Cluster {
         {
             sleep(Duration::from_millis(20)).await;
         }
-        let policy = NamespacePolicy {
-            shards: 4,
-            copies: 1,
-            ..NamespacePolicy::default()
-        };
-        let cluster = client.cluster();
-        let created = cluster.create_namespace("shop", policy, false).await;
-        created.unwrap();
-        let shop = client.namespace("shop");
+        let policy = policy(4, 1);
+        let shop = create(&client, "shop", policy, false).await;
         for key in KEYS {
             shop.put(key, self.manager.clone()).await.unwrap();
         }
@@ -305,10 +293,8 @@ async fn a_subscriber_follows_only_the_cluster_of_its_cache(
     theirs: &Cluster,
 ) {
     let policy = NamespacePolicy {
-        shards: 1,
-        copies: 2,
         mode: v1::namespace_policy::Mode::InSync.into(),
-        ..NamespacePolicy::default()
+        ..policy(1, 2)
     };
     let cluster = client.cluster();
     let created = cluster.create_namespace("config", policy, false).await;

@@ -1,32 +1,32 @@
-//! Updates that need the consent of subscribers, with a manager and three nodes in this process. The subscribers speak gRPC, as programs in any
-//! language do, and answer what the test says.
+//! Tests updates that need the consent of subscribers, with a manager and three nodes in this process. The subscribers
+//! use plain gRPC, as a program in any language would, and respond as the test directs.
 
-use crate::nodes::run;
+use crate::nodes::{client, create, policy, run};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use understudy_client::{Client, DeclineCause, Declined, Namespace, Settings, v1};
-use understudy_ports::process::Stopper;
+use understudy_client::{Client, DeclineCause, Declined, Namespace, v1};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::list_subscribers_response::Subscriber as Listed;
 use understudy_proto::v1::objects_client::ObjectsClient;
-use understudy_proto::v1::subscribe_request::{Answer, Begin, Kind as Said, Others, Report};
+use understudy_proto::v1::subscribe_request::{Answer, Begin, Kind as RequestKind, Others, Report};
 use understudy_proto::v1::subscribe_response::{Kind, Offer, Settled};
 use understudy_proto::v1::{SubscribeRequest, SubscribeResponse};
+use understudy_runtime::process::Stopper;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const NAMESPACE: &str = "config";
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// One that keeps nothing and answers when it is told to.
+/// A subscriber that stores nothing, and responds when the test says so.
 struct Subscriber {
     id: u8,
-    say: mpsc::Sender<SubscribeRequest>,
-    heard: Streaming<SubscribeResponse>,
+    requests: mpsc::Sender<SubscribeRequest>,
+    responses: Streaming<SubscribeResponse>,
 }
 
 impl Subscriber {
@@ -40,38 +40,45 @@ impl Subscriber {
     }
 
     async fn begin_as(address: &str, id: u8, begin: Begin) -> Subscriber {
-        let (say, said) = mpsc::channel(4);
+        let (requests, outgoing) = mpsc::channel(4);
         let begin = Begin {
             namespace: NAMESPACE.to_string(),
             subscriber_id: vec![id; 16].into(),
             name: format!("s{id}"),
             ..begin
         };
-        let kind = Some(Said::Begin(begin));
-        say.send(SubscribeRequest { kind }).await.unwrap();
+        let kind = Some(RequestKind::Begin(begin));
+        requests.send(SubscribeRequest { kind }).await.unwrap();
         let client = DistributionClient::connect(format!("http://{address}")).await;
-        let heard = client.unwrap().subscribe(ReceiverStream::new(said)).await;
-        // Who says nothing for long is let go.
-        let reports = say.clone();
+        let responses = client
+            .unwrap()
+            .subscribe(ReceiverStream::new(outgoing))
+            .await;
+        // The server disconnects a subscriber that is silent for too long.
+        let reports = requests.clone();
         tokio::spawn(async move {
             let report = || SubscribeRequest {
-                kind: Some(Said::Report(Report::default())),
+                kind: Some(RequestKind::Report(Report::default())),
             };
             while reports.send(report()).await.is_ok() {
                 sleep(Duration::from_secs(3)).await;
             }
         });
-        let heard = heard.unwrap().into_inner();
-        Subscriber { id, say, heard }
+        let responses = responses.unwrap().into_inner();
+        Subscriber {
+            id,
+            requests,
+            responses,
+        }
     }
 
-    /// The next message of the kind.
-    async fn next<T>(&mut self, what: &str, wanted: impl Fn(Kind) -> Option<T>) -> T {
+    /// Returns the next message that `select` accepts.
+    async fn next<T>(&mut self, what: &str, select: impl Fn(Kind) -> Option<T>) -> T {
         loop {
-            let next = timeout(PATIENCE, self.heard.message()).await;
+            let next = timeout(TIMEOUT, self.responses.message()).await;
             let next = next.unwrap_or_else(|_| panic!("s{} hears no {what}", self.id));
             let next = next.unwrap().expect("the stream goes on");
-            if let Some(found) = next.kind.and_then(&wanted) {
+            if let Some(found) = next.kind.and_then(&select) {
                 return found;
             }
         }
@@ -105,38 +112,24 @@ impl Subscriber {
             accepted: refusal.is_none(),
             reason: refusal.unwrap_or_default().to_string(),
         };
-        self.say(Said::Answer(answer)).await;
+        self.send(RequestKind::Answer(answer)).await;
     }
 
-    async fn say(&self, said: Said) {
-        let kind = Some(said);
-        self.say.send(SubscribeRequest { kind }).await.unwrap();
+    async fn send(&self, message: RequestKind) {
+        let kind = Some(message);
+        self.requests.send(SubscribeRequest { kind }).await.unwrap();
     }
-}
-
-async fn client(servers: &[String]) -> Client {
-    let settings = Settings {
-        deadline: PATIENCE,
-        ..Settings::default()
-    };
-    let client = Client::connect_with(servers.to_vec(), settings).await;
-    client.unwrap()
 }
 
 async fn distribution(client: &Client) -> Namespace {
     let policy = v1::NamespacePolicy {
         mode: v1::namespace_policy::Mode::InSync.into(),
-        copies: 3,
-        shards: 1,
-        ..v1::NamespacePolicy::default()
+        ..policy(1, 3)
     };
-    let cluster = client.cluster();
-    let created = cluster.create_namespace(NAMESPACE, policy, true);
-    created.await.unwrap();
-    client.namespace(NAMESPACE)
+    create(client, NAMESPACE, policy, true).await
 }
 
-/// Waits until the list of subscribers says that.
+/// Waits until the subscriber list satisfies `holds`.
 async fn until(
     objects: &Namespace,
     what: &str,
@@ -147,16 +140,16 @@ async fn until(
             // A node may be stopping.
             match objects.subscribers().await {
                 Ok(listed) if listed.primary_answered && holds(&listed) => return listed,
-                _ => sleep(LOOK_EVERY).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     };
-    let found = timeout(PATIENCE, waiting).await;
+    let found = timeout(TIMEOUT, waiting).await;
     found.unwrap_or_else(|_| panic!("{what}"))
 }
 
-/// Waits until the primary asks that many subscribers that are connected.
-async fn asks(objects: &Namespace, count: usize) -> v1::ListSubscribersResponse {
+/// Waits until the primary has registered `count` connected subscribers.
+async fn wait_registered(objects: &Namespace, count: usize) -> v1::ListSubscribersResponse {
     let known = |one: &&Listed| one.since.is_some() && one.node != 0;
     until(objects, "the primary hears of its subscribers", |listed| {
         listed.subscribers.iter().filter(known).count() == count
@@ -171,15 +164,15 @@ fn names(declined: Option<&Declined>) -> (DeclineCause, Vec<(String, String)>) {
     (declined.cause, names.collect())
 }
 
-/// A put at a node that passes it on, and how it is refused.
+/// Sends a put to a node that forwards it, and returns the reason if it is refused.
 async fn refused(address: &str, client: &Client, key: &'static str) -> Option<Reason> {
     let put = v1::op::Put {
         key: key.into(),
         value: "v".into(),
     };
     let id = client.session().next_request_id();
-    let asked = v1::ExecuteRequest {
-        request_id: Some(understudy_ports::wire::request_id(id)),
+    let request = v1::ExecuteRequest {
+        request_id: Some(understudy_wire::request_id(id)),
         namespace: NAMESPACE.to_string(),
         ops: vec![v1::Op {
             kind: Some(v1::op::Kind::Put(put)),
@@ -187,27 +180,23 @@ async fn refused(address: &str, client: &Client, key: &'static str) -> Option<Re
         ..v1::ExecuteRequest::default()
     };
     let node = ObjectsClient::connect(format!("http://{address}")).await;
-    let answer = node.unwrap().execute(asked).await;
+    let answer = node.unwrap().execute(request).await;
     let status = answer.err()?;
     Some(Failure::from_status(&status).expect("it is ours").reason)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_takes_effect_when_all_that_it_concerns_accept_it() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |servers, _| {
-        everybody_decides(servers).await
-    })
-    .await;
+async fn update_takes_effect_when_all_affected_subscribers_accept() {
+    run(async |servers, _| check_consent_outcomes(servers).await).await;
 }
 
-async fn everybody_decides(servers: &[String; 4]) {
+async fn check_consent_outcomes(servers: &[String; 4]) {
     let client = client(servers).await;
     let objects = distribution(&client).await;
     objects.put("all/x", "old").await.unwrap();
     let mut first = Subscriber::begin(&servers[1], 1, "a/").await;
     let mut second = Subscriber::begin(&servers[2], 2, "b/").await;
-    asks(&objects, 2).await;
+    wait_registered(&objects, 2).await;
 
     // All accept. A retry waits with the first attempt.
     let id = client.session().next_request_id();
@@ -221,13 +210,13 @@ async fn everybody_decides(servers: &[String; 4]) {
     assert_eq!(offers[0].objects[0].pair, None, "it was not written yet");
     let read = objects.get("all/x").await.unwrap().unwrap();
     assert_eq!(read.value().unwrap(), "old");
-    let open = asks(&objects, 2).await.open;
+    let open = wait_registered(&objects, 2).await.open;
     assert_eq!((open.len(), open[0].asked, open[0].accepted), (1, 2, 0));
     let explained = objects.outcome(id).look_only().explain().await.unwrap();
     let waits = explained.open.expect("it is told as open");
     assert_eq!(waits.missing.len(), 2);
 
-    // What concerns who is asked waits for it, and the rest does not.
+    // Writes in the scope of a subscriber whose consent is pending wait, and other writes do not.
     assert_eq!(
         refused(&servers[3], &client, "a/1").await,
         Some(Reason::AwaitsConsent)
@@ -253,7 +242,7 @@ async fn everybody_decides(servers: &[String; 4]) {
     }
     assert!(waiting.await.unwrap().unwrap().applied());
 
-    // One declines, and everybody hears why.
+    // One subscriber declines, and the publisher gets the reason.
     let put = tokio::spawn(objects.put("all/x", "newer").consent(HOUR).send());
     let (accepts, refuses) = (first.offer().await, second.offer().await);
     first.answer(&accepts, None).await;
@@ -264,7 +253,7 @@ async fn everybody_decides(servers: &[String; 4]) {
     assert_eq!(names(written.declined.as_ref()), expected);
     assert!(!first.settled().await.taken && !second.settled().await.taken);
 
-    // Nobody answers in time.
+    // No subscriber responds in time.
     let put = objects.put("a/1", "w").consent(Duration::from_millis(300));
     let written = put.await.unwrap();
     let silent = vec![("s1".to_string(), String::new())];
@@ -274,7 +263,7 @@ async fn everybody_decides(servers: &[String; 4]) {
     );
     first.offer().await;
 
-    // Somebody cancels it. One acceptance is enough where the publisher says so.
+    // The update is cancelled. After that, one acceptance is enough if the publisher requests `consent_willing`.
     let id = client.session().next_request_id();
     let put = objects.put("b/1", "w").consent(HOUR).request_id(id);
     let put = tokio::spawn(put.send());
@@ -298,20 +287,19 @@ async fn everybody_decides(servers: &[String; 4]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_speaks_for_nobody_who_has_more_than_itself() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |servers, _| {
-        a_relay_of_a_part(servers).await;
+async fn relay_cannot_consent_for_a_subscriber_with_a_wider_scope() {
+    run(async |servers, _| {
+        check_partial_relay(servers).await;
     })
     .await;
 }
 
-async fn a_relay_of_a_part(servers: &[String; 4]) {
+async fn check_partial_relay(servers: &[String; 4]) {
     let client = client(servers).await;
     let objects = distribution(&client).await;
     objects.put("all/x", "old").await.unwrap();
     let mut first = Subscriber::begin(&servers[1], 1, "a/").await;
-    asks(&objects, 1).await;
+    wait_registered(&objects, 1).await;
     let relay = Begin {
         scope: vec!["all/".into()],
         relay: true,
@@ -325,13 +313,13 @@ async fn a_relay_of_a_part(servers: &[String; 4]) {
         keep_ms: 60_000,
         ..Listed::default()
     };
-    // The first one is asked about more than the relay has.
+    // The first subscriber's scope is wider than the relay's.
     let others = Others {
         changed: vec![behind(1), behind(2)],
         ..Others::default()
     };
-    relay.say(Said::Others(others)).await;
-    asks(&objects, 3).await;
+    relay.send(RequestKind::Others(others)).await;
+    wait_registered(&objects, 3).await;
     let put = tokio::spawn(objects.put("all/x", "new").consent(HOUR).send());
     let (own, relayed) = (first.offer().await, relay.offer().await);
     relay.answer_for(1, &relayed, None).await;
@@ -340,10 +328,10 @@ async fn a_relay_of_a_part(servers: &[String; 4]) {
         left: vec![vec![1; 16].into()],
         ..Others::default()
     };
-    relay.say(Said::Others(others)).await;
-    let heard =
+    relay.send(RequestKind::Others(others)).await;
+    let has_acceptance =
         |listed: &v1::ListSubscribersResponse| listed.open.iter().any(|open| open.accepted == 1);
-    let listed = until(&objects, "the primary hears the answer", heard).await;
+    let listed = until(&objects, "the primary hears the answer", has_acceptance).await;
     assert_eq!((listed.open[0].asked, listed.open[0].missing.len()), (2, 1));
     assert_eq!(listed.open[0].missing[0].name, "s1");
     first.answer(&own, Some("no such port")).await;
@@ -352,7 +340,7 @@ async fn a_relay_of_a_part(servers: &[String; 4]) {
     let expected = (DeclineCause::Refused, vec![no_such_port]);
     assert_eq!(names(written.declined.as_ref()), expected);
 
-    // It is asked as before.
+    // The subscriber's consent is still required.
     let put = tokio::spawn(objects.put("a/1", "new").consent(HOUR).send());
     let offer = first.offer().await;
     first.answer(&offer, None).await;
@@ -360,9 +348,8 @@ async fn a_relay_of_a_part(servers: &[String; 4]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_primary_asks_on() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |servers, stoppers| {
+async fn new_primary_continues_an_open_update() {
+    run(async |servers, stoppers| {
         the_primary_stops(servers, stoppers).await;
     })
     .await;
@@ -380,19 +367,19 @@ async fn the_primary_stops(servers: &[String; 4], stoppers: &[Stopper; 4]) {
     let others: Vec<&String> = (1..4).filter(|n| *n != at).map(|n| &servers[n]).collect();
     let mut first = Subscriber::begin(others[0], 1, "a/").await;
     let mut second = Subscriber::begin(others[1], 2, "b/").await;
-    asks(&objects, 2).await;
+    wait_registered(&objects, 2).await;
 
     let put = objects.put("all/x", "new").consent(HOUR);
     let put = tokio::spawn(put.send());
     let offers = [first.offer().await, second.offer().await];
     first.answer(&offers[0], None).await;
-    let heard =
+    let has_acceptance =
         |listed: &v1::ListSubscribersResponse| listed.open.iter().any(|open| open.accepted == 1);
-    until(&objects, "the primary hears the answer", heard).await;
+    until(&objects, "the primary hears the answer", has_acceptance).await;
     stoppers[at].stop();
-    // What the first one said is told to the next primary, without another word of it.
+    // The first acceptance reaches the next primary without being sent again by the subscriber.
     let elsewhere = |listed: &v1::ListSubscribersResponse| {
-        heard(listed)
+        has_acceptance(listed)
             && listed
                 .newest
                 .is_some_and(|newest| newest.epoch > before.pair.epoch.0)

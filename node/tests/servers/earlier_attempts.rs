@@ -1,15 +1,13 @@
 //! An error that ends the retries says `applied = no` only if no earlier attempt under the request id can have run.
 
-use crate::nodes::run;
+use crate::nodes::{client, create, exchange, run};
 use serde_json::Value;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use understudy_client::v1::NamespacePolicy;
-use understudy_client::{Class, Client, ClientId, Error, RequestId, Sequence, Settings};
-use understudy_ports::clock;
+use understudy_client::{Class, ClientId, Error, RequestId, Sequence};
 use understudy_proto::limits::SESSION_HORIZON_MS;
+use understudy_runtime::clock;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -18,10 +16,7 @@ async fn http_error(node: &str, path: &str) -> String {
     let request = format!("DELETE {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let mut stream = TcpStream::connect(node).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
+        let response = exchange(node, &request).await;
         if !response.starts_with("HTTP/1.1 50") || Instant::now() >= deadline {
             let (_, body) = response.split_once("\r\n\r\n").unwrap();
             let error: Value = serde_json::from_str(body).unwrap();
@@ -40,21 +35,13 @@ fn dated(unix_ms: u64) -> RequestId {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_may_have_run_earlier_is_not_reported_as_not_applied() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        let settings = Settings {
-            deadline: TIMEOUT,
-            ..Settings::default()
-        };
-        let client = Client::connect_with(addresses, settings).await.unwrap();
+    run(async |addresses, _| {
+        let client = client(addresses).await;
         let policy = NamespacePolicy {
             shards: 1,
             ..NamespacePolicy::default()
         };
-        let cluster = client.cluster();
-        let created = cluster.create_namespace("shop", policy, false);
-        created.await.unwrap();
-        let shop = client.namespace("shop");
+        let shop = create(&client, "shop", policy, false).await;
         let written = shop.put("a", "1").await.unwrap();
         let node = &addresses[1];
 

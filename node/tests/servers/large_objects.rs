@@ -1,32 +1,14 @@
 //! The largest objects and records that requests can create can be read back.
 
-use crate::nodes::run;
-use std::time::Duration;
-use understudy_client::v1::NamespacePolicy;
-use understudy_client::{Client, Event, Settings};
+use crate::nodes::{client, create, policy, run};
+use understudy_client::Event;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_object_that_is_larger_than_any_request_can_be_scanned_deleted_and_watched() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        let settings = Settings {
-            deadline: Duration::from_secs(60),
-            ..Settings::default()
-        };
-        let servers = addresses.iter().map(|address| format!("http://{address}"));
-        let client = Client::connect_with(servers.collect::<Vec<_>>(), settings).await;
-        let client = client.unwrap();
-        let policy = NamespacePolicy {
-            shards: 1,
-            copies: 1,
-            ..NamespacePolicy::default()
-        };
-        let cluster = client.cluster();
-        cluster
-            .create_namespace("shop", policy, false)
-            .await
-            .unwrap();
-        let shop = client.namespace("shop");
+    run(async |addresses, _| {
+        let client = client(addresses).await;
+        let policy = policy(1, 1);
+        let shop = create(&client, "shop", policy, false).await;
         let set = |names: &[&'static str]| {
             let set = |write: understudy_client::Write, name: &&'static str| {
                 write.set_component("album", *name, vec![7; 1_000_000])

@@ -1,4 +1,5 @@
-//! Servers inside the test's own process, on loopback: the managers with all their services, and what both ends of a connection say.
+//! Tests servers inside the test's own process, on loopback: managers and nodes with all their services, and the errors
+//! at both ends of a connection.
 
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 

@@ -1,12 +1,17 @@
-//! A manager and nodes with all their services, in the test's own process and on loopback.
+//! Runs a manager and nodes with all their services, in the test's own process and on loopback, and calls them.
 
 use std::path::Path;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, ToSocketAddrs};
+use understudy_client::v1::NamespacePolicy;
+use understudy_client::{Client, Namespace, Settings};
 use understudy_managers::manager;
-use understudy_ports::admin::Admin;
-use understudy_ports::config::{Listen, ManagerConfig, NodeConfig};
-use understudy_ports::listening::{ConnectionLimits, Listener};
-use understudy_ports::process::{Listeners, Process, Stopper, stopper};
-use understudy_ports::transport::Transport;
+use understudy_runtime::admin::Admin;
+use understudy_runtime::config::{Listen, ManagerConfig, NodeConfig};
+use understudy_runtime::listening::{ConnectionLimits, Listener};
+use understudy_runtime::process::{BoundAddrs, Listeners, Process, Stopper, stopper};
+use understudy_runtime::transport::Transport;
 use understudy_server::data_node;
 
 pub async fn process() -> (Process, Stopper) {
@@ -35,23 +40,19 @@ pub async fn process() -> (Process, Stopper) {
     (process, stopper)
 }
 
-/// Runs a manager and nodes until `test` is done with them. It gets the public addresses, the manager's first, and what stops each
-/// process.
-pub async fn run(folder: &Path, test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
+/// Runs a manager and three nodes until `test` returns. `test` gets the public addresses, the manager's first, and each
+/// process's stopper.
+pub async fn run(test: impl AsyncFnOnce(&[String; 4], &[Stopper; 4])) {
+    let dir = tempfile::tempdir().unwrap();
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let (third, stop_third) = process().await;
     let managers = managing.bound;
-    let manager = ManagerConfig {
-        id: 1,
-        data_dir: folder.join("manager"),
-        initial_managers: vec![format!("1@{}/{}", managers.internal, managers.public)],
-        ..ManagerConfig::default()
-    };
+    let manager = manager_config(dir.path(), managing.bound);
     let node = |name: &str| NodeConfig {
         name: name.to_string(),
-        data_dir: folder.join(name),
+        data_dir: dir.path().join(name),
         managers: vec![managers.internal.to_string()],
         ..NodeConfig::default()
     };
@@ -70,4 +71,53 @@ pub async fn run(folder: &Path, test: impl AsyncFnOnce(&[String; 4], &[Stopper; 
         Box::pin(tested),
     );
     assert_eq!([managed, one, two, three], [Ok(()), Ok(()), Ok(()), Ok(())]);
+}
+
+/// Returns the configuration of a cluster's only manager.
+pub fn manager_config(dir: &Path, bound: BoundAddrs) -> ManagerConfig {
+    ManagerConfig {
+        id: 1,
+        data_dir: dir.join("manager"),
+        initial_managers: vec![format!("1@{}/{}", bound.internal, bound.public)],
+        ..ManagerConfig::default()
+    }
+}
+
+/// Returns a client with a long deadline.
+pub async fn client(servers: &[String]) -> Client {
+    let settings = Settings {
+        deadline: Duration::from_secs(60),
+        ..Settings::default()
+    };
+    Client::connect_with(servers, settings).await.unwrap()
+}
+
+/// Returns the default policy with these numbers of shards and replicas.
+pub fn policy(shards: u32, copies: u32) -> NamespacePolicy {
+    NamespacePolicy {
+        shards,
+        copies,
+        ..NamespacePolicy::default()
+    }
+}
+
+pub async fn create(
+    client: &Client,
+    name: &str,
+    policy: NamespacePolicy,
+    if_not_exists: bool,
+) -> Namespace {
+    let cluster = client.cluster();
+    let created = cluster.create_namespace(name, policy, if_not_exists);
+    created.await.unwrap();
+    client.namespace(name)
+}
+
+/// Sends a raw HTTP request, and returns the whole response.
+pub async fn exchange(address: impl ToSocketAddrs, request: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }

@@ -1,5 +1,5 @@
-//! Relays in the test's own process. They follow a server that has a distribution in memory and serves it as nodes do; what it says and
-//! hears is what a node would.
+//! Tests relays in the test's own process. They follow a fake server that keeps a distribution in memory, and exchanges
+//! the same messages as a node.
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, pending, ready};
@@ -15,31 +15,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_client::{Subscriber, Subscription};
-use understudy_ports::admin::Admin;
-use understudy_ports::config::RelayConfig;
-use understudy_ports::listening::{Listener, serve, server};
-use understudy_ports::process::{RoleError, Stopper, stopper};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_client::DistributionClient;
 use understudy_proto::v1::distribution_server::{Distribution, DistributionServer};
 use understudy_proto::v1::list_subscribers_response::Subscriber as Listed;
-use understudy_proto::v1::subscribe_request::{Answer, Begin, Has, Kind as Said, Report};
+use understudy_proto::v1::subscribe_request::{Answer, Begin, Has, Kind as RequestKind, Report};
 use understudy_proto::v1::subscribe_response::{Begun, Kind as Heard, Update};
 use understudy_proto::v1::{self, SubscribeRequest};
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence};
+use understudy_runtime::admin::Admin;
+use understudy_runtime::config::RelayConfig;
+use understudy_runtime::listening::{Listener, serve, server};
+use understudy_runtime::process::{RoleError, Stopper, stopper};
 use understudy_server::distribution::{
     Advance, Change, Decided, Feed, FreshUpTo, Offer, Piece, Role, Source, SubscribeOut,
     SubscriberState, SubscriberStream, begin,
 };
-use understudy_server::relay::{self, Started};
+use understudy_server::relay::{self, Resources};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const KEY: &str = "all/motd";
 
-/// Has the distribution `config`, and is told what happens to it.
+/// The fake server. It has the distribution `config`, whose changes the test makes.
 #[derive(Clone)]
 struct Origin {
     feed: Arc<Feed>,
@@ -62,7 +62,7 @@ fn at(version: u64) -> LogPosition {
     LogPosition::new(1, version)
 }
 
-fn pair(version: u64) -> Option<v1::Pair> {
+fn position(version: u64) -> Option<v1::Pair> {
     Some(v1::Pair { epoch: 1, version })
 }
 
@@ -70,10 +70,10 @@ fn object(value: &str, version: Option<u64>) -> v1::Object {
     let kind = Some(v1::value::Kind::Data(value.to_string().into()));
     v1::Object {
         key: KEY.into(),
-        pair: version.and_then(pair),
+        pair: version.and_then(position),
         components: vec![v1::Component {
             value: Some(v1::Value { kind }),
-            pair: version.and_then(pair),
+            pair: version.and_then(position),
             ..v1::Component::default()
         }],
     }
@@ -92,7 +92,7 @@ impl Origin {
             feed: Arc::default(),
             state: Arc::new(Mutex::new(state)),
         };
-        origin.stands(origin.state().at);
+        origin.set_position(origin.state().at);
         origin
     }
 
@@ -100,14 +100,14 @@ impl Origin {
         self.state.lock().unwrap()
     }
 
-    fn stands(&self, version: u64) {
-        self.feed.stands(FreshUpTo {
+    fn set_position(&self, version: u64) {
+        self.feed.set_freshness(FreshUpTo {
             at: at(version),
             fresh: Some(Instant::now()),
         });
     }
 
-    /// The next record of the log: a write, an open update or its outcome.
+    /// Appends a record to the log: a write, an open update or its outcome.
     fn record(&self, value: Option<&str>, opened: Option<Offer>, decided: Option<Decided>) -> u64 {
         let version = {
             let mut state = self.state();
@@ -125,7 +125,7 @@ impl Origin {
             last: at(version),
             object: Some(object(value, Some(version))),
         });
-        self.stands(version);
+        self.set_position(version);
         self.feed.advance(Advance {
             from: at(version - 1),
             to: at(version),
@@ -141,7 +141,7 @@ impl Origin {
         self.record(Some(value), None, None);
     }
 
-    /// Gives the position at which it was opened.
+    /// Opens an update, and returns the version of its record.
     fn offer(&self, sequence: u64, value: &str) -> u64 {
         let opened = self.state().at + 1;
         let objects = vec![(KEY.into(), Some(object(value, None)))];
@@ -159,11 +159,11 @@ impl Origin {
         self.record(applied, None, Some(decided));
     }
 
-    /// What somebody says to that update: by name, and why it refuses.
+    /// Waits for a subscriber's response to that update. Returns the subscriber's name, and its reason if it refuses.
     async fn answer(&self, sequence: u64) -> (String, Option<String>) {
         loop {
             let answers = self.feed.answers(100).await;
-            let mut answers = answers.into_iter().map(|said| said.answer);
+            let mut answers = answers.into_iter().map(|reply| reply.answer);
             let found = answers.find(|it| it.update == request(sequence));
             if let Some(answer) = found {
                 let id = answer.subscriber.to_bytes();
@@ -174,13 +174,13 @@ impl Origin {
         }
     }
 
-    async fn until_listed(&self, wanted: impl Fn(&Listed) -> bool) -> Listed {
+    async fn until_listed(&self, predicate: impl Fn(&Listed) -> bool) -> Listed {
         loop {
             let (listed, _) = self.feed.list();
-            if let Some(found) = listed.into_iter().find(&wanted) {
+            if let Some(found) = listed.into_iter().find(&predicate) {
                 return found;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -204,7 +204,7 @@ impl Origin {
         let why = "the server is stopping; ask another";
         self.feed.end(Failure::no(Reason::Stopping, why));
         serving.stopper.stop();
-        // Connections that nobody closes do not keep its port.
+        // Abort the task, so that open connections do not keep the port.
         serving.task.abort();
         let _ = serving.task.await;
     }
@@ -219,16 +219,16 @@ impl Source for Origin {
         let state = self.state().clone();
         let objects = state.objects.into_values();
         let update = Update {
-            through: pair(state.at),
+            through: position(state.at),
             objects: objects.filter(|object| scope.holds(&object.key)).collect(),
             whole: true,
             ..Update::default()
         };
         let offers = self.feed.offers();
         let waiting = offers.iter().map(|it| (it.update, it.opened)).collect();
-        let (tell, told) = mpsc::channel(1);
-        tell.try_send(Ok(Piece::Last(update, waiting))).unwrap();
-        told
+        let (sender, receiver) = mpsc::channel(1);
+        sender.try_send(Ok(Piece::Last(update, waiting))).unwrap();
+        receiver
     }
 
     fn file(
@@ -256,7 +256,7 @@ impl Distribution for Origin {
         &self,
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let (_, begin, said) = begin::first(request).await?;
+        let (_, begin, requests) = begin::receive(request).await?;
         let begun = Begun {
             cluster_id: vec![3; 16].into(),
             namespace_id: 9,
@@ -265,13 +265,13 @@ impl Distribution for Origin {
         };
         let subscriber = SubscriberStream {
             source: Arc::new(self.clone()),
-            role: Role::of(&begin),
+            role: Role::from_begin(&begin),
             scope: Scope::new(begin.scope.clone())?,
-            place: self.feed.enter(begin::listed(begin, None))?,
-            turns: Arc::new(Semaphore::new(1)),
-            has: None,
+            membership: self.feed.add(begin::to_entry(begin, None))?,
+            permits: Arc::new(Semaphore::new(1)),
+            held: None,
         };
-        Ok(Response::new(subscriber.start(begun, said, pending())))
+        Ok(Response::new(subscriber.start(begun, requests, pending())))
     }
 
     async fn list_subscribers(
@@ -297,12 +297,12 @@ struct Relay {
 }
 
 impl Relay {
-    async fn start(folder: &Path, name: &str, port: u16, follow: &[u16]) -> Relay {
-        Relay::start_with_scope(folder, name, port, follow, &[]).await
+    async fn start(dir: &Path, name: &str, port: u16, follow: &[u16]) -> Relay {
+        Relay::start_with_scope(dir, name, port, follow, &[]).await
     }
 
     async fn start_with_scope(
-        folder: &Path,
+        dir: &Path,
         name: &str,
         port: u16,
         follow: &[u16],
@@ -313,7 +313,7 @@ impl Relay {
         let follow = follow.iter().map(|port| format!("127.0.0.1:{port}"));
         let config = RelayConfig {
             name: name.to_string(),
-            data_dir: folder.join(name),
+            data_dir: dir.join(name),
             namespace: "config".to_string(),
             follow: follow.collect(),
             scope: scope.iter().map(|prefix| prefix.to_string()).collect(),
@@ -322,7 +322,7 @@ impl Relay {
         assert_eq!(config.validate(), []);
         let (stopper, stop) = stopper();
         let admin = Admin::default();
-        let started = Started {
+        let started = Resources {
             public: Listener::from(listener),
             tls: None,
             bound,
@@ -345,11 +345,11 @@ impl Relay {
 
     async fn until_at(&self, version: u64) {
         while self.admin.status()["through"]["version"] != version {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The first update for a subscriber of a prefix, which has the state at `has`.
+    /// Returns the first update for a subscriber of `prefix` that has the state at version `has`.
     async fn first_update(&self, prefix: &'static str, has: Option<u64>) -> Result<Update, Status> {
         let begin = Begin {
             namespace: "config".to_string(),
@@ -358,13 +358,13 @@ impl Relay {
             has: has.map(|version| Has {
                 cluster_id: vec![3; 16].into(),
                 namespace_id: 9,
-                at: pair(version),
+                at: position(version),
                 scope: vec![prefix.into()],
             }),
             ..Begin::default()
         };
         let (requests, stream) = mpsc::channel(1);
-        let kind = Some(Said::Begin(begin));
+        let kind = Some(RequestKind::Begin(begin));
         requests.send(SubscribeRequest { kind }).await.unwrap();
         let address = format!("http://127.0.0.1:{}", self.port);
         let mut client = DistributionClient::connect(address).await.unwrap();
@@ -377,15 +377,23 @@ impl Relay {
         }
     }
 
-    /// Why nothing new comes.
-    async fn until_it_tells(&self, why: &str) {
+    /// Waits until the relay's conditions mention `why`, the reason that it gets no updates.
+    async fn until_it_reports(&self, why: &str) {
         while !self.admin.status()["conditions"].to_string().contains(why) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Refuses the value `bad`.
+/// Returns a directory for relays, and an origin that serves the value `one`.
+async fn set_up() -> (tempfile::TempDir, Origin, Serving) {
+    let origin = Origin::new(State::default());
+    origin.put("one");
+    let serving = origin.serve(0).await;
+    (tempfile::tempdir().unwrap(), origin, serving)
+}
+
+/// Returns a subscription that refuses the value `bad`.
 fn subscription(port: u16, name: &str) -> Subscription {
     let subscription = Subscription::to("config", [format!("127.0.0.1:{port}")]);
     subscription
@@ -397,6 +405,13 @@ fn subscription(port: u16, name: &str) -> Subscription {
         })
 }
 
+/// Starts a subscriber, and waits until it has `value`.
+async fn subscribed(port: u16, name: &str, value: &str) -> Subscriber {
+    let subscriber = subscription(port, name).start().await.unwrap();
+    until(&subscriber, value).await;
+    subscriber
+}
+
 async fn until(subscriber: &Subscriber, value: &str) {
     while subscriber.parse::<String>("motd").unwrap() != value {
         subscriber.changed().await.unwrap();
@@ -404,20 +419,16 @@ async fn until(subscriber: &Subscriber, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chain_of_relays_passes_on_states_and_answers_and_serves_alone() {
+async fn relay_chain_forwards_states_and_consent_and_serves_alone() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
-        let near = Relay::start(folder.path(), "near", 0, &[serving.port]).await;
-        let far = Relay::start(folder.path(), "far", 0, &[near.port]).await;
-        let web = subscription(far.port, "web").start().await.unwrap();
-        until(&web, "one").await;
+        let (dir, origin, serving) = set_up().await;
+        let near = Relay::start(dir.path(), "near", 0, &[serving.port]).await;
+        let far = Relay::start(dir.path(), "far", 0, &[near.port]).await;
+        let web = subscribed(far.port, "web", "one").await;
         origin.put("two");
         until(&web, "two").await;
 
-        // Who is asked is the subscriber, and nobody speaks for it.
+        // The origin needs the subscriber's own consent. No relay consents in its place.
         let listed = origin.until_listed(|each| each.name == "web").await;
         let relay = origin.until_listed(|each| each.name == "far").await;
         assert_eq!(listed.relay_id, relay.subscriber_id);
@@ -432,18 +443,16 @@ async fn a_chain_of_relays_passes_on_states_and_answers_and_serves_alone() {
         assert_eq!(origin.answer(2).await, refused);
         origin.decide(2, opened, None);
 
-        // Nobody is left but the relays, and then these start again.
+        // Only the relays are left, and then they restart.
         let (port, state) = (serving.port, origin.state().clone());
         origin.end(serving).await;
-        let new = subscription(far.port, "new").start().await.unwrap();
-        until(&new, "three").await;
+        let new = subscribed(far.port, "new", "three").await;
         let ports = (near.port, far.port);
         far.end().await;
         near.end().await;
-        let near = Relay::start(folder.path(), "near", ports.0, &[port]).await;
-        let far = Relay::start(folder.path(), "far", ports.1, &[ports.0]).await;
-        let alone = subscription(far.port, "alone").start().await.unwrap();
-        until(&alone, "three").await;
+        let near = Relay::start(dir.path(), "near", ports.0, &[port]).await;
+        let far = Relay::start(dir.path(), "far", ports.1, &[ports.0]).await;
+        let alone = subscribed(far.port, "alone", "three").await;
 
         let origin = Origin::new(state);
         let serving = origin.serve(port).await;
@@ -459,22 +468,19 @@ async fn a_chain_of_relays_passes_on_states_and_answers_and_serves_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_follows_nobody_whose_state_comes_through_itself() {
+async fn relay_refuses_to_follow_in_a_cycle() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
+        let (dir, origin, serving) = set_up().await;
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let second = free.local_addr().unwrap().port();
         drop(free);
-        let one = Relay::start(folder.path(), "one", 0, &[serving.port, second]).await;
-        let other = Relay::start(folder.path(), "other", second, &[one.port]).await;
-        let web = subscription(other.port, "web").start().await.unwrap();
-        until(&web, "one").await;
-        // The first one looks for another server, and finds the second, which has all of it from itself.
+        let one = Relay::start(dir.path(), "one", 0, &[serving.port, second]).await;
+        let other = Relay::start(dir.path(), "other", second, &[one.port]).await;
+        let _web = subscribed(other.port, "web", "one").await;
+        // The first relay looks for another server, and finds the second, whose state comes from the first.
         origin.end(serving).await;
-        one.until_it_tells("comes through this relay itself").await;
+        one.until_it_reports("comes through this relay itself")
+            .await;
         other.end().await;
         one.end().await;
     };
@@ -482,28 +488,24 @@ async fn a_relay_follows_nobody_whose_state_comes_through_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_ended_while_its_relay_was_cut_off_is_told_later() {
+async fn departure_during_a_relay_partition_is_reported_later() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
-        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
-        let web = subscription(relay.port, "web").start().await.unwrap();
-        until(&web, "one").await;
+        let (dir, origin, serving) = set_up().await;
+        let relay = Relay::start(dir.path(), "relay", 0, &[serving.port]).await;
+        let web = subscribed(relay.port, "web", "one").await;
         let id = origin.until_listed(|each| each.name == "web").await;
         let (port, state) = (serving.port, origin.state().clone());
         origin.end(serving).await;
-        relay.until_it_tells("feed").await;
+        relay.until_it_reports("feed").await;
         web.leave().await;
 
         let origin = Origin::new(state);
         let serving = origin.serve(port).await;
         let left = loop {
-            if let Some(left) = origin.feed.left().pop() {
+            if let Some(left) = origin.feed.departures().pop() {
                 break left;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         };
         assert_eq!(left.id.to_bytes()[..], id.subscriber_id);
         assert!(left.relay.is_some());
@@ -514,22 +516,19 @@ async fn who_ended_while_its_relay_was_cut_off_is_told_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_accepted_and_ended_while_its_relay_was_cut_off_has_accepted() {
+async fn acceptance_survives_a_departure_during_a_relay_partition() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
-        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
+        let (dir, origin, serving) = set_up().await;
+        let relay = Relay::start(dir.path(), "relay", 0, &[serving.port]).await;
         let first = subscription(relay.port, "first").without_consent();
         until(&first.start().await.unwrap(), "one").await;
-        let (say, said) = mpsc::channel(4);
-        let say = async |kind| {
+        let (sender, outgoing) = mpsc::channel(4);
+        let send = async |kind| {
             let request = SubscribeRequest { kind: Some(kind) };
-            say.send(request).await.unwrap();
+            sender.send(request).await.unwrap();
         };
         let id = Bytes::from(vec![5; 16]);
-        say(Said::Begin(Begin {
+        send(RequestKind::Begin(Begin {
             namespace: "config".to_string(),
             subscriber_id: id.clone(),
             scope: vec!["all/".into()],
@@ -539,45 +538,45 @@ async fn who_accepted_and_ended_while_its_relay_was_cut_off_has_accepted() {
         .await;
         let address = format!("http://127.0.0.1:{}", relay.port);
         let mut client = DistributionClient::connect(address).await.unwrap();
-        let heard = client.subscribe(ReceiverStream::new(said)).await;
-        let mut heard = heard.unwrap().into_inner();
+        let responses = client.subscribe(ReceiverStream::new(outgoing)).await;
+        let mut responses = responses.unwrap().into_inner();
         let state = origin.state().clone();
         let opened = origin.offer(1, "two");
         let offer = loop {
-            if let Some(Heard::Offer(offer)) = heard.message().await.unwrap().unwrap().kind {
+            if let Some(Heard::Offer(offer)) = responses.message().await.unwrap().unwrap().kind {
                 break offer;
             }
         };
         let port = serving.port;
         origin.end(serving).await;
-        relay.until_it_tells("feed").await;
-        say(Said::Answer(Answer {
+        relay.until_it_reports("feed").await;
+        send(RequestKind::Answer(Answer {
             update: offer.update,
             opened: offer.opened,
             accepted: true,
             ..Answer::default()
         }))
         .await;
-        say(Said::Report(Report {
+        send(RequestKind::Report(Report {
             leaves: true,
             ..Report::default()
         }))
         .await;
         while !matches!(
-            heard.message().await.unwrap().unwrap().kind,
+            responses.message().await.unwrap().unwrap().kind,
             Some(Heard::Standing(_))
         ) {}
-        drop(heard);
+        drop(responses);
 
-        // The same update waits there.
+        // The restarted origin has the same open update.
         let origin = Origin::new(state);
         assert_eq!(origin.offer(1, "two"), opened);
         let serving = origin.serve(port).await;
         let answer = origin.feed.answers(1).await.remove(0).answer;
         assert_eq!(answer.subscriber.to_bytes()[..], id);
         assert_eq!((answer.update, answer.refusal), (request(1), None));
-        while origin.feed.left().is_empty() {
-            sleep(LOOK_EVERY).await;
+        while origin.feed.departures().is_empty() {
+            sleep(POLL_INTERVAL).await;
         }
         relay.end().await;
         origin.end(serving).await;
@@ -588,21 +587,22 @@ async fn who_accepted_and_ended_while_its_relay_was_cut_off_has_accepted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_at_a_state_that_the_relay_missed_gets_the_full_key_list() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
-        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
+        let (dir, origin, serving) = set_up().await;
+        let relay = Relay::start(dir.path(), "relay", 0, &[serving.port]).await;
         relay.until_at(1).await;
         relay.end().await;
         // The relay cannot know which keys the state at 2 had.
         origin.put("two");
         origin.put("three");
-        let relay = Relay::start(folder.path(), "relay", 0, &[serving.port]).await;
+        let relay = Relay::start(dir.path(), "relay", 0, &[serving.port]).await;
         relay.until_at(3).await;
-        for (has, is_whole) in [(1, false), (2, true), (3, false)] {
+        for (has, is_full) in [(1, false), (2, true), (3, false)] {
             let update = relay.first_update("all/", Some(has)).await.unwrap();
-            assert_eq!((update.through, update.whole), (pair(3), is_whole), "{has}");
+            assert_eq!(
+                (update.through, update.whole),
+                (position(3), is_full),
+                "{has}"
+            );
         }
         relay.end().await;
         origin.end(serving).await;
@@ -613,12 +613,9 @@ async fn a_subscriber_at_a_state_that_the_relay_missed_gets_the_full_key_list() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_with_a_wider_scope_serves_the_added_keys_only_once_it_has_them() {
     let test = async {
-        let folder = tempfile::tempdir().unwrap();
-        let origin = Origin::new(State::default());
-        origin.put("one");
-        let serving = origin.serve(0).await;
+        let (dir, origin, serving) = set_up().await;
         let (follow, state) = ([serving.port], origin.state().clone());
-        let start = |scope| Relay::start_with_scope(folder.path(), "relay", 0, &follow, scope);
+        let start = |scope| Relay::start_with_scope(dir.path(), "relay", 0, &follow, scope);
         let relay = start(&["web/"]).await;
         relay.until_at(1).await;
         relay.end().await;
@@ -631,8 +628,7 @@ async fn a_relay_with_a_wider_scope_serves_the_added_keys_only_once_it_has_them(
         assert!(refused.message().contains("scope was changed"), "{refused}");
         let origin = Origin::new(state);
         let serving = origin.serve(follow[0]).await;
-        let web = subscription(relay.port, "web").start().await.unwrap();
-        until(&web, "one").await;
+        let _web = subscribed(relay.port, "web", "one").await;
         relay.end().await;
         origin.end(serving).await;
     };

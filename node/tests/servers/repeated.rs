@@ -1,29 +1,27 @@
-//! A node passes a write on, and the connection dies before the answer comes: what the write's first run left must not make it run again.
+//! Tests that a forwarded write runs only once if the connection between the nodes dies before the response arrives.
 
-use crate::nodes::process;
+use crate::nodes::{client, create, exchange, manager_config, policy, process};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
+use tokio::io::{copy, sink};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use understudy_client::{Client, Namespace, Settings};
+use understudy_client::Namespace;
 use understudy_managers::manager;
-use understudy_ports::config::{ManagerConfig, NodeAdvertise, NodeConfig};
-use understudy_ports::process::Stopper;
 use understudy_proto::v1::NamespacePolicy;
+use understudy_runtime::config::{NodeAdvertise, NodeConfig};
+use understudy_runtime::process::Stopper;
 use understudy_server::data_node;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const PAYMENTS: usize = 60;
-/// Fewer than there are payments: most outcomes are forgotten before anybody asks again.
+/// Fewer than there are payments, so that most outcomes expire before any retry.
 const OUTCOMES_KEPT: u32 = 20;
 
-/// A way to a node.
+/// A proxy in front of a node.
 struct Link {
     address: SocketAddr,
-    /// How often nothing came back any more over the connections that there were, as when a firewall forgets them.
+    /// Incremented to make all existing connections drop their responses, as when a firewall forgets them.
     forgotten: Arc<watch::Sender<u32>>,
 }
 
@@ -38,42 +36,38 @@ impl Link {
                 let Ok(far) = TcpStream::connect(node).await else {
                     continue;
                 };
-                let (mut asks, hears) = near.into_split();
-                let (answers, mut takes) = far.into_split();
-                tokio::spawn(async move { copy(&mut asks, &mut takes).await });
-                tokio::spawn(bring(answers, hears, forgets.subscribe()));
+                let (mut near_read, near_write) = near.into_split();
+                let (far_read, mut far_write) = far.into_split();
+                tokio::spawn(async move { copy(&mut near_read, &mut far_write).await });
+                tokio::spawn(forward_responses(far_read, near_write, forgets.subscribe()));
             }
         });
         Link { address, forgotten }
     }
 }
 
-async fn bring(
+async fn forward_responses(
     mut answers: OwnedReadHalf,
-    mut hears: OwnedWriteHalf,
+    mut client: OwnedWriteHalf,
     mut forgotten: watch::Receiver<u32>,
 ) {
     tokio::select! {
         biased;
         _ = forgotten.changed() => {}
-        _ = copy(&mut answers, &mut hears) => return,
+        _ = copy(&mut answers, &mut client) => return,
     }
     let _ = copy(&mut answers, &mut sink()).await;
 }
 
-/// One payment, sent once. The status of the answer.
+/// Sends one payment, without a retry. Returns the raw HTTP response.
 async fn pay(node: &str) -> String {
     let body = r#"{"ops": [{"op": "add", "key": "sum", "delta": 1}]}"#;
     let length = body.len();
-    let asked = format!(
+    let request = format!(
         "POST /v1/pay/transactions?deadline_ms=60000 HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
          Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
-    let mut stream = TcpStream::connect(node).await.unwrap();
-    stream.write_all(asked.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    exchange(node, &request).await
 }
 
 async fn sum(pay: &Namespace) -> i64 {
@@ -82,22 +76,12 @@ async fn sum(pay: &Namespace) -> i64 {
 }
 
 async fn test(addresses: &[String; 3], links: &[Link; 2]) {
-    let settings = Settings {
-        deadline: PATIENCE,
-        ..Settings::default()
-    };
-    let client = Client::connect_with([&addresses[0]], settings);
-    let client = client.await.unwrap();
+    let client = client(&addresses[..1]).await;
     let policy = NamespacePolicy {
-        shards: 1,
-        copies: 2,
         dedup_entries: OUTCOMES_KEPT,
-        ..NamespacePolicy::default()
+        ..policy(1, 2)
     };
-    let cluster = client.cluster();
-    let created = cluster.create_namespace("pay", policy, true);
-    created.await.unwrap();
-    let pay_into = client.namespace("pay");
+    let pay_into = create(&client, "pay", policy, true).await;
     pay_into.add("sum", "", 0).await.unwrap();
     let route = pay_into.route().await.unwrap();
     let primary = route.shards[0].primary.expect("it wrote");
@@ -108,7 +92,7 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
     let at = at.expect("a node");
     let far = &addresses[1 + (1 - at)];
     assert!(pay(far).await.starts_with("HTTP/1.1 200"));
-    // They run, and no answer comes back.
+    // The payments run, but no response comes back.
     links[at].forgotten.send_modify(|times| *times += 1);
     let paying = (0..PAYMENTS).map(|_| pay(far));
     let answers = futures::future::join_all(paying).await;
@@ -127,24 +111,19 @@ async fn test(addresses: &[String; 3], links: &[Link; 2]) {
 
 #[tokio::test]
 async fn a_payment_over_http_runs_once_when_the_connection_between_nodes_dies() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let managers = managing.bound;
-    let manager = ManagerConfig {
-        id: 1,
-        data_dir: folder.path().join("manager"),
-        initial_managers: vec![format!("1@{}/{}", managers.internal, managers.public)],
-        ..ManagerConfig::default()
-    };
+    let manager = manager_config(dir.path(), managing.bound);
     let links = [
         Link::to(first.bound.public).await,
         Link::to(second.bound.public).await,
     ];
     let node = |number: usize| NodeConfig {
         name: format!("n{number}"),
-        data_dir: folder.path().join(format!("n{number}")),
+        data_dir: dir.path().join(format!("n{number}")),
         managers: vec![managers.internal.to_string()],
         advertise: NodeAdvertise {
             inside: links[number].address.to_string(),

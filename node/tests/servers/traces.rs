@@ -1,6 +1,7 @@
-//! Traces of writes, as a receiver of OTLP gets them: a manager, two nodes and the receiver in this process, on loopback.
+//! Tests the traces of writes as an OTLP receiver gets them. A manager, two nodes and the receiver run in this process,
+//! on loopback.
 
-use crate::nodes::process;
+use crate::nodes::{client, create, manager_config, process};
 use std::collections::BTreeMap;
 use std::future::{Ready, ready};
 use std::path::Path;
@@ -14,20 +15,20 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
-use understudy_client::{Client, Namespace, Settings, v1};
+use understudy_client::{Client, Namespace, v1};
 use understudy_managers::manager;
-use understudy_ports::config::{ManagerConfig, NodeConfig, Tracing};
-use understudy_ports::traces::otlp::{EXPORT, ExportRequest, ExportResponse, WireSpan};
-use understudy_ports::traces::{TRACEPARENT, TraceContext};
 use understudy_proto::v1::objects_client::ObjectsClient;
+use understudy_runtime::config::{NodeConfig, Tracing};
+use understudy_runtime::traces::otlp::{EXPORT, ExportRequest, ExportResponse, WireSpan};
+use understudy_runtime::traces::{TRACEPARENT, TraceContext};
 use understudy_server::data_node;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What takes the messages, and hands their spans on.
-struct Take(UnboundedSender<WireSpan>);
+/// The OTLP service, which passes the received spans to the test.
+struct Collector(UnboundedSender<WireSpan>);
 
-impl UnaryService<ExportRequest> for Take {
+impl UnaryService<ExportRequest> for Collector {
     type Response = ExportResponse;
     type Future = Ready<Result<Response<ExportResponse>, Status>>;
 
@@ -42,11 +43,11 @@ impl UnaryService<ExportRequest> for Take {
     }
 }
 
-/// Its address, and what it gets.
+/// Starts the receiver, and returns its address and the spans that it gets.
 async fn receiver() -> (String, UnboundedReceiver<WireSpan>) {
     let (taken, spans) = unbounded_channel();
     let take = move |request: axum::extract::Request| {
-        let take = Take(taken.clone());
+        let take = Collector(taken.clone());
         async move {
             let codec = ProstCodec::<ExportResponse, ExportRequest>::default();
             Grpc::new(codec).unary(take, request).await
@@ -60,10 +61,10 @@ async fn receiver() -> (String, UnboundedReceiver<WireSpan>) {
     (address, spans)
 }
 
-fn node(folder: &Path, name: &str, manager: String, otlp: &str) -> NodeConfig {
+fn node(dir: &Path, name: &str, manager: String, otlp: &str) -> NodeConfig {
     NodeConfig {
         name: name.to_string(),
-        data_dir: folder.join(name),
+        data_dir: dir.join(name),
         managers: vec![manager],
         tracing: Tracing {
             otlp: otlp.to_string(),
@@ -73,8 +74,8 @@ fn node(folder: &Path, name: &str, manager: String, otlp: &str) -> NodeConfig {
     }
 }
 
-/// Waits until a trace has exactly one of these sets of spans, and says which. A span is told by its name, behind those of the spans in
-/// which it stands.
+/// Waits until a trace has exactly one of the `expected` sets of spans, and returns its index. A span is identified by
+/// its ancestors' names followed by its own.
 async fn trace(
     spans: &mut UnboundedReceiver<WireSpan>,
     of: TraceContext,
@@ -88,16 +89,16 @@ async fn trace(
                 names.insert(0, &parent.name);
                 within = &parent.parent_span_id;
             }
-            // Else one is still on its way.
-            let is_whole = *within == of.span.to_be_bytes();
-            format!("{}{}", if is_whole { "" } else { "? " }, names.join(" "))
+            // Otherwise an ancestor has not arrived yet.
+            let is_rooted = *within == of.span.to_be_bytes();
+            format!("{}{}", if is_rooted { "" } else { "? " }, names.join(" "))
         };
         let mut paths: Vec<String> = found.values().map(path).collect();
         paths.sort();
         if let Some(which) = expected.iter().position(|expected| *expected == paths) {
             return which;
         }
-        let span = timeout(PATIENCE, spans.recv()).await;
+        let span = timeout(TIMEOUT, spans.recv()).await;
         let span = span.unwrap_or_else(|_| panic!("nothing comes after {paths:#?}"));
         let span = span.expect("the receiver runs");
         assert_eq!(span.trace_id, of.trace.to_be_bytes(), "{span:?}");
@@ -115,11 +116,11 @@ fn caller(trace: u128, sampled: bool) -> TraceContext {
     }
 }
 
-/// As a program in any language sends it, to a node that may not be the primary.
+/// Writes with plain gRPC, as a program in any language would, to a node that may not be the primary.
 async fn write_at(address: &str, objects: &Namespace, client: &Client, caller: TraceContext) {
     let id = client.session().next_request_id();
-    let asked = v1::ExecuteRequest {
-        request_id: Some(understudy_ports::wire::request_id(id)),
+    let message = v1::ExecuteRequest {
+        request_id: Some(understudy_wire::request_id(id)),
         namespace: objects.name().to_string(),
         ops: vec![v1::Op {
             kind: Some(v1::op::Kind::Delete(v1::op::Delete { key: "k".into() })),
@@ -127,7 +128,7 @@ async fn write_at(address: &str, objects: &Namespace, client: &Client, caller: T
         copies: 1,
         ..v1::ExecuteRequest::default()
     };
-    let mut request = Request::new(asked);
+    let mut request = Request::new(message);
     let context = caller.to_string().parse().unwrap();
     request.metadata_mut().insert(TRACEPARENT, context);
     let node = ObjectsClient::connect(format!("http://{address}")).await;
@@ -139,31 +140,24 @@ async fn writes_are_traced(
     nodes: [String; 2],
     spans: &mut UnboundedReceiver<WireSpan>,
 ) {
-    let settings = Settings {
-        deadline: PATIENCE,
-        ..Settings::default()
-    };
-    let servers = [managers, nodes[0].clone(), nodes[1].clone()];
-    let client = Client::connect_with(servers, settings).await.unwrap();
+    let client = client(&[managers, nodes[0].clone(), nodes[1].clone()]).await;
     let policy = v1::NamespacePolicy {
         copies: 2,
         ..v1::NamespacePolicy::default()
     };
-    let created = client.cluster().create_namespace("n", policy, true).await;
-    created.unwrap();
-    let objects = client.namespace("n");
-    // With both copies at work. Nobody wants a trace of these.
+    let objects = create(&client, "n", policy, true).await;
+    // Make sure that both replicas are active. These writes are not sampled.
     objects.put("k", "1").copies(1).await.unwrap();
-    let unwanted = caller(1, false).to_string();
-    objects.put("k", "2").traceparent(unwanted).await.unwrap();
+    let unsampled = caller(1, false).to_string();
+    objects.put("k", "2").traceparent(unsampled).await.unwrap();
 
     let here = ["write", "write copy", "write queue", "write sync"];
-    let wanted = caller(2, true);
+    let sampled = caller(2, true);
     let write = objects.put("k", "3").copies(1);
-    write.traceparent(wanted.to_string()).await.unwrap();
-    trace(spans, wanted, &[&here]).await;
+    write.traceparent(sampled.to_string()).await.unwrap();
+    trace(spans, sampled, &[&here]).await;
 
-    // One of the nodes is the primary, and the other one passes it on.
+    // One of the nodes is the primary, and the other one forwards the write.
     let passed_on = [
         "write",
         "write forward",
@@ -175,9 +169,9 @@ async fn writes_are_traced(
     ];
     let mut ways = Vec::new();
     for (number, address) in (3..).zip(&nodes) {
-        let wanted = caller(number, true);
-        write_at(address, &objects, &client, wanted).await;
-        ways.push(trace(spans, wanted, &[&here, &passed_on]).await);
+        let sampled = caller(number, true);
+        write_at(address, &objects, &client, sampled).await;
+        ways.push(trace(spans, sampled, &[&here, &passed_on]).await);
     }
     ways.sort();
     assert_eq!(ways, [0, 1]);
@@ -185,19 +179,14 @@ async fn writes_are_traced(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_followed_from_its_caller_to_the_copies() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (otlp, mut spans) = receiver().await;
     let (managing, stop_manager) = process().await;
     let (first, stop_first) = process().await;
     let (second, stop_second) = process().await;
     let managers = managing.bound;
-    let manager = ManagerConfig {
-        id: 1,
-        data_dir: folder.path().join("manager"),
-        initial_managers: vec![format!("1@{}/{}", managers.internal, managers.public)],
-        ..ManagerConfig::default()
-    };
-    let node = |name| node(folder.path(), name, managers.internal.to_string(), &otlp);
+    let manager = manager_config(dir.path(), managing.bound);
+    let node = |name| node(dir.path(), name, managers.internal.to_string(), &otlp);
     let nodes = [&first, &second].map(|node| node.bound.public.to_string());
     let clients = async {
         writes_are_traced(managers.public.to_string(), nodes, &mut spans).await;

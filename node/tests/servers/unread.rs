@@ -1,4 +1,4 @@
-//! Calls that share a connection, as behind a proxy: one that stands still, or is given up, is no other one's business.
+//! Tests calls that share a connection, as behind a proxy. A stalled or cancelled call must not affect the others.
 
 use futures::{Stream, StreamExt, stream};
 use std::pin::Pin;
@@ -13,12 +13,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use understudy_ports::listening::{connections, server};
 use understudy_proto::v1::replication_client::ReplicationClient;
 use understudy_proto::v1::replication_server::{Replication, ReplicationServer};
 use understudy_proto::v1::{DeliverEnd, PeerBatch};
+use understudy_runtime::listening::{connections, server};
 
-/// Reads a stream only once it is told to.
+/// A service that reads its stream only after `begin` is notified.
 #[derive(Clone, Default)]
 struct LateReader {
     begin: Arc<Notify>,
@@ -40,7 +40,7 @@ impl Replication for LateReader {
     }
 }
 
-/// A server on a thread of its own, which can stand still.
+/// Starts a server on its own thread, which the test can block.
 async fn serve(reader: LateReader) -> (Channel, tokio::runtime::Handle) {
     let (started, start) = oneshot::channel();
     thread::spawn(move || {
@@ -64,14 +64,14 @@ async fn serve(reader: LateReader) -> (Channel, tokio::runtime::Handle) {
     (endpoint.connect().await.unwrap(), handle)
 }
 
-async fn ask(channel: &Channel) -> Result<(), Status> {
+async fn check_health(channel: &Channel) -> Result<(), Status> {
     let mut health = HealthClient::new(channel.clone());
-    let asked = health.check(HealthCheckRequest::default());
-    let asked = tokio::time::timeout(Duration::from_secs(20), asked).await;
-    asked.expect("it answers").map(|_| ())
+    let response = health.check(HealthCheckRequest::default());
+    let response = tokio::time::timeout(Duration::from_secs(20), response).await;
+    response.expect("it answers").map(|_| ())
 }
 
-/// Each message in a frame of its own.
+/// Sends each message in its own frame.
 struct OneByOne<S>(S, bool);
 
 impl<S: Stream + Unpin> Stream for OneByOne<S> {
@@ -88,7 +88,7 @@ impl<S: Stream + Unpin> Stream for OneByOne<S> {
 }
 
 #[tokio::test]
-async fn small_messages_that_nobody_reads_hold_up_their_own_stream_only() {
+async fn unread_small_messages_block_only_their_own_stream() {
     const MESSAGES: usize = 100_000;
     let reader = LateReader::default();
     let (channel, _) = serve(reader.clone()).await;
@@ -105,21 +105,23 @@ async fn small_messages_that_nobody_reads_hold_up_their_own_stream_only() {
     let mut sender = ReplicationClient::new(channel.clone());
     let messages = OneByOne(Box::pin(messages), false);
     let sending = tokio::spawn(async move { sender.deliver(messages).await.map(|_| ()) });
-    // Until it is held up.
+    // Wait until the sender is blocked.
     let mut before = 0;
     while sent.load(SeqCst) != before || before == 0 {
         before = sent.load(SeqCst);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     assert!((10_000..MESSAGES).contains(&before), "{before}");
-    ask(&channel).await.expect("the connection is open");
+    check_health(&channel)
+        .await
+        .expect("the connection is open");
     reader.begin.notify_one();
     sending.await.unwrap().expect("all is read in the end");
     assert_eq!(reader.read.load(SeqCst), MESSAGES);
 }
 
 #[tokio::test]
-async fn callers_that_give_up_together_end_nobody_elses_call() {
+async fn mass_cancellation_ends_no_other_call() {
     let (channel, server) = serve(LateReader::default()).await;
     let mut health = HealthClient::new(channel.clone());
     let watch = health.watch(HealthCheckRequest::default()).await;
@@ -129,12 +131,14 @@ async fn callers_that_give_up_together_end_nobody_elses_call() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     let callers = (0..150).map(|_| {
         let channel = channel.clone();
-        tokio::spawn(async move { ask(&channel).await })
+        tokio::spawn(async move { check_health(&channel).await })
     });
     let callers: Vec<_> = callers.collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
     callers.iter().for_each(tokio::task::JoinHandle::abort);
-    ask(&channel).await.expect("the next one is answered");
+    check_health(&channel)
+        .await
+        .expect("the next one is answered");
     let more = tokio::time::timeout(Duration::from_millis(100), watch.message()).await;
     assert!(more.is_err(), "the watch goes on: {more:?}");
 }

@@ -1,27 +1,28 @@
-//! Watches at every node of a cluster in this process: each is led past what others write, and hears what concerns it.
+//! Tests watches at every node of a cluster in this process. Each watch gets progress past unrelated writes, and the
+//! changes under its prefix.
 
-use crate::nodes::run;
+use crate::nodes::{client, create, policy, run};
 use futures::future::try_join_all;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Streaming;
-use understudy_client::{Client, LogPosition, Namespace, Settings, v1};
-use understudy_ports::wire::to_log_position;
+use understudy_client::{LogPosition, Namespace, v1};
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::watch_response::Kind;
+use understudy_wire::to_log_position;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "shop";
-/// More than a node remembers of a log.
+/// More writes than a node keeps in memory of a log.
 const OTHERS: usize = 400;
 
 struct Watch(Streaming<v1::WatchResponse>);
 
 impl Watch {
-    /// Of keys that begin with `mine/`, once it knows where it stands.
+    /// Starts a watch of the prefix `mine/`, and waits for its first progress message.
     async fn begin(address: &str) -> Watch {
-        let asked = v1::WatchRequest {
+        let request = v1::WatchRequest {
             namespace: NAMESPACE.to_string(),
             prefix: "mine/".into(),
             ..v1::WatchRequest::default()
@@ -29,22 +30,22 @@ impl Watch {
         let mut node = ObjectsClient::connect(format!("http://{address}"))
             .await
             .unwrap();
-        let mut watch = Watch(node.watch(asked).await.unwrap().into_inner());
+        let mut watch = Watch(node.watch(request).await.unwrap().into_inner());
         assert_eq!(watch.until(LogPosition::ZERO).await, None);
         watch
     }
 
-    /// Until it was told of a change, which is given, or that it is past that place.
-    async fn until(&mut self, place: LogPosition) -> Option<Vec<v1::ObjectChange>> {
+    /// Returns the next change, or `None` once progress has reached `position`.
+    async fn until(&mut self, position: LogPosition) -> Option<Vec<v1::ObjectChange>> {
         loop {
-            let next = timeout(PATIENCE, self.0.message()).await;
+            let next = timeout(TIMEOUT, self.0.message()).await;
             let next = next.expect("it hears something").unwrap();
             match next.expect("the stream goes on").kind.unwrap() {
                 Kind::Change(change) => return Some(change.changes),
                 Kind::Gap(gap) => panic!("nothing is missing: {gap:?}"),
                 Kind::Progress(progress) => {
-                    let mut told = progress.positions.into_values();
-                    if told.any(|pair| to_log_position(Some(pair)) >= place) {
+                    let mut reached = progress.positions.into_values();
+                    if reached.any(|pair| to_log_position(Some(pair)) >= position) {
                         return None;
                     }
                 }
@@ -54,31 +55,14 @@ impl Watch {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_is_led_past_what_others_write_and_hears_what_concerns_it() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |servers, _| {
-        watch_at_all(servers).await
-    })
-    .await;
+async fn watch_progresses_past_unrelated_writes_and_gets_its_own_changes() {
+    run(async |servers, _| watch_at_all(servers).await).await;
 }
 
 async fn namespace(servers: &[String; 4], shards: u32) -> Namespace {
-    let settings = Settings {
-        deadline: PATIENCE,
-        ..Settings::default()
-    };
-    let client = Client::connect_with(servers.to_vec(), settings)
-        .await
-        .unwrap();
-    let policy = v1::NamespacePolicy {
-        copies: 2,
-        shards,
-        ..v1::NamespacePolicy::default()
-    };
-    let cluster = client.cluster();
-    let created = cluster.create_namespace(NAMESPACE, policy, true);
-    created.await.unwrap();
-    client.namespace(NAMESPACE)
+    let client = client(servers).await;
+    let policy = policy(shards, 2);
+    create(&client, NAMESPACE, policy, true).await
 }
 
 async fn watch_at_all(servers: &[String; 4]) {
@@ -106,9 +90,8 @@ async fn watch_at_all(servers: &[String; 4]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_hears_of_all_shards_at_once_and_never_of_a_place_before_a_change_it_has() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |servers, _| {
+async fn watch_gets_progress_for_all_shards_and_never_moves_backwards() {
+    run(async |servers, _| {
         let objects = namespace(servers, 4).await;
         let mut watch = Watch::begin(&servers[1]).await.0;
         let writing = async {
@@ -117,9 +100,9 @@ async fn a_watch_hears_of_all_shards_at_once_and_never_of_a_place_before_a_chang
             }
         };
         let watching = async {
-            let (mut known, mut changed, mut whole) = (HashMap::new(), HashSet::new(), 0);
-            while whole < 2 || changed.len() < 4 {
-                let told = match watch.message().await.unwrap().unwrap().kind.unwrap() {
+            let (mut known, mut changed, mut full_reports) = (HashMap::new(), HashSet::new(), 0);
+            while full_reports < 2 || changed.len() < 4 {
+                let positions = match watch.message().await.unwrap().unwrap().kind.unwrap() {
                     Kind::Gap(gap) => panic!("nothing is missing: {gap:?}"),
                     Kind::Change(change) => {
                         changed.insert(change.shard);
@@ -129,8 +112,8 @@ async fn a_watch_hears_of_all_shards_at_once_and_never_of_a_place_before_a_chang
                     }
                     Kind::Progress(progress) => progress.positions,
                 };
-                whole += usize::from(told.len() == 4);
-                for (shard, at) in told {
+                full_reports += usize::from(positions.len() == 4);
+                for (shard, at) in positions {
                     let at = to_log_position(Some(at));
                     assert!(known.insert(shard, at) <= Some(at), "it goes back");
                 }
@@ -138,7 +121,7 @@ async fn a_watch_hears_of_all_shards_at_once_and_never_of_a_place_before_a_chang
         };
         tokio::select! {
             () = writing => unreachable!(),
-            watched = timeout(PATIENCE, watching) => watched.expect("it hears of all shards"),
+            watched = timeout(TIMEOUT, watching) => watched.expect("it hears of all shards"),
         }
     })
     .await;

@@ -1,4 +1,4 @@
-//! An entry of the page has the comment of a reason, with what `failure.rs` says for programs.
+//! Generates each entry of `docs/errors.md` from the comment, gRPC code and advice of a reason in `failure.rs`.
 
 use crate::{comment, compare, wrapped};
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ fn comments() -> BTreeMap<&'static str, Vec<&'static str>> {
 }
 
 fn entry(reason: Reason, comment: &[&str]) -> String {
-    let (said, facts) = comment.split_at(
+    let (description, facts) = comment.split_at(
         comment
             .iter()
             .position(|line| line.is_empty())
@@ -51,14 +51,14 @@ fn entry(reason: Reason, comment: &[&str]) -> String {
     let last = facts.last().expect("it has one");
     assert!(
         last.starts_with("What to do: "),
-        "{reason} tells a person nothing"
+        "{reason} does not end with 'What to do'"
     );
     facts.insert(0, format!("gRPC: `{}`", grpc(reason.code())));
     facts.insert(2, format!("Client: {}", client(reason.advice())));
     let facts = facts.iter().map(|fact| wrapped(&format!("- {fact}"), "  "));
     format!(
         "\n{}\n{}",
-        wrapped(&said.join(" "), ""),
+        wrapped(&description.join(" "), ""),
         facts.collect::<String>()
     )
 }
@@ -106,7 +106,7 @@ fn the_page_has_all_reasons() {
     }
     compare("errors.md", |heading, _| {
         let reason = Reason::parse(heading);
-        let reason = reason.unwrap_or_else(|| panic!("{heading} is no reason"));
+        let reason = reason.unwrap_or_else(|| panic!("{heading} is not a reason"));
         entry(reason, &comments[heading])
     });
 }

@@ -1,4 +1,4 @@
-//! A section of the page has a table of the constants that stand below the same words in `limits.rs`.
+//! Generates each table of `docs/limits.md` from the constants in the section of `limits.rs` that has the same title.
 
 use crate::{comment, compare};
 use std::collections::BTreeMap;
@@ -13,19 +13,22 @@ fn tables() -> BTreeMap<&'static str, String> {
     for section in CODE.split("\n// ---- ").skip(1) {
         let (title, lines) = section.split_once('\n').expect("constants follow");
         let mut rows = String::new();
-        let mut words = Vec::new();
+        let mut doc_lines = Vec::new();
         for line in lines.lines() {
             if let Some(more) = comment(line) {
-                words.push(more);
+                doc_lines.push(more);
             } else if let Some(constant) = line.strip_prefix("pub const ") {
                 let (name, rest) = constant.split_once(": ").expect("a type");
                 let (_, value) = rest.split_once(" = ").expect("a value on the same line");
-                let value = shown(value.trim_end_matches(';'), &values);
-                rows += &format!("| `{name}` | {value} | {} |\n", in_a_cell(&words.join(" ")));
+                let value = format_value(value.trim_end_matches(';'), &values);
+                rows += &format!(
+                    "| `{name}` | {value} | {} |\n",
+                    to_cell(&doc_lines.join(" "))
+                );
                 values.insert(name, value);
-                words.clear();
+                doc_lines.clear();
             } else {
-                words.clear();
+                doc_lines.clear();
             }
         }
         tables.insert(title, rows);
@@ -33,8 +36,8 @@ fn tables() -> BTreeMap<&'static str, String> {
     tables
 }
 
-/// `2 * OTHER_LIMIT` with what the other one is.
-fn shown(value: &str, known: &BTreeMap<&str, String>) -> String {
+/// Formats a value, and expands other limits in a product such as `2 * OTHER_LIMIT`.
+fn format_value(value: &str, known: &BTreeMap<&str, String>) -> String {
     let factors = value.split(" * ").map(|factor| match known.get(factor) {
         Some(value) => value.clone(),
         None => factor.replace('_', ""),
@@ -42,13 +45,15 @@ fn shown(value: &str, known: &BTreeMap<&str, String>) -> String {
     factors.collect::<Vec<_>>().join(" * ")
 }
 
-/// A comment begins like a sentence, and a cell does not.
-fn in_a_cell(words: &str) -> String {
-    let words = words.trim_end_matches('.');
-    let (first, rest) = words.split_at_checked(1).expect("a limit has a comment");
+/// Converts a comment to a table cell, which has no initial capital and no final period.
+fn to_cell(comment_text: &str) -> String {
+    let comment_text = comment_text.trim_end_matches('.');
+    let (first, rest) = comment_text
+        .split_at_checked(1)
+        .expect("a limit has a comment");
     match rest.starts_with(|next: char| next.is_lowercase() || next == ' ') {
         true => first.to_lowercase() + rest,
-        false => words.to_string(),
+        false => comment_text.to_string(),
     }
 }
 

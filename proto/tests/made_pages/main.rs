@@ -1,5 +1,5 @@
-//! `docs/errors.md` and `docs/limits.md` say what the comments in `failure.rs` and `limits.rs` say. The tests compare, and write the
-//! pages anew when somebody asks for it:
+//! Checks that `docs/errors.md` and `docs/limits.md` match the comments in `failure.rs` and `limits.rs`. This command
+//! regenerates the pages:
 //!
 //! ```text
 //! UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test made_pages
@@ -11,24 +11,24 @@ mod limits;
 use std::fs;
 use std::path::Path;
 
-/// As wide as the pages are.
+/// The line width of the pages.
 const WIDTH: usize = 160;
 
-/// Writes what the program has between the headings of a page. `made` gets each heading without its marks, and the text below it up to
-/// the next one.
-fn compare(page: &str, made: impl Fn(&str, &str) -> String) {
+/// Compares a page with its generated form, or rewrites it if `UNDERSTUDY_REWRITE` is set. `generate` gets the title of
+/// each `###` section and its current text, and returns the expected text.
+fn compare(page: &str, generate: impl Fn(&str, &str) -> String) {
     let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs")).join(page);
     let text = fs::read_to_string(&path).expect("the page is there");
     let mut sections = text.split_inclusive("\n### ");
     let mut new = sections.next().unwrap_or_default().to_string();
     for section in sections {
         let (heading, rest) = section.split_once('\n').expect("a heading has a text");
-        // A heading of the second level ends it, too.
+        // A second-level heading also ends the section.
         let end = rest
             .find("\n## ")
             .or(rest.strip_suffix("\n### ").map(str::len));
         let (below, after) = rest.split_at(end.unwrap_or(rest.len()));
-        new += &format!("{heading}\n{}{after}", made(heading, below));
+        new += &format!("{heading}\n{}{after}", generate(heading, below));
     }
     if new == text {
         return;
@@ -39,18 +39,18 @@ fn compare(page: &str, made: impl Fn(&str, &str) -> String) {
     }
     let differs = text.lines().zip(new.lines()).find(|(old, new)| old != new);
     panic!(
-        "docs/{page} differs from the program. It has, and should have:\n{differs:#?}\nWrite it anew: \
+        "docs/{page} differs from the program. It has, and should have:\n{differs:#?}\nRegenerate it: \
          UNDERSTUDY_REWRITE=1 cargo test -p understudy-proto --test made_pages"
     );
 }
 
-/// The comment that a line continues.
+/// Returns the text of a doc comment line, or `None` for any other line.
 fn comment(line: &str) -> Option<&str> {
     let comment = line.trim_start().strip_prefix("///")?;
     Some(comment.strip_prefix(' ').unwrap_or(comment))
 }
 
-/// A paragraph in lines of the pages' width; those after the first are indented.
+/// Wraps a paragraph to the pages' width, and indents all lines after the first.
 fn wrapped(text: &str, indent: &str) -> String {
     let mut lines = String::new();
     let mut width = 0;

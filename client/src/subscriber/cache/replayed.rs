@@ -1,4 +1,8 @@
-//! What the entries of a cache's file come to, from the first to the last mark.
+//! Replays the entries of a cache file up to the last mark (the entry that commits the objects before it).
+//!
+//! The replay rebuilds the `newest` state and the `shown` state, which the application uses. An `Offer` entry stores
+//! the changes of an update that waits for consent. A later `Taken` entry says that this update took effect. A `Fresh`
+//! entry records when the newest state was last known to be current, and `Of` is the file's header.
 
 use crate::object::pair;
 use crate::subscriber::entries::{self, NextEntry, Reader};
@@ -13,17 +17,17 @@ use std::sync::Arc;
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::cache_entry::{Kind, Of};
 
-/// What a file comes to.
+/// The state recovered from a cache file.
 #[derive(Default)]
 pub struct Replayed {
     files: Files,
-    pub of: Option<Of>,
+    pub header: Option<Of>,
     pub saved: Saved<Kept>,
     pub fresh_ms: u64,
-    /// Where the last mark ends.
-    pub marked: u64,
+    /// The end of the last mark.
+    pub committed_end: u64,
     pub damaged: bool,
-    /// Since the last mark.
+    /// The objects read since the last mark.
     objects: Vec<(Bytes, Kept)>,
     offers: BTreeMap<(Bytes, u64), Changes>,
 }
@@ -31,68 +35,71 @@ pub struct Replayed {
 type Changes = Vec<(Bytes, Option<Kept>)>;
 
 impl Replayed {
-    pub fn of(file: &Arc<File>, files: &Files) -> io::Result<Replayed> {
+    pub fn read(file: &Arc<File>, files: &Files) -> io::Result<Replayed> {
         let mut replayed = Replayed {
             files: files.clone(),
             ..Replayed::default()
         };
         let mut reader = Reader::new(file)?;
         loop {
-            let at = reader.at();
+            let offset = reader.offset();
             match reader.read()? {
                 NextEntry::Entry(kind) => {
-                    let length = (reader.at() - at) as usize;
-                    if !replayed.take(kind, file, at, length) {
+                    let length = (reader.offset() - offset) as usize;
+                    if !replayed.apply(kind, file, offset, length) {
                         replayed.damaged = true;
                         return Ok(replayed);
                     }
                     if replayed.objects.is_empty() {
-                        replayed.marked = reader.at();
+                        replayed.committed_end = reader.offset();
                     }
                 }
                 NextEntry::End => return Ok(replayed),
                 NextEntry::Unreadable => {
-                    // At the end it is what a power cut left of the last writes.
-                    replayed.damaged = entries::mark_after(file, at)?;
+                    // Without a later mark, this is a torn write from a power failure and not corruption.
+                    replayed.damaged = entries::has_mark_after(file, offset)?;
                     return Ok(replayed);
                 }
             }
         }
     }
 
-    /// False: it makes no sense here.
-    fn take(&mut self, kind: Kind, file: &Arc<File>, at: u64, length: usize) -> bool {
+    /// Applies one entry. Returns false if the entry is invalid at this point in the file.
+    fn apply(&mut self, kind: Kind, file: &Arc<File>, offset: u64, length: usize) -> bool {
         let newest = &mut self.saved.newest;
         match kind {
-            Kind::Of(of) => return at == 0 && self.of.replace(of).is_none(),
+            Kind::Of(header) => return offset == 0 && self.header.replace(header).is_none(),
             Kind::Object(object) => {
                 let key = object.key.clone();
-                let kept = Kept::new(object, file, at, length).with_file(&self.files);
-                self.objects.push((key, kept));
+                let cached = Kept::new(object, file, offset, length).with_file(&self.files);
+                self.objects.push((key, cached));
             }
             Kind::State(state) => {
                 let Ok(scope) = Scope::new(state.scope) else {
                     return false;
                 };
-                for (key, kept) in self.objects.drain(..) {
-                    newest.objects.insert(key, kept);
+                for (key, cached) in self.objects.drain(..) {
+                    newest.objects.insert(key, cached);
                 }
                 for key in &state.removed {
                     newest.objects.remove(key);
                 }
                 newest.at = pair(state.at);
-                let had = self.saved.scope.as_ref();
+                let old_scope = self.saved.scope.as_ref();
                 if state.shown {
                     self.saved.shown = Some(newest.clone());
-                } else if !had.is_some_and(|had| had.covers(&scope)) {
-                    // What was shown before lacks what the scope has more.
+                } else if !old_scope.is_some_and(|old_scope| old_scope.covers(&scope)) {
+                    // The previously shown state lacks the objects of the wider scope.
                     self.saved.shown = None;
                 }
                 self.saved.scope = Some(scope);
             }
             Kind::Offer(offer) => {
                 let Some(id) = offer.update else { return false };
-                let put = self.objects.drain(..).map(|(key, kept)| (key, Some(kept)));
+                let put = self
+                    .objects
+                    .drain(..)
+                    .map(|(key, cached)| (key, Some(cached)));
                 let deleted = offer.deleted.into_iter().map(|key| (key, None));
                 let changes = put.chain(deleted).collect();
                 self.offers.insert((id.client_id, id.sequence), changes);
@@ -103,9 +110,9 @@ impl Replayed {
                     return false;
                 };
                 newest.at = pair(taken.at);
-                for (key, kept) in changes {
-                    match kept {
-                        Some(kept) => newest.objects.insert(key, kept.written_by(newest.at)),
+                for (key, cached) in changes {
+                    match cached {
+                        Some(cached) => newest.objects.insert(key, cached.written_by(newest.at)),
                         None => drop(newest.objects.remove(&key)),
                     }
                 }

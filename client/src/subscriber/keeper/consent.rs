@@ -1,10 +1,12 @@
-//! Open updates: they are kept, the application is asked about them, and what it says is answered until their outcome came.
+//! Handles open updates (*offers*): writes that wait for the subscribers' consent. Each is stored in the cache and
+//! checked by the application. The subscriber repeats its vote until the outcome (`Settled`) arrives. An update is
+//! `taken` if it took effect. `opened` is the log position of the record that opened it.
 
-use super::{Keeper, Stop, cache_failed, shortened};
+use super::{Keeper, Stop, cache_error, one_line};
 use crate::object::{pair, request_id, wire_pair};
 use crate::subscriber::kept::Kept;
 use crate::subscriber::machine::{self, Action};
-use crate::subscriber::status::Answered;
+use crate::subscriber::status::Vote;
 use crate::subscriber::values::Values;
 use bytes::Bytes;
 use std::io;
@@ -13,18 +15,18 @@ use understudy_proto::v1::subscribe_response::{Offer, Settled};
 use understudy_proto::{LogPosition, RequestId, v1};
 
 impl Keeper {
-    /// An update waits for the consent of this subscriber, among others.
-    pub(super) fn offered(&mut self, offer: Offer) -> Result<(), Stop> {
+    /// Handles an update that waits for this subscriber's consent.
+    pub(super) fn on_offer(&mut self, offer: Offer) -> Result<(), Stop> {
         if let Some(relaying) = &self.relaying {
             relaying.offered(&offer);
         }
-        let (update, opened) = (read_id(offer.update.as_ref())?, pair(offer.opened));
-        let changes = match self.put_offered(offer, opened) {
+        let (update, opened) = (parse_id(offer.update.as_ref())?, pair(offer.opened));
+        let changes = match self.store_offer(offer, opened) {
             Ok(changes) => changes,
             Err(error) => {
-                // A full disk: the others need not wait for it.
-                let refusal = Some(cache_failed(error));
-                return Ok(self.answer(update, opened, refusal)?);
+                // The disk may be full. Decline, so that other subscribers do not have to wait.
+                let refusal = Some(cache_error(error));
+                return Ok(self.record_vote(update, opened, refusal)?);
             }
         };
         let offer = machine::Offer {
@@ -32,16 +34,20 @@ impl Keeper {
             opened,
             changes,
         };
-        let mut next = self.machine.offered(offer).map_err(|breach| breach.0)?;
+        let mut next = self
+            .machine
+            .offered(offer)
+            .map_err(|violation| violation.0)?;
         if let Some(Action::Check(state)) = next {
-            let verdict = self.ask(&Values::offered(state, self.scope.clone()));
-            next = Some(self.machine.checked(verdict.usable()));
+            let verdict = self.run_check(&Values::offered(state, self.scope.clone()));
+            next = Some(self.machine.checked(verdict.into_result()));
         }
-        Ok(self.carry_out(next)?)
+        Ok(self.run_actions(next)?)
     }
 
-    /// The log position that the objects will have is not known yet; until then it is that of the opening record.
-    fn put_offered(
+    /// Stores the objects of an open update. Their final log position is not known yet, so they get that of the opening
+    /// record.
+    fn store_offer(
         &mut self,
         offer: Offer,
         opened: LogPosition,
@@ -59,64 +65,64 @@ impl Keeper {
         Ok(changes)
     }
 
-    /// The stream says it, again and again until the outcome came.
-    pub(super) fn answer(
+    /// Records the vote on an open update. The stream resends it until the outcome arrives.
+    pub(super) fn record_vote(
         &mut self,
         update: RequestId,
         opened: LogPosition,
         refusal: Option<String>,
     ) -> Result<(), String> {
         if refusal.is_some() {
-            // What was put for it would else belong to the next state.
-            self.store.forget().map_err(cache_failed)?;
+            // Otherwise the update's objects would become part of the next state.
+            self.store.rollback().map_err(cache_error)?;
         }
-        let answered = Answered {
+        let vote = Vote {
             update,
             opened,
-            refusal: refusal.as_deref().map(shortened),
+            refusal: refusal.as_deref().map(one_line),
         };
         self.status.send_modify(|status| {
-            status.answers.retain(|known| known.update != update);
-            if status.answers.len() >= OPEN_UPDATES_MAX {
-                status.answers.remove(0);
+            status.votes.retain(|known| known.update != update);
+            if status.votes.len() >= OPEN_UPDATES_MAX {
+                status.votes.remove(0);
             }
-            status.answers.push(answered);
+            status.votes.push(vote);
         });
         Ok(())
     }
 
-    /// An update that was offered waits no more.
-    pub(super) fn settled(&mut self, settled: &Settled) -> Result<(), Stop> {
-        let update = read_id(settled.update.as_ref())?;
-        if self.fetching.settle(update) {
-            return self.go_on();
+    /// Handles the outcome of an open update.
+    pub(super) fn on_settled(&mut self, settled: &Settled) -> Result<(), Stop> {
+        let update = parse_id(settled.update.as_ref())?;
+        if self.fetching.remove_offer(update) {
+            return self.process_waiting();
         }
         if settled.taken && self.machine.is_coming() {
-            // It changes a state that still waits for its files.
-            return Err(Stop::Anew);
+            // The update changes a state that is still waiting for its files.
+            return Err(Stop::Resubscribe);
         }
         if let Some(relaying) = &self.relaying {
             relaying.settled(settled);
         }
         let through = pair(settled.through);
         self.status
-            .send_modify(|status| status.answers.retain(|known| known.update != update));
+            .send_modify(|status| status.votes.retain(|known| known.update != update));
         if settled.taken {
-            let written = |kept: &Kept| kept.written_by(through);
-            self.machine.complete(update, written);
+            let set_position = |cached: &Kept| cached.written_by(through);
+            self.machine.complete(update, set_position);
         }
         let next = self.machine.settled(update, through, settled.taken);
-        self.carry_out(next.map_err(|breach| breach.0)?)?;
-        self.tell(false);
-        self.rewrite_if_old()?;
+        self.run_actions(next.map_err(|violation| violation.0)?)?;
+        self.publish_status(false);
+        self.rewrite_if_needed()?;
         self.files.remove_unneeded();
         Ok(())
     }
 }
 
-pub(super) fn read_id(update: Option<&v1::RequestId>) -> Result<RequestId, String> {
+pub(super) fn parse_id(update: Option<&v1::RequestId>) -> Result<RequestId, String> {
     let id = update.and_then(request_id);
-    id.ok_or_else(|| "the server names no request of an update".to_string())
+    id.ok_or_else(|| "the server sent an update without a request id".to_string())
 }
 
 #[cfg(test)]
@@ -151,8 +157,8 @@ mod tests {
         Some(wire_pair(LogPosition::new(1, version)))
     }
 
-    /// Its application rejects what is `bad`.
-    fn keeper(folder: &Path, status: &Arc<watch::Sender<Status>>) -> Keeper {
+    /// Creates a keeper whose application rejects the value `bad`.
+    fn keeper(dir: &Path, status: &Arc<watch::Sender<Status>>) -> Keeper {
         let check = |values: &Values| match values.get("a") {
             Ok(Some(value)) if value == "bad" => Verdict::Refused("it is bad".to_string()),
             _ => Verdict::Good,
@@ -160,7 +166,7 @@ mod tests {
         Keeper::new(
             "config",
             Scope::new([Bytes::new()]).unwrap(),
-            Some(Cache::open(folder, "config").unwrap()),
+            Some(Cache::open(dir, "config").unwrap()),
             Some(Box::new(check)),
             None,
             status.clone(),
@@ -168,13 +174,13 @@ mod tests {
     }
 
     #[test]
-    fn of_a_declined_update_nothing_is_left_and_an_accepted_one_is_taken_from_the_disk() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_declined_update_leaves_nothing_and_an_accepted_one_is_applied_from_disk() {
+        let dir = tempfile::tempdir().unwrap();
         let status = Arc::new(watch::Sender::new(Status::default()));
-        let mut keeper = keeper(folder.path(), &status);
+        let mut keeper = keeper(dir.path(), &status);
         let (reply, _has) = oneshot::channel();
-        let (broken, _why) = oneshot::channel();
-        let (say, _said) = mpsc::channel(9);
+        let (stop, _why) = oneshot::channel();
+        let (outbox, _sent) = mpsc::channel(9);
         let update = |version, objects| Update {
             through: at(version),
             objects,
@@ -205,54 +211,58 @@ mod tests {
         };
         let refused = [object("a", "bad"), object("b", "of the refused one")];
         let accepted = vec![object("b", "accepted")];
-        let told = [
-            StreamEvent::Begin { reply, broken, say },
+        let events = [
+            StreamEvent::Connecting {
+                reply,
+                stop,
+                outbox,
+            },
             StreamEvent::Begun(begun),
             StreamEvent::Update(update(1, vec![object("a", "good"), object("c", "old")])),
             StreamEvent::Offer(offer(2, refused.to_vec(), Vec::new())),
         ];
-        for told in told {
-            keeper.take(told).unwrap();
+        for event in events {
+            keeper.on_event(event).unwrap();
         }
-        let said = || {
+        let votes = || {
             let status = status.borrow();
-            let answers = status.answers.iter();
-            let said = answers.map(|answer| (answer.update.sequence.0, answer.refusal.clone()));
-            said.collect::<Vec<_>>()
+            let answers = status.votes.iter();
+            let votes = answers.map(|answer| (answer.update.sequence.0, answer.refusal.clone()));
+            votes.collect::<Vec<_>>()
         };
-        assert_eq!(said(), [(2, Some("it is bad".to_string()))]);
-        let told = [
+        assert_eq!(votes(), [(2, Some("it is bad".to_string()))]);
+        let events = [
             StreamEvent::Settled(settled(2, 3, false)),
             StreamEvent::Update(update(4, vec![object("d", "new")])),
             StreamEvent::Offer(offer(5, accepted, vec!["c".into()])),
         ];
-        for told in told {
-            keeper.take(told).unwrap();
+        for event in events {
+            keeper.on_event(event).unwrap();
         }
-        assert_eq!(said(), [(5, None)]);
+        assert_eq!(votes(), [(5, None)]);
         let shown = || status.borrow().values.clone().unwrap();
         assert_eq!(shown().get("c").unwrap().unwrap(), "old");
         keeper
-            .take(StreamEvent::Settled(settled(5, 6, true)))
+            .on_event(StreamEvent::Settled(settled(5, 6, true)))
             .unwrap();
-        assert_eq!((said(), shown().get("c")), (Vec::new(), Ok(None)));
+        assert_eq!((votes(), shown().get("c")), (Vec::new(), Ok(None)));
 
-        // One takes effect while a state waits for its file: both are told again.
+        // An update takes effect while a state waits for its file, so both must be resent.
         let offered = offer(7, vec![object("b", "later")], Vec::new());
-        keeper.take(StreamEvent::Offer(offered)).unwrap();
+        keeper.on_event(StreamEvent::Offer(offered)).unwrap();
         let file = LargeFile::new(FileHash([1; 32]), 9).unwrap().to_string();
         let mut names = object("e", &file);
         names.components[0].name = COMPONENT.into();
         keeper
-            .take(StreamEvent::Update(update(8, vec![names])))
+            .on_event(StreamEvent::Update(update(8, vec![names])))
             .unwrap();
-        let taken = keeper.take(StreamEvent::Settled(settled(7, 9, true)));
-        assert_eq!(taken, Err(Stop::Anew));
+        let taken = keeper.on_event(StreamEvent::Settled(settled(7, 9, true)));
+        assert_eq!(taken, Err(Stop::Resubscribe));
         drop(keeper);
-        let saved = Cache::open(folder.path(), "config").unwrap().saved;
+        let saved = Cache::open(dir.path(), "config").unwrap().saved;
         let texts = |contents: &Contents<Kept>| {
-            let text = |(key, kept): (&Bytes, &Kept)| {
-                let value = kept.load().unwrap().value().unwrap().clone();
+            let text = |(key, cached): (&Bytes, &Kept)| {
+                let value = cached.load().unwrap().value().unwrap().clone();
                 let (key, value) = (
                     String::from_utf8_lossy(key),
                     String::from_utf8_lossy(&value),

@@ -1,7 +1,11 @@
-//! States and open updates wait until the large files that they name are here.
+//! Holds back states and open updates until the large files that they refer to are downloaded.
+//!
+//! An *open update*, called an *offer* in names, is a write that waits for the subscribers' consent. The state machine
+//! `is_in_parts` while further parts of a state are expected. It `is_coming` during that time and also while the
+//! complete state is held back.
 
-use super::consent::read_id;
-use super::{Keeper, Stop, cache_failed};
+use super::consent::parse_id;
+use super::{Keeper, Stop, cache_error};
 use crate::object::pair;
 use crate::subscriber::files::Content;
 use crate::subscriber::kept::Kept;
@@ -12,63 +16,65 @@ use understudy_proto::large_file::LargeFile;
 use understudy_proto::v1::subscribe_response::FilePart;
 
 impl Keeper {
-    /// Goes on with what waited for a file: the state that is held back, then open updates in their order. If one is missing still, it is
-    /// asked for.
-    pub(super) fn go_on(&mut self) -> Result<(), Stop> {
+    /// Processes the held-back state, and then the queued open updates in order. Stops at the first missing file, and
+    /// requests it.
+    pub(super) fn process_waiting(&mut self) -> Result<(), Stop> {
         while !self.machine.is_in_parts() {
             if let Some(state) = self.machine.held_back() {
                 if let Some((key, file)) = self.missing_file(state) {
-                    self.fetching.ask_for_state(&key, &file);
+                    self.fetching.request_for_state(&key, &file);
                     break;
                 }
                 let next = self.machine.release();
-                self.carry_out(next)?;
-                self.is_there()?;
-            } else if let Some((key, file)) = self.offer_lacks() {
-                self.fetching.ask(&key, &file);
+                self.run_actions(next)?;
+                self.on_state_complete()?;
+            } else if let Some((key, file)) = self.missing_offer_file() {
+                self.fetching.request(&key, &file);
                 break;
             } else if let Some((offer, _files)) = self.fetching.take_offer() {
-                self.offered(offer)?;
+                self.on_offer(offer)?;
             } else {
-                // One that was damaged since comes again.
+                // Download a file again if it was found corrupt.
                 let damaged = match self.files.all_whole() {
                     true => None,
                     false => self.missing_file(&self.machine.saved().newest),
                 };
                 match damaged {
-                    Some((key, file)) => self.fetching.ask(&key, &file),
-                    None => self.fetching.rest(),
+                    Some((key, file)) => self.fetching.request(&key, &file),
+                    None => self.fetching.clear_download(),
                 }
                 break;
             }
         }
-        self.tell_fetching();
+        self.publish_download();
         Ok(())
     }
 
-    /// Whether the state that waits for its files is shown before anything newer is taken. Over a slow connection each would else be
-    /// replaced by the next one, and none ever be shown.
-    pub(super) fn finishes_first(&mut self) -> bool {
-        self.left_out |= self.machine.held_back().is_some() && self.fetching.is_overdue();
-        self.left_out
+    /// Starts skipping newer states if the held-back state has waited too long for its files, and returns whether
+    /// states are being skipped. On a slow connection each state would otherwise be replaced by the next, and the
+    /// application would never get one.
+    pub(super) fn skip_if_overdue(&mut self) -> bool {
+        self.skipped |= self.machine.held_back().is_some() && self.fetching.is_overdue();
+        self.skipped
     }
 
-    /// A file that an object of the state names, and that is not here; first the one that is on its way.
+    /// Returns a missing file of the state, preferring the one that is being downloaded.
     fn missing_file(&self, state: &State<Kept>) -> Option<(Bytes, Arc<Content>)> {
         let files = state.objects.iter();
-        let files = files.filter_map(|(key, kept)| Some((key, kept.file()?)));
+        let files = files.filter_map(|(key, cached)| Some((key, cached.file()?)));
         let mut missing = files.filter(|(_, file)| !file.is_whole()).peekable();
         let first = missing.peek().copied();
-        let coming = missing.find(|(_, file)| self.fetching.is_asked(file));
-        let (key, file) = coming.or(first)?;
+        let downloading = missing.find(|(_, file)| self.fetching.is_downloading(file));
+        let (key, file) = downloading.or(first)?;
         Some((key.clone(), file.clone()))
     }
 
-    /// A file of the next open update that is not here.
-    fn offer_lacks(&mut self) -> Option<(Bytes, Arc<Content>)> {
+    /// Returns a missing file of the next open update.
+    fn missing_offer_file(&mut self) -> Option<(Bytes, Arc<Content>)> {
         let objects = self.fetching.first_offer()?.objects.iter();
-        let named = objects.filter_map(|object| Some((object.key.clone(), LargeFile::of(object)?)));
-        let files: Vec<_> = named
+        let large_files =
+            objects.filter_map(|object| Some((object.key.clone(), LargeFile::of(object)?)));
+        let files: Vec<_> = large_files
             .map(|(key, file)| (key, self.files.of(file)))
             .collect();
         for (_, file) in &files {
@@ -77,45 +83,47 @@ impl Keeper {
         files.into_iter().find(|(_, file)| !file.is_whole())
     }
 
-    pub(super) fn file_part(&mut self, part: &FilePart) -> Result<(), Stop> {
-        let taken = self.fetching.take(part);
-        self.status.send_modify(|status| status.parts += 1);
-        match taken {
-            Ok(true) => self.go_on(),
+    pub(super) fn on_file_part(&mut self, part: &FilePart) -> Result<(), Stop> {
+        let is_complete = self.fetching.on_part(part);
+        self.status.send_modify(|status| status.parts_received += 1);
+        match is_complete {
+            Ok(true) => self.process_waiting(),
             Ok(false) => {
-                self.tell_fetching();
-                self.hopes()
+                self.publish_download();
+                self.resubscribe_if_stuck()
             }
-            // A relay has no say in what it cannot pass on: who is behind it goes elsewhere.
+            // A relay must not vote on an update that it cannot forward. It fails the stream, and its subscribers move
+            // to another server.
             Err(error) if self.relaying.is_some() || self.machine.is_coming() => {
-                Err(cache_failed(error).into())
+                Err(cache_error(error).into())
             }
             Err(error) => {
-                // A full disk: the others need not wait for it.
+                // The disk may be full. Decline, so that other subscribers do not have to wait.
                 if let Some((offer, _)) = self.fetching.take_offer() {
-                    let update = read_id(offer.update.as_ref())?;
-                    let refusal = Some(cache_failed(error));
-                    self.answer(update, pair(offer.opened), refusal)?;
+                    let update = parse_id(offer.update.as_ref())?;
+                    let refusal = Some(cache_error(error));
+                    self.record_vote(update, pair(offer.opened), refusal)?;
                 }
-                self.go_on()
+                self.process_waiting()
             }
         }
     }
 
-    /// The server may not have the files any more for which newer states were left out.
-    pub(super) fn hopes(&self) -> Result<(), Stop> {
-        match self.left_out && self.fetching.is_stuck() {
-            true => Err(Stop::Anew),
+    /// Resubscribes if newer states were skipped to finish a download, and that download is stuck. The server may have
+    /// deleted the old state's files.
+    pub(super) fn resubscribe_if_stuck(&self) -> Result<(), Stop> {
+        match self.skipped && self.fetching.is_stuck() {
+            true => Err(Stop::Resubscribe),
             false => Ok(()),
         }
     }
 
-    pub(super) fn tell_fetching(&self) {
-        let (coming, missing) = self.fetching.state().unzip();
-        let missing = missing.flatten();
+    pub(super) fn publish_download(&self) {
+        let (progress, error) = self.fetching.describe().unzip();
+        let error = error.flatten();
         self.status.send_if_modified(|status| {
-            let changed = (&status.coming, &status.missing) != (&coming, &missing);
-            (status.coming, status.missing) = (coming, missing);
+            let changed = (&status.download, &status.download_error) != (&progress, &error);
+            (status.download, status.download_error) = (progress, error);
             changed
         });
     }
@@ -127,7 +135,7 @@ mod tests {
     use super::*;
     use crate::object::wire_pair;
     use crate::subscriber::cache::Cache;
-    use crate::subscriber::fetching::PATIENCE;
+    use crate::subscriber::fetching::OVERDUE_AFTER;
     use crate::subscriber::machine::Saved;
     use crate::subscriber::relaying::{Own, Relaying};
     use crate::subscriber::status::Status;
@@ -155,7 +163,7 @@ mod tests {
         }
     }
 
-    /// An object that names a file, and all of that.
+    /// Returns an object that refers to a large file, and the file's only part.
     fn file(version: u64, content: &'static str) -> (v1::Object, FilePart) {
         let hash = digest(&SHA256, content.as_bytes());
         let hash = FileHash::from_slice(hash.as_ref()).unwrap();
@@ -168,44 +176,51 @@ mod tests {
         (object(version, "large", COMPONENT, &file.to_string()), part)
     }
 
-    fn opened(folder: &Path) -> String {
-        let saved = Cache::open(folder, "config").unwrap().saved;
+    fn cache_summary(dir: &Path) -> String {
+        let saved = Cache::open(dir, "config").unwrap().saved;
         assert_eq!(saved.shown.as_ref(), Some(&saved.newest));
-        let objects = saved.newest.objects.iter().map(|(key, kept)| {
-            let (key, object) = (String::from_utf8_lossy(key), kept.load().unwrap());
+        let objects = saved.newest.objects.iter().map(|(key, cached)| {
+            let (key, object) = (String::from_utf8_lossy(key), cached.load().unwrap());
             match object.value() {
                 Some(value) => format!("{key}={}", String::from_utf8_lossy(value)),
-                None => format!("{key} whole: {}", !kept.lacks_file()),
+                None => format!("{key} whole: {}", !cached.lacks_file()),
             }
         });
         objects.collect::<Vec<_>>().join(" ")
     }
 
-    /// On a new stream. Where it can say something is to be kept.
-    fn begun(folder: &Path, relaying: Option<Arc<dyn Relaying>>) -> (Keeper, mpsc::Receiver<Say>) {
+    /// Creates a keeper on a new stream. The caller must keep the returned receiver alive.
+    fn new_keeper(
+        dir: &Path,
+        relaying: Option<Arc<dyn Relaying>>,
+    ) -> (Keeper, mpsc::Receiver<Say>) {
         let scope = Scope::new([Bytes::new()]).unwrap();
-        let cache = Some(Cache::open(folder, "config").unwrap());
+        let cache = Some(Cache::open(dir, "config").unwrap());
         let status = Arc::new(watch::Sender::new(Status::default()));
         let mut keeper = Keeper::new("config", scope, cache, None, relaying, status);
-        let (_, said) = begin(&mut keeper);
-        (keeper, said)
+        let (_, sent) = begin(&mut keeper);
+        (keeper, sent)
     }
 
-    /// Gives the position of the state that the server is told.
+    /// Starts a stream, and returns the position that the keeper reports to the server.
     fn begin(keeper: &mut Keeper) -> (Option<v1::Pair>, mpsc::Receiver<Say>) {
         let (reply, mut has) = oneshot::channel();
-        let (broken, _) = oneshot::channel();
-        let (say, said) = mpsc::channel(9);
+        let (stop, _) = oneshot::channel();
+        let (outbox, sent) = mpsc::channel(9);
         let begun = Begun {
             cluster_id: vec![3; 16].into(),
             namespace_id: 9,
             ..Begun::default()
         };
         keeper
-            .take(StreamEvent::Begin { reply, broken, say })
+            .on_event(StreamEvent::Connecting {
+                reply,
+                stop,
+                outbox,
+            })
             .unwrap();
-        keeper.take(StreamEvent::Begun(begun)).unwrap();
-        (has.try_recv().unwrap().and_then(|has| has.at), said)
+        keeper.on_event(StreamEvent::Begun(begun)).unwrap();
+        (has.try_recv().unwrap().and_then(|has| has.at), sent)
     }
 
     fn update(version: u64, objects: Vec<v1::Object>) -> Update {
@@ -217,104 +232,130 @@ mod tests {
         }
     }
 
-    fn plain(version: u64, key: &str, value: &str) -> v1::Object {
+    fn plain_object(version: u64, key: &str, value: &str) -> v1::Object {
         object(version, key, "", value)
     }
 
-    fn shown(keeper: &Keeper, name: &str) -> Option<Bytes> {
+    fn value_in_use(keeper: &Keeper, name: &str) -> Option<Bytes> {
         let values = keeper.status.borrow().values.clone();
         values.unwrap().get(name).unwrap()
     }
 
     #[test]
-    fn what_comes_while_a_state_waits_for_its_file_is_all_there_afterwards() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut keeper, mut said) = begun(folder.path(), None);
+    fn updates_received_during_a_download_are_all_applied_afterwards() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut keeper, mut sent) = new_keeper(dir.path(), None);
         let (first, _) = file(2, "given up");
         let (second, part) = file(4, "the newest");
-        let whole = update(1, vec![plain(1, "threads", "4"), plain(1, "motd", "old")]);
-        let mut waits = update(2, vec![plain(2, "threads", "8"), plain(2, "x", "1"), first]);
-        waits.deleted = vec!["motd".into()];
-        // The node was behind this stream: it tells the whole state, and what it told before is unchanged.
-        let mut again = update(4, vec![second]);
-        (again.whole, again.unchanged) = (true, vec!["threads".into(), "motd".into()]);
-        let told = [
-            StreamEvent::Update(whole),
-            StreamEvent::Update(waits),
-            StreamEvent::Update(update(3, vec![plain(3, "motd", "new")])),
-            StreamEvent::Standing {
+        let full = update(
+            1,
+            vec![
+                plain_object(1, "threads", "4"),
+                plain_object(1, "motd", "old"),
+            ],
+        );
+        let mut held_back = update(
+            2,
+            vec![
+                plain_object(2, "threads", "8"),
+                plain_object(2, "x", "1"),
+                first,
+            ],
+        );
+        held_back.deleted = vec!["motd".into()];
+        // The node was behind this stream, so it sends the full state and lists the objects sent earlier as unchanged.
+        let mut resent = update(4, vec![second]);
+        (resent.whole, resent.unchanged) = (true, vec!["threads".into(), "motd".into()]);
+        let events = [
+            StreamEvent::Update(full),
+            StreamEvent::Update(held_back),
+            StreamEvent::Update(update(3, vec![plain_object(3, "motd", "new")])),
+            StreamEvent::Progress {
                 through: LogPosition::new(1, 3),
                 fresh: Some(Instant::now()),
             },
-            StreamEvent::Update(again),
+            StreamEvent::Update(resent),
         ];
-        for told in told {
-            keeper.take(told).unwrap();
+        for event in events {
+            keeper.on_event(event).unwrap();
         }
-        let before = (shown(&keeper, "threads").unwrap(), shown(&keeper, "large"));
+        let before = (
+            value_in_use(&keeper, "threads").unwrap(),
+            value_in_use(&keeper, "large"),
+        );
         assert_eq!(before, ("4".into(), None));
         {
             let status = keeper.status.borrow();
             assert!(status.fresh.is_none(), "what is shown is old");
-            assert!(status.coming.is_some() && said.try_recv().is_ok());
+            assert!(status.download.is_some() && sent.try_recv().is_ok());
         }
-        keeper.take(StreamEvent::FilePart(part)).unwrap();
-        assert_eq!(shown(&keeper, "large").unwrap(), "the newest");
-        let after = (shown(&keeper, "threads").unwrap(), shown(&keeper, "x"));
+        keeper.on_event(StreamEvent::FilePart(part)).unwrap();
+        assert_eq!(value_in_use(&keeper, "large").unwrap(), "the newest");
+        let after = (
+            value_in_use(&keeper, "threads").unwrap(),
+            value_in_use(&keeper, "x"),
+        );
         assert_eq!(after, ("8".into(), None));
         drop(keeper);
         let expected = "large whole: true motd=new threads=8";
-        assert_eq!(opened(folder.path()), expected);
+        assert_eq!(cache_summary(dir.path()), expected);
     }
 
     #[test]
-    fn who_waited_for_long_gets_the_state_at_hand_before_a_newer_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut keeper, _said) = begun(folder.path(), None);
+    fn an_overdue_state_is_finished_before_a_newer_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut keeper, _sent) = new_keeper(dir.path(), None);
         let (first, part) = file(2, "the first");
         let (second, later) = file(3, "the second");
-        let whole = update(1, vec![plain(1, "threads", "4")]);
-        keeper.take(StreamEvent::Update(whole)).unwrap();
+        let full = update(1, vec![plain_object(1, "threads", "4")]);
+        keeper.on_event(StreamEvent::Update(full)).unwrap();
         keeper
-            .take(StreamEvent::Update(update(2, vec![first])))
+            .on_event(StreamEvent::Update(update(2, vec![first])))
             .unwrap();
-        keeper.fetching.waits_since = Instant::now().checked_sub(PATIENCE);
-        let newer = update(3, vec![second.clone(), plain(3, "threads", "8")]);
-        keeper.take(StreamEvent::Update(newer)).unwrap();
-        assert_eq!(keeper.take(StreamEvent::FilePart(part)), Err(Stop::Anew));
-        assert_eq!(shown(&keeper, "large").unwrap(), "the first");
-        assert_eq!(shown(&keeper, "threads").unwrap(), "4");
+        keeper.fetching.waiting_since = Instant::now().checked_sub(OVERDUE_AFTER);
+        let newer = update(3, vec![second.clone(), plain_object(3, "threads", "8")]);
+        keeper.on_event(StreamEvent::Update(newer)).unwrap();
+        assert_eq!(
+            keeper.on_event(StreamEvent::FilePart(part)),
+            Err(Stop::Resubscribe)
+        );
+        assert_eq!(value_in_use(&keeper, "large").unwrap(), "the first");
+        assert_eq!(value_in_use(&keeper, "threads").unwrap(), "4");
 
-        // What was left out is told again. When its file is gone, too, it waits for the one after it.
-        let (has, _said) = begin(&mut keeper);
+        // The skipped state is resent. If its file was deleted too, the subscriber moves on to the next state.
+        let (has, _sent) = begin(&mut keeper);
         assert_eq!(has, Some(wire_pair(LogPosition::new(1, 2))));
         keeper
-            .take(StreamEvent::Update(update(3, vec![second])))
+            .on_event(StreamEvent::Update(update(3, vec![second])))
             .unwrap();
-        keeper.fetching.waits_since = Instant::now().checked_sub(PATIENCE);
-        let newest = update(4, vec![plain(4, "threads", "9")]);
-        keeper.take(StreamEvent::Update(newest)).unwrap();
+        keeper.fetching.waiting_since = Instant::now().checked_sub(OVERDUE_AFTER);
+        let newest = update(4, vec![plain_object(4, "threads", "9")]);
+        keeper.on_event(StreamEvent::Update(newest)).unwrap();
         let gone = FilePart {
             missing: "somebody deleted it".to_string(),
             ..later
         };
-        assert_eq!(keeper.take(StreamEvent::FilePart(gone)), Err(Stop::Anew));
-        assert_eq!(shown(&keeper, "large").unwrap(), "the first");
+        assert_eq!(
+            keeper.on_event(StreamEvent::FilePart(gone)),
+            Err(Stop::Resubscribe)
+        );
+        assert_eq!(value_in_use(&keeper, "large").unwrap(), "the first");
     }
 
     #[test]
-    fn a_cache_that_grew_keeps_what_came_for_a_state_that_waits() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut keeper, _said) = begun(folder.path(), None);
-        let (names, part) = file(2, "awaited");
+    fn a_cache_rewrite_does_not_lose_the_objects_of_a_held_back_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut keeper, _sent) = new_keeper(dir.path(), None);
+        let (file_object, part) = file(2, "awaited");
         let long = "x".repeat(200_000);
         let first = [
-            update(1, vec![plain(1, "motd", "hello")]),
-            update(2, vec![names]),
+            update(1, vec![plain_object(1, "motd", "hello")]),
+            update(2, vec![file_object]),
         ];
-        let grows = (3..40).map(|version| update(version, vec![plain(version, "long", &long)]));
+        let grows =
+            (3..40).map(|version| update(version, vec![plain_object(version, "long", &long)]));
         for update in first.into_iter().chain(grows) {
-            keeper.take(StreamEvent::Update(update)).unwrap();
+            keeper.on_event(StreamEvent::Update(update)).unwrap();
         }
         let settled = Settled {
             update: Some(v1::RequestId {
@@ -323,12 +364,12 @@ mod tests {
             }),
             ..Settled::default()
         };
-        keeper.take(StreamEvent::Settled(settled)).unwrap();
-        keeper.take(StreamEvent::FilePart(part)).unwrap();
-        assert_eq!(shown(&keeper, "long").unwrap(), long);
+        keeper.on_event(StreamEvent::Settled(settled)).unwrap();
+        keeper.on_event(StreamEvent::FilePart(part)).unwrap();
+        assert_eq!(value_in_use(&keeper, "long").unwrap(), long);
         drop(keeper);
         let expected = format!("large whole: true long={long} motd=hello");
-        assert!(opened(folder.path()) == expected);
+        assert!(cache_summary(dir.path()) == expected);
     }
 
     struct Relay;
@@ -346,31 +387,31 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_keep_a_file_refuses_the_update_and_a_relay_leaves_its_server() {
+    fn on_a_file_write_error_a_subscriber_declines_and_a_relay_drops_the_stream() {
         for relaying in [None, Some(Arc::new(Relay) as Arc<dyn Relaying>)] {
-            let (folder, relays) = (tempfile::tempdir().unwrap(), relaying.is_some());
-            let (mut keeper, _said) = begun(folder.path(), relaying);
-            let (names, part) = file(2, "does not fit");
-            // Something stands where it belongs.
+            let (dir, relays) = (tempfile::tempdir().unwrap(), relaying.is_some());
+            let (mut keeper, _sent) = new_keeper(dir.path(), relaying);
+            let (file_object, part) = file(2, "does not fit");
+            // A directory blocks the file's final name.
             let hash = FileHash::from_slice(&part.sha256).unwrap().to_string();
-            fs::create_dir_all(folder.path().join("files").join(hash)).unwrap();
+            fs::create_dir_all(dir.path().join("files").join(hash)).unwrap();
             keeper
-                .take(StreamEvent::Update(update(1, Vec::new())))
+                .on_event(StreamEvent::Update(update(1, Vec::new())))
                 .unwrap();
             let offer = Offer {
                 update: Some(v1::RequestId {
                     client_id: vec![7; 16].into(),
                     sequence: 1,
                 }),
-                objects: vec![names],
+                objects: vec![file_object],
                 ..Offer::default()
             };
-            keeper.take(StreamEvent::Offer(offer)).unwrap();
-            let taken = keeper.take(StreamEvent::FilePart(part));
-            let answers = keeper.status.borrow().answers.clone();
+            keeper.on_event(StreamEvent::Offer(offer)).unwrap();
+            let result = keeper.on_event(StreamEvent::FilePart(part));
+            let answers = keeper.status.borrow().votes.clone();
             let refusals = answers.iter().filter(|answer| answer.refusal.is_some());
             assert_eq!(
-                (taken.is_err(), refusals.count()),
+                (result.is_err(), refusals.count()),
                 (relays, usize::from(!relays))
             );
         }

@@ -1,4 +1,5 @@
-//! What the machine of a subscriber is told, what it has, and what it wants done.
+//! The inputs, states and actions of the subscriber's state machine. An *open update* is a write that waits for the
+//! subscribers' consent. A state is `shown` if the application has accepted it and uses it.
 
 use crate::subscriber::contents::Contents;
 use bytes::Bytes;
@@ -6,7 +7,7 @@ use std::fmt;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, RequestId};
 
-/// The objects of the scope as the log up to a position makes them.
+/// The objects of the scope as of the log position `at`.
 #[derive(Debug, PartialEq)]
 pub struct State<V> {
     pub at: LogPosition,
@@ -31,19 +32,19 @@ impl<V> Default for State<V> {
     }
 }
 
-/// What has to survive the process.
+/// The part of the machine's state that survives a restart.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Saved<V> {
-    /// In which scope `newest` has all objects. `None`: nothing ever came.
+    /// The scope for which `newest` is complete. `None` if no state was ever received.
     pub scope: Option<Scope>,
-    /// The newest committed state that came.
+    /// The newest committed state that was received.
     pub newest: State<V>,
-    /// The one that the application uses, which is never newer. `None`: it has none yet.
+    /// The state that the application uses, which is never newer than `newest`. `None` if it has none yet.
     pub shown: Option<State<V>>,
 }
 
 impl<V> Saved<V> {
-    /// Whether the application uses the newest state. With another scope there may be two of one position.
+    /// Whether the application uses the newest state. Two states at one position can differ in their scope.
     pub fn shows_newest(&self) -> bool {
         let shown = self.shown.as_ref();
         shown.is_some_and(|shown| {
@@ -65,14 +66,15 @@ impl<V> Default for Saved<V> {
 /// A part of a newer state.
 #[derive(Clone, Debug)]
 pub struct Part<V> {
-    /// Which state it is when the last part came.
+    /// The log position of the state that this part belongs to.
     pub through: LogPosition,
     pub objects: Vec<(Bytes, V)>,
     pub deleted: Vec<Bytes>,
-    /// Of a whole state: what the subscriber has as it is.
+    /// In a full state, the keys whose objects the subscriber already has.
     pub unchanged: Vec<Bytes>,
-    /// What no part names is gone.
+    /// Whether this is a full state, which removes every key that none of its parts lists.
     pub whole: bool,
+    /// Whether further parts of this state follow.
     pub more: bool,
 }
 
@@ -80,22 +82,22 @@ pub struct Part<V> {
 #[derive(Clone, Debug)]
 pub struct Offer<V> {
     pub update: RequestId,
-    /// The record that opened it.
+    /// The position of the record that opened the update.
     pub opened: LogPosition,
-    /// What it would change; `None`: it deletes the object.
+    /// The changes that the update would make. `None` deletes the object.
     pub changes: Vec<(Bytes, Option<V>)>,
 }
 
-/// What is to be done next.
+/// The driver's next action.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action<V> {
-    /// Ask the application whether it can use this state, and say so with `Machine::checked`.
+    /// Run the application's check on this state, and pass the result to `Machine::checked`.
     Check(State<V>),
-    /// Make durable all that came since the last mark, and this one; then `Machine::kept`, or `Machine::not_kept`.
+    /// Make this mark and all objects since the last mark durable. Then call `Machine::kept` or `Machine::not_kept`.
     Keep(Mark),
-    /// The application has this state from now on.
+    /// Hand this state to the application.
     Show(State<V>),
-    /// `declined`: why; `None`: it is accepted.
+    /// Vote on an open update. `declined` is the reason for declining, or `None` to accept.
     Answer {
         update: RequestId,
         opened: LogPosition,
@@ -103,10 +105,10 @@ pub enum Action<V> {
     },
 }
 
-/// What the objects that came before it in the cache are. `put`: so many did since the last mark.
+/// A cache entry that commits the objects before it. `put` is the number of objects since the last mark.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Mark {
-    /// With what was there before, without these keys, the state at a position.
+    /// The state at `at`: the previous state plus the new objects, minus `removed`.
     State {
         at: LogPosition,
         scope: Scope,
@@ -114,11 +116,11 @@ pub enum Mark {
         removed: Vec<Bytes>,
         shown: bool,
     },
-    /// An open update, which may come to nothing.
+    /// An open update, which may never take effect.
     Offer {
         update: RequestId,
         put: usize,
-        /// Objects that it would delete.
+        /// The keys that the update would delete.
         deleted: Vec<Bytes>,
     },
     /// The update took effect.
@@ -129,7 +131,7 @@ pub enum Mark {
     },
 }
 
-/// A server said what cannot be: another one has to be asked.
+/// A protocol violation by a server. The subscriber has to switch to another server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Breach(pub String);
 

@@ -1,10 +1,10 @@
-//! What a subscriber does, step by step, without anything around it.
+//! Tests the subscriber's state machine step by step, without I/O.
 
 use super::*;
 use crate::subscriber::contents::Contents;
 use understudy_proto::{ClientId, Sequence};
 
-type OfText = Machine<&'static str>;
+type TextMachine = Machine<&'static str>;
 
 const UPDATE: RequestId = RequestId {
     client: ClientId(1),
@@ -42,8 +42,8 @@ fn texts(state: Option<&State<&'static str>>) -> String {
     shown.collect::<Vec<_>>().join(" ")
 }
 
-/// Told and kept, with that verdict of the application.
-fn take(machine: &mut OfText, part: Part<&'static str>, verdict: Result<(), String>) {
+/// Receives and stores a state, with this verdict from the application.
+fn receive(machine: &mut TextMachine, part: Part<&'static str>, verdict: Result<(), String>) {
     let Some(Action::Check(_)) = machine.told(part).unwrap() else {
         panic!("it is to be checked");
     };
@@ -51,16 +51,25 @@ fn take(machine: &mut OfText, part: Part<&'static str>, verdict: Result<(), Stri
     machine.kept();
 }
 
+/// A machine that has accepted a full state of these objects at version 3.
+fn showing(prefix: &'static str, objects: &[(&'static str, &'static str)]) -> TextMachine {
+    let mut machine = TextMachine::new(scope(prefix), Saved::default());
+    receive(&mut machine, part(3, true, objects), Ok(()));
+    machine
+}
+
+/// Accepts and stores an open update.
+fn accept(machine: &mut TextMachine, offer: Offer<&'static str>) {
+    machine.offered(offer).unwrap();
+    machine.checked(Ok(()));
+    machine.kept();
+}
+
 #[test]
-fn what_the_application_rejects_is_not_shown_and_the_next_state_is_tried() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(
-        &mut machine,
-        part(3, true, &[("a", "1"), ("b", "1")]),
-        Ok(()),
-    );
+fn a_rejected_state_is_not_shown_and_the_next_state_is_checked() {
+    let mut machine = showing("", &[("a", "1"), ("b", "1")]);
     assert_eq!(texts(machine.shown()), "a=1 b=1");
-    take(
+    receive(
         &mut machine,
         part(4, false, &[("a", "bad")]),
         Err("no".to_string()),
@@ -72,16 +81,16 @@ fn what_the_application_rejects_is_not_shown_and_the_next_state_is_tried() {
         Ok(None),
         "it was asked about that"
     );
-    // After a start the application may be another one.
+    // After a restart, the application may be a different version.
     let saved = machine.saved().clone();
-    let mut restarted = OfText::new(scope(""), saved);
+    let mut restarted = TextMachine::new(scope(""), saved);
     assert_eq!(texts(restarted.shown()), "a=1 b=1");
     assert!(matches!(restarted.try_again(), Some(Action::Check(_))));
     restarted.checked(Err("no".to_string()));
     assert_eq!(restarted.kept(), None);
     let mut gone = part(5, false, &[]);
     gone.deleted = vec!["a".into(), "never there".into()];
-    take(&mut restarted, gone, Ok(()));
+    receive(&mut restarted, gone, Ok(()));
     assert_eq!(texts(restarted.shown()), "b=1");
     assert_eq!(
         (restarted.rejected(), restarted.shown().unwrap().at),
@@ -96,13 +105,13 @@ fn what_the_application_rejects_is_not_shown_and_the_next_state_is_tried() {
 }
 
 #[test]
-fn a_whole_state_in_parts_holds_when_the_last_one_came() {
-    let mut machine = OfText::new(scope(""), Saved::default());
+fn a_full_state_in_parts_applies_with_its_last_part() {
+    let mut machine = TextMachine::new(scope(""), Saved::default());
     assert!(
         machine.told(part(1, false, &[])).is_err(),
         "there is nothing to change"
     );
-    take(
+    receive(
         &mut machine,
         part(3, true, &[("a", "1"), ("b", "1"), ("c", "1")]),
         Ok(()),
@@ -110,7 +119,7 @@ fn a_whole_state_in_parts_holds_when_the_last_one_came() {
     let mut first = part(9, true, &[("b", "2")]);
     first.more = true;
     assert_eq!(machine.told(first.clone()), Ok(None));
-    // The stream broke: it begins anew, and nothing of it is left.
+    // A broken stream discards the partial state.
     machine.disconnected();
     assert_eq!(texts(machine.shown()), "a=1 b=1 c=1");
     assert_eq!(machine.told(first), Ok(None));
@@ -129,10 +138,9 @@ fn a_whole_state_in_parts_holds_when_the_last_one_came() {
 }
 
 #[test]
-fn a_state_that_is_held_back_is_used_later_or_goes_on_in_the_next_one() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(&mut machine, part(3, true, &[("a", "1")]), Ok(()));
-    let hold = |machine: &mut OfText, mut part: Part<&'static str>| {
+fn a_held_back_state_is_released_or_merged_into_the_next_one() {
+    let mut machine = showing("", &[("a", "1")]);
+    let hold = |machine: &mut TextMachine, mut part: Part<&'static str>| {
         part.more = true;
         assert_eq!(machine.told(part), Ok(None));
         machine.hold_back();
@@ -159,7 +167,7 @@ fn a_state_that_is_held_back_is_used_later_or_goes_on_in_the_next_one() {
         ("b=2".into(), None)
     );
 
-    // What was deleted is made again, and a whole state calls unchanged what was told last.
+    // A deleted key is created again, and a full state lists its last received version as unchanged.
     let mut gone = part(8, false, &[("x", "1")]);
     gone.deleted = vec!["b".into()];
     hold(&mut machine, gone);
@@ -176,23 +184,18 @@ fn a_state_that_is_held_back_is_used_later_or_goes_on_in_the_next_one() {
 }
 
 #[test]
-fn with_another_scope_nothing_is_shown_that_may_lack_something() {
-    let mut machine = OfText::new(scope("a"), Saved::default());
-    take(
-        &mut machine,
-        part(3, true, &[("a", "1"), ("ab", "1")]),
-        Ok(()),
-    );
+fn after_a_scope_change_no_incomplete_state_is_shown() {
+    let machine = showing("a", &[("a", "1"), ("ab", "1")]);
     let saved = machine.saved().clone();
-    let mut narrower = OfText::new(scope("ab"), saved.clone());
+    let mut narrower = TextMachine::new(scope("ab"), saved.clone());
     assert!(narrower.shown().is_some());
-    // At the same position it is another state there, and is judged anew after each start.
+    // The narrower scope has a different state at the same position, which is checked again after each restart.
     let mut rest = part(3, true, &[]);
     rest.unchanged = vec!["ab".into()];
-    take(&mut narrower, rest, Err("no".to_string()));
-    let mut restarted = OfText::new(scope("ab"), narrower.saved().clone());
+    receive(&mut narrower, rest, Err("no".to_string()));
+    let mut restarted = TextMachine::new(scope("ab"), narrower.saved().clone());
     assert!(!restarted.shows_newest() && restarted.try_again().is_some());
-    let mut wider = OfText::new(scope(""), saved);
+    let mut wider = TextMachine::new(scope(""), saved);
     assert_eq!(wider.shown(), None);
     assert_eq!(wider.try_again(), None);
     assert!(
@@ -201,14 +204,13 @@ fn with_another_scope_nothing_is_shown_that_may_lack_something() {
     );
     let mut whole = part(4, true, &[("b", "1")]);
     whole.unchanged = vec!["a".into(), "ab".into()];
-    take(&mut wider, whole, Ok(()));
+    receive(&mut wider, whole, Ok(()));
     assert_eq!(texts(wider.shown()), "a=1 ab=1 b=1");
 }
 
 #[test]
-fn an_open_update_is_accepted_when_it_is_kept_and_shown_when_it_took_effect() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(&mut machine, part(3, true, &[("a", "1")]), Ok(()));
+fn an_open_update_is_accepted_once_durable_and_shown_once_it_took_effect() {
+    let mut machine = showing("", &[("a", "1")]);
     let offer = || Offer {
         update: UPDATE,
         opened: at(4),
@@ -249,9 +251,7 @@ fn an_open_update_is_accepted_when_it_is_kept_and_shown_when_it_took_effect() {
     assert_eq!(machine.settled(UPDATE, at(6), false), Ok(None));
     assert_eq!(texts(machine.shown()), "a=1", "it was declined elsewhere");
 
-    machine.offered(offer()).unwrap();
-    machine.checked(Ok(()));
-    machine.kept();
+    accept(&mut machine, offer());
     let kept = machine.settled(UPDATE, at(9), true).unwrap();
     assert_eq!(
         kept,
@@ -266,20 +266,17 @@ fn an_open_update_is_accepted_when_it_is_kept_and_shown_when_it_took_effect() {
     assert_eq!(machine.saved().newest.at, at(9));
 }
 
-/// Whoever began to subscribe while it was open is offered it, too, and gets what else changes meanwhile.
+/// A subscriber that joins while an update is open is offered that update, and also receives other changes meanwhile.
 #[test]
-fn what_took_effect_is_checked_again_when_something_else_changed() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(&mut machine, part(3, true, &[("a", "1")]), Ok(()));
+fn an_update_that_took_effect_is_checked_again_if_the_state_changed() {
+    let mut machine = showing("", &[("a", "1")]);
     let offer = Offer {
         update: UPDATE,
         opened: at(4),
         changes: vec![("b".into(), Some("2"))],
     };
-    machine.offered(offer.clone()).unwrap();
-    machine.checked(Ok(()));
-    machine.kept();
-    take(&mut machine, part(5, false, &[("c", "3")]), Ok(()));
+    accept(&mut machine, offer.clone());
+    receive(&mut machine, part(5, false, &[("c", "3")]), Ok(()));
     machine.complete(UPDATE, |_| "two");
     let Ok(Some(Action::Check(state))) = machine.settled(UPDATE, at(6), true) else {
         panic!("both together are to be checked");
@@ -296,11 +293,9 @@ fn what_took_effect_is_checked_again_when_something_else_changed() {
     assert_eq!(texts(machine.shown()), "a=1 c=3");
     assert_eq!(machine.rejected(), Some("not both"));
 
-    // A whole state begins anew, also with what is open.
-    machine.offered(offer).unwrap();
-    machine.checked(Ok(()));
-    machine.kept();
-    take(&mut machine, part(7, true, &[("a", "1")]), Ok(()));
+    // A full state also resets the open updates.
+    accept(&mut machine, offer);
+    receive(&mut machine, part(7, true, &[("a", "1")]), Ok(()));
     assert_eq!(machine.accepted().count(), 0);
     assert!(machine.settled(UPDATE, at(8), true).is_err());
     assert_eq!(machine.settled(UPDATE, at(8), false), Ok(None));
@@ -308,8 +303,7 @@ fn what_took_effect_is_checked_again_when_something_else_changed() {
 
 #[test]
 fn a_state_that_lacks_an_unchanged_object_is_requested_again_from_the_start() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(&mut machine, part(3, true, &[("a", "1")]), Ok(()));
+    let mut machine = showing("", &[("a", "1")]);
     let mut listed = part(5, true, &[]);
     listed.unchanged = vec!["a".into(), "b".into()];
     assert!(machine.told(listed).is_err());
@@ -317,16 +311,15 @@ fn a_state_that_lacks_an_unchanged_object_is_requested_again_from_the_start() {
     assert_eq!(machine.has(), Some((LogPosition::ZERO, &scope(""))));
     assert!(machine.told(part(2, true, &[])).is_err(), "it is older");
     let complete = part(5, true, &[("a", "1"), ("b", "1")]);
-    take(&mut machine, complete, Ok(()));
+    receive(&mut machine, complete, Ok(()));
     assert_eq!(texts(machine.shown()), "a=1 b=1");
     assert_eq!(machine.has(), Some((at(5), &scope(""))));
 }
 
 #[test]
 fn a_stream_of_another_scope_does_not_move_the_saved_position() {
-    let mut machine = OfText::new(scope(""), Saved::default());
-    take(&mut machine, part(3, true, &[("b", "1")]), Ok(()));
-    let mut narrower = OfText::new(scope("a"), machine.saved().clone());
+    let machine = showing("", &[("b", "1")]);
+    let mut narrower = TextMachine::new(scope("a"), machine.saved().clone());
     narrower.passed(at(9));
     assert_eq!(narrower.has(), Some((at(3), &scope(""))));
 }

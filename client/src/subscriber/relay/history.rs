@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::limits::SUBSCRIBER_RECORDS_MAX;
 use understudy_proto::{Epoch, LogPosition, Version};
 
-/// Each state is at least one record, so a relay reaches as far back as a node.
+/// The number of states to remember. Each state is at least one record, so a relay reaches as far back as a node.
 const STATES_MAX: usize = SUBSCRIBER_RECORDS_MAX as usize;
 /// All deleted keys of a delta go into one message.
 const DELETED_KEYS_MAX: usize = 10_000;
 const DELETED_BYTES_MAX: usize = 1024 * 1024;
-/// A subscriber from an earlier epoch gets all objects again.
+/// The number of epochs to remember. A subscriber from an earlier epoch gets all objects again.
 const EPOCHS_MAX: usize = 64;
 
 #[derive(Debug, Default)]

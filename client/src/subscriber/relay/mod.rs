@@ -1,6 +1,8 @@
 //! The state that a relay serves, and what each subscriber is sent to reach it. The code is pure, so the simulator runs it too.
 //!
-//! A relay has no log. It sees a sequence of states, with gaps where it was down, disconnected or slow.
+//! A relay has no log. It sees a sequence of states, with gaps where it was down, disconnected or slow. A subscriber's
+//! *scope* is the set of key prefixes that it mirrors. The log *forks* when a forced promotion discards its newest
+//! records, and the discarded branch is *cut off*.
 //!
 //! # Why a subscriber gets the state of the log (I10)
 //!
@@ -25,7 +27,7 @@ use understudy_proto::scope::Scope;
 
 /// An object as the relay sees it.
 pub trait Versioned: Clone {
-    /// The record that wrote the object last.
+    /// Returns the log position of the object's last write.
     fn written_at(&self) -> LogPosition;
 
     /// The approximate size in a message.
@@ -37,7 +39,7 @@ pub struct RelayState<V> {
     /// `None`: the relay has not received a state yet.
     cached: Option<Cached<V>>,
     /// The relay's last position on a branch that a forced promotion has cut off.
-    cut_off: LogPosition,
+    last_forked: LogPosition,
 }
 
 #[derive(Debug)]
@@ -54,11 +56,12 @@ struct Cached<V> {
 pub struct Step<V> {
     pub from: LogPosition,
     pub to: LogPosition,
-    /// The objects that differ; `None` for a deleted one. No list: the log or the scope has changed, and each subscriber has to catch up.
+    /// The objects that differ, with `None` for a deleted one. The whole field is `None` if the log has forked or the
+    /// scope has changed, and each subscriber then has to catch up.
     pub changes: Option<Vec<(Bytes, Option<V>)>>,
 }
 
-/// What one subscriber needs to reach the relay's state.
+/// The changes that one subscriber needs to reach the relay's state.
 #[derive(Debug)]
 pub struct CatchUp<V> {
     state: State<V>,
@@ -75,7 +78,7 @@ impl<V> Default for RelayState<V> {
     fn default() -> RelayState<V> {
         RelayState {
             cached: None,
-            cut_off: LogPosition::ZERO,
+            last_forked: LogPosition::ZERO,
         }
     }
 }
@@ -104,17 +107,17 @@ impl<V: Versioned> RelayState<V> {
             return None;
         };
         // Replaced even if equal: the cache may have moved its objects to another file.
-        let before = std::mem::replace(&mut cached.state, state.clone());
-        let (from, to) = (before.at, state.at);
+        let previous = std::mem::replace(&mut cached.state, state.clone());
+        let (from, to) = (previous.at, state.at);
         let same = |one: &V, other: &V| one.written_at() == other.written_at();
-        let changes = state.objects.changes_from(&before.objects, same);
+        let changes = state.objects.changes_from(&previous.objects, same);
         let is_same_scope = cached.scope == *scope;
         if is_same_scope && from == to && changes.is_empty() {
             return None;
         }
         let is_forked = cut_off || (is_same_scope && !can_follow(from, to, &changes));
         if is_forked {
-            self.cut_off = from;
+            self.last_forked = from;
         }
         if is_forked || !is_same_scope {
             *cached = Cached::new(scope, state);
@@ -127,29 +130,30 @@ impl<V: Versioned> RelayState<V> {
         Some(Step { from, to, changes })
     }
 
-    /// `has`: the subscriber's position, and the scope of its state. Returns `None` if the relay cannot serve the subscriber yet: its
-    /// state lacks a part of the scope, or is older than the subscriber's.
+    /// Computes the changes that a subscriber needs. `position` is the subscriber's log position, with the scope of its
+    /// state. Returns `None` if the relay cannot serve the subscriber yet: its state lacks a part of the scope, or is
+    /// older than the subscriber's.
     pub fn catch_up(
         &self,
         scope: &Scope,
-        has: Option<(LogPosition, &Scope)>,
+        position: Option<(LogPosition, &Scope)>,
     ) -> Option<CatchUp<V>> {
         let Cached { state, history, .. } = self.cached.as_ref()?;
-        if !self.covers(scope) || has.is_some_and(|(at, _)| at > state.at) {
+        if !self.covers(scope) || position.is_some_and(|(at, _)| at > state.at) {
             return None;
         }
-        let base = has.filter(|(at, _)| history.is_in_log(*at));
+        let base = position.filter(|(at, _)| history.is_in_log(*at));
         let is_deleted = |key: &&Bytes| scope.holds(key) && state.objects.get(key).is_none();
         let deleted = base
-            .filter(|(_, had)| *had == scope)
+            .filter(|(_, old_scope)| *old_scope == scope)
             .and_then(|(at, _)| history.deleted_since(at))
             .map(|keys| keys.filter(is_deleted).cloned().collect());
         Some(CatchUp {
             state: state.clone(),
             scope: scope.clone(),
-            base: base.map(|(at, had)| (at, had.clone())),
+            base: base.map(|(at, old_scope)| (at, old_scope.clone())),
             deleted,
-            cut_off: base.is_none() && has.is_some_and(|(at, _)| at <= self.cut_off),
+            cut_off: base.is_none() && position.is_some_and(|(at, _)| at <= self.last_forked),
         })
     }
 }
@@ -214,7 +218,7 @@ impl<V: Versioned> CatchUp<V> {
 
     fn subscriber_has(&self, key: &[u8], object: &V) -> bool {
         let base = self.base.as_ref();
-        base.is_some_and(|(at, had)| object.written_at() <= *at && had.holds(key))
+        base.is_some_and(|(at, old_scope)| object.written_at() <= *at && old_scope.holds(key))
     }
 }
 

@@ -1,9 +1,14 @@
-//! What a relay sends in single cases, and that subscribers behind random chains of relays always have the state of the log.
+//! Tests what a relay sends in hand-written examples, and that a subscriber behind a random chain of relays always
+//! holds exactly the objects that the log gives at the subscriber's position.
+//!
+//! A *fork* is a forced promotion that discards the newest log records. A subscriber that had those records is *cut
+//! off* (`cut_off`, printed as `cut`). The bool argument of `relay.update` says whether the upstream server reported
+//! such a fork.
 
 use super::*;
 use crate::subscriber::machine::{Action, Machine};
 
-/// An object is only the position of the record that wrote it.
+/// The tests need no values, so an object is represented by the log position of the record that wrote it.
 impl Versioned for LogPosition {
     fn written_at(&self) -> LogPosition {
         *self
@@ -42,36 +47,41 @@ fn cache(
     saved
 }
 
-/// Like `whole +a =b -c`.
-fn sent(relay: &Relay, wanted: &'static str, has: Option<(u64, &'static str)>) -> String {
+/// Describes what the relay sends, such as `whole +a =b -c`: a full state with `a` sent, `b` unchanged and `c` deleted.
+/// `has` is the version and scope of the state that the subscriber already holds, if any.
+fn describe_sent(
+    relay: &Relay,
+    prefixes: &'static str,
+    has: Option<(u64, &'static str)>,
+) -> String {
     let has = has.map(|(version, prefixes)| (at(version), scope(prefixes)));
     let has = has.as_ref().map(|(at, scope)| (*at, scope));
-    let Some(catch_up) = relay.catch_up(&scope(wanted), has) else {
+    let Some(catch_up) = relay.catch_up(&scope(prefixes), has) else {
         return "not served".to_string();
     };
-    let mut words = Vec::from_iter(catch_up.cut_off.then(|| "cut".to_string()));
+    let mut items = Vec::from_iter(catch_up.cut_off.then(|| "cut".to_string()));
     catch_up.send(u64::MAX, |part| {
         let text = |sign: &str, key: &Bytes| format!("{sign}{}", String::from_utf8_lossy(key));
-        words.extend(part.whole.then(|| "whole".to_string()));
-        words.extend(part.objects.iter().map(|(key, _)| text("+", key)));
-        words.extend(part.unchanged.iter().map(|key| text("=", key)));
-        words.extend(part.deleted.iter().map(|key| text("-", key)));
+        items.extend(part.whole.then(|| "whole".to_string()));
+        items.extend(part.objects.iter().map(|(key, _)| text("+", key)));
+        items.extend(part.unchanged.iter().map(|key| text("=", key)));
+        items.extend(part.deleted.iter().map(|key| text("-", key)));
         true
     });
-    words.join(" ")
+    items.join(" ")
 }
 
 #[test]
 fn a_delta_starts_only_at_a_state_that_the_relay_had_and_in_the_same_scope() {
     let mut relay = Relay::default();
-    assert_eq!(sent(&relay, "", None), "not served");
+    assert_eq!(describe_sent(&relay, "", None), "not served");
     let first = cache("", at(10), &[("a", 3), ("ab", 9), ("b", 4), ("c", 5)]);
     assert!(relay.update(&first, false).is_none());
     assert!(relay.update(&first, false).is_none());
     let second = cache("", at(12), &[("a", 3), ("ab", 11), ("c", 5), ("d", 12)]);
     let changes = relay.update(&second, false).unwrap().changes.unwrap();
     assert!(changes.iter().map(|(key, _)| key).eq(["ab", "b", "d"]));
-    for (wanted, has, expected) in [
+    for (prefixes, has, expected) in [
         ("", None, "whole +a +ab +c +d"),
         ("", Some((10, "")), "+ab +d -b"),
         ("a", Some((10, "a")), "+ab"),
@@ -84,7 +94,11 @@ fn a_delta_starts_only_at_a_state_that_the_relay_had_and_in_the_same_scope() {
         ("c", Some((12, "a")), "whole +c"),
         ("", Some((13, "")), "not served"),
     ] {
-        assert_eq!(sent(&relay, wanted, has), expected, "{wanted:?} {has:?}");
+        assert_eq!(
+            describe_sent(&relay, prefixes, has),
+            expected,
+            "{prefixes:?} {has:?}"
+        );
     }
 }
 
@@ -93,15 +107,16 @@ fn a_relay_serves_only_the_scope_of_its_cache() {
     for next in [10, 12] {
         let mut relay = Relay::default();
         relay.update(&cache("a", at(10), &[("a", 3)]), false);
-        assert_eq!(sent(&relay, "a", None), "whole +a");
-        assert_eq!(sent(&relay, "a,b", None), "not served");
+        assert_eq!(describe_sent(&relay, "a", None), "whole +a");
+        assert_eq!(describe_sent(&relay, "a,b", None), "not served");
         let wider = cache("a,b", at(next), &[("a", 3)]);
         assert!(relay.update(&wider, false).unwrap().changes.is_none());
-        // Another server may have sent a key under `b` that was deleted at 11.
+        // The subscriber got its state at 10 from another server. If the relay's scope widened only at 12, that state
+        // could hold a key under `b` that was deleted at 11, unseen by the relay. So a full state is needed.
         let expected = if next == 10 { "" } else { "whole =a" };
-        assert_eq!(sent(&relay, "a,b", Some((10, "a,b"))), expected);
+        assert_eq!(describe_sent(&relay, "a,b", Some((10, "a,b"))), expected);
         relay.update(&cache("b", at(13), &[]), false);
-        assert_eq!(sent(&relay, "a", Some((10, "a"))), "not served");
+        assert_eq!(describe_sent(&relay, "a", Some((10, "a"))), "not served");
     }
 }
 
@@ -113,7 +128,7 @@ fn a_fork_ends_all_deltas_even_if_the_upstream_server_does_not_report_it() {
         let forked = cache("", LogPosition::new(2, version), &[("a", written)]);
         let step = relay.update(&forked, is_reported).unwrap();
         assert!(step.changes.is_none());
-        assert_eq!(sent(&relay, "", Some((20, ""))), "cut whole +a");
+        assert_eq!(describe_sent(&relay, "", Some((20, ""))), "cut whole +a");
     }
 }
 
@@ -135,6 +150,8 @@ impl Member {
         }
     }
 
+    /// Passes each part to the state machine (`told`), and reports that the application's check passed (`checked`) and
+    /// that the state is durable (`kept`). Then updates the member's own relay.
     fn receive(&mut self, catch_up: CatchUp<LogPosition>) {
         let cut_off = catch_up.cut_off;
         catch_up.send(25, |part| {
@@ -149,7 +166,7 @@ impl Member {
 }
 
 /// A reproducible random number below the bound.
-fn below(seed: &mut u64, bound: usize) -> usize {
+fn random_below(seed: &mut u64, bound: usize) -> usize {
     *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
     (*seed >> 33) as usize % bound
 }
@@ -157,14 +174,14 @@ fn below(seed: &mut u64, bound: usize) -> usize {
 /// Appends a record to the log of states, sometimes after a forced promotion that cuts off the newest ones.
 fn append(log: &mut Vec<State<LogPosition>>, seed: &mut u64) {
     let mut epoch = log.last().unwrap().at.epoch.0.max(1);
-    if below(seed, 10) == 0 {
+    if random_below(seed, 10) == 0 {
         epoch += 1;
-        log.truncate(log.len().saturating_sub(below(seed, 5)).max(1));
+        log.truncate(log.len().saturating_sub(random_below(seed, 5)).max(1));
     }
     let mut state = log.last().unwrap().clone();
     state.at = LogPosition::new(epoch, log.len() as u64);
-    let key = ["a1", "a2", "b1", "b2", "c"][below(seed, 5)];
-    match below(seed, 3) {
+    let key = ["a1", "a2", "b1", "b2", "c"][random_below(seed, 5)];
+    match random_below(seed, 3) {
         0 => drop(state.objects.remove(key.as_bytes())),
         _ => state.objects.insert(Bytes::from(key), state.at),
     }
@@ -180,11 +197,11 @@ fn subscribers_have_the_state_of_the_log_through_gaps_forks_chains_and_changed_s
         let start = |_| Member::start(scope(""), Saved::default());
         let mut members: Vec<Member> = (0..4).map(start).collect();
         for _ in 0..300 {
-            let number = below(seed, members.len());
+            let number = random_below(seed, members.len());
             let member = &members[number];
-            let catch_up = match below(seed, 20) {
+            let catch_up = match random_below(seed, 20) {
                 0 => {
-                    let scope = scope(SCOPES[below(seed, SCOPES.len())]);
+                    let scope = scope(SCOPES[random_below(seed, SCOPES.len())]);
                     members[number] = Member::start(scope, member.machine.saved().clone());
                     continue;
                 }
@@ -193,7 +210,8 @@ fn subscribers_have_the_state_of_the_log_through_gaps_forks_chains_and_changed_s
                     states.extend(log.last().cloned());
                     continue;
                 }
-                // A relay that has just started with the newest state, and knows of no fork.
+                // The upstream is a relay that has just started with the newest state, and knows of no fork. `shown`,
+                // the state that an application uses, does not matter to a relay.
                 8..=11 => {
                     let saved = Saved {
                         scope: Some(scope("")),
@@ -204,7 +222,7 @@ fn subscribers_have_the_state_of_the_log_through_gaps_forks_chains_and_changed_s
                     upstream.catch_up(&member.scope, member.machine.has())
                 }
                 _ => {
-                    let upstream = &members[below(seed, members.len())].relay;
+                    let upstream = &members[random_below(seed, members.len())].relay;
                     upstream.catch_up(&member.scope, member.machine.has())
                 }
             };
@@ -212,11 +230,11 @@ fn subscribers_have_the_state_of_the_log_through_gaps_forks_chains_and_changed_s
                 continue;
             };
             member.receive(catch_up);
-            let has = &member.machine.saved().newest;
-            let expected = states.iter().find(|state| state.at == has.at).unwrap();
+            let actual = &member.machine.saved().newest;
+            let expected = states.iter().find(|state| state.at == actual.at).unwrap();
             let expected = expected.objects.iter();
             let expected = expected.filter(|(key, _)| member.scope.holds(key));
-            assert!(has.objects.iter().eq(expected), "run {run}: {has:?}");
+            assert!(actual.objects.iter().eq(expected), "run {run}: {actual:?}");
         }
     }
 }

@@ -42,14 +42,15 @@ impl Connector {
         }
     }
 
-    /// A channel that connects when it is first used. `endpoint` must have neither a connect timeout nor a keep-alive of its own.
+    /// Returns a channel that connects when it is first used. `endpoint` must have no connect timeout or keep-alive of
+    /// its own.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(ConnectService(self.clone()))
     }
 
-    /// For the calls on its channels.
+    /// Returns the monitor for the calls on this connector's channels.
     pub fn monitor(&self) -> Monitor {
-        Monitor::of(self.link.clone())
+        Monitor::new(self.link.clone())
     }
 
     async fn connect(self, uri: Uri) -> io::Result<Socket<Box<dyn Stream>>> {

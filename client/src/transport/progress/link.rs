@@ -1,13 +1,14 @@
-//! What a channel's socket has observed, for the attempts that wait on the channel. It outlasts reconnections.
+//! The observations of a channel's socket, shared with the attempts that wait on the channel. They survive reconnects.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A shorter queue leaves enough of the plain timeouts, and extends none.
+/// A shorter queueing delay fits within the ordinary timeouts, and does not extend them.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(250);
-/// A measurement holds for its own slack plus this time, in which a busy connection measures again.
+/// A measurement stays valid for the slack that it gives plus this time. Within this time, a busy connection measures
+/// again.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(2);
 /// A timeout is extended by at most this multiple of itself.
 const SLACK_FACTOR_MAX: u32 = 3;
@@ -20,6 +21,7 @@ const SLACK_FACTOR_MAX: u32 = 3;
 #[derive(Clone, Debug, Default)]
 pub struct Congestion(Arc<Mutex<Option<Slack>>>);
 
+/// The time that is added to timeouts because of congestion.
 #[derive(Clone, Copy, Debug)]
 struct Slack {
     amount: Duration,
@@ -27,7 +29,7 @@ struct Slack {
 }
 
 impl Congestion {
-    /// A ping has waited for `delay` while other data kept arriving.
+    /// Records that a ping has waited for `delay` while other data kept arriving.
     pub(super) fn record(&self, delay: Duration, now: Instant) {
         if delay < QUEUE_DELAY_MIN {
             return;
@@ -42,7 +44,7 @@ impl Congestion {
         }
     }
 
-    /// `timeout`, extended while the link is congested.
+    /// Returns `timeout`, extended while the link is congested.
     pub(super) fn extend(&self, timeout: Duration, now: Instant) -> Duration {
         let slack = lock(&self.0).filter(|slack| now < slack.expires);
         let slack = slack.map_or(Duration::ZERO, |slack| slack.amount);
@@ -59,7 +61,7 @@ pub(super) struct RoundTrip {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkState {
-    /// When a request or a response last moved. Keep-alive pings do not count.
+    /// The last time that a request or a response made progress. Keep-alive pings do not count.
     pub active_at: Option<Instant>,
     pub last_round_trip: Option<RoundTrip>,
 }

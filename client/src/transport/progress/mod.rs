@@ -1,9 +1,9 @@
 //! Timeouts that measure the lack of progress, so that a transfer over a slow link is bounded only by the caller's deadline.
 //!
-//! A download shows its progress by itself. An upload does not: the kernel's send buffer, and any proxy on the way, accept megabytes long
-//! before the server has them. So the client puts an HTTP/2 ping behind every 16 KiB that it sends. Every HTTP/2 server acknowledges a ping
-//! when it reads it, which proves that the server's process has read all earlier bytes. A frozen server acknowledges nothing, even while its
-//! kernel accepts data.
+//! The progress of a download is directly visible, but that of an upload is not: the kernel's send buffer and any proxy
+//! accept megabytes long before the server has them. So the client sends an HTTP/2 ping after every 16 KiB. Every
+//! HTTP/2 server acknowledges a ping when it reads it, which proves that the server's process has read all earlier
+//! bytes. A frozen server acknowledges nothing, even while its kernel accepts data.
 //!
 //! - `frames` finds the frame boundaries in a connection's bytes.
 //! - `socket` sends and receives the pings, and closes a connection that has gone silent.

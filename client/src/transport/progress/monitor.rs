@@ -13,8 +13,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Bytes};
 
-/// A channel passes its calls through this. The default suits a connection without pings, on which only the bytes of a call's own response
-/// count as progress.
+/// Tracks the calls of a channel. The default suits a connection without pings, on which only the bytes of a call's own
+/// response count as progress.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     link: Option<Link>,
@@ -23,7 +23,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn of(link: Link) -> Monitor {
+    pub(super) fn new(link: Link) -> Monitor {
         Monitor {
             link: Some(link),
             bodies: None,
@@ -70,7 +70,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Runs the call. `None`: it stalled, or reached the deadline.
+    /// Runs the call. Returns `None` if it stalled or reached the deadline.
     pub async fn run<F: Future>(&self, limit: AttemptLimit, call: F) -> Option<F::Output> {
         let state = || CallState {
             written: self.bodies.request_ended.load(SeqCst) && self.has_written(self.chunks()),
@@ -80,7 +80,7 @@ impl Transfer {
         self.run_with(limit, pin!(call), state).await
     }
 
-    /// The same for a request whose state the caller knows, because it shares the call with others.
+    /// Like `run`, for a request that shares its call with others, so that the caller has to supply its state.
     pub(crate) async fn run_with<F: Future + Unpin>(
         &self,
         limit: AttemptLimit,
@@ -108,13 +108,18 @@ impl Transfer {
         }
     }
 
-    /// Why [`Transfer::run`] has just returned `None`.
+    /// Returns the reason why [`Transfer::run`] has just returned `None`.
     pub fn why_timed_out(&self, limit: AttemptLimit) -> String {
-        let link = self.link.as_ref().and_then(|link| link.state().active_at);
+        let link_active_at = self
+            .link
+            .as_ref()
+            .and_then(|link_active_at| link_active_at.state().active_at);
         let is_transferring = |active_at: Instant| {
             active_at > limit.began + limit.timeout && active_at + limit.timeout > limit.deadline
         };
-        let was_transferring = link.max(self.received_at()).is_some_and(is_transferring);
+        let was_transferring = link_active_at
+            .max(self.received_at())
+            .is_some_and(is_transferring);
         match was_transferring && Instant::now() >= limit.deadline {
             true => "the deadline passed while data was still being transferred: allow more time (--deadline-ms)",
             false => "the attempt's time passed",
@@ -122,12 +127,12 @@ impl Transfer {
         .to_string()
     }
 
-    /// When a part of the response last arrived, also of a message that is still incomplete.
+    /// Returns the last time that a part of the response arrived, even of an incomplete message.
     pub(crate) fn received_at(&self) -> Option<Instant> {
         *lock(&self.bodies.received_at)
     }
 
-    /// How many chunks of the request the connection has taken, including one that is being encoded.
+    /// Returns the number of request chunks that the connection has taken, including one that is being encoded.
     pub(crate) fn chunks(&self) -> u64 {
         self.bodies.chunks_taken.load(SeqCst)
     }
@@ -139,6 +144,7 @@ impl Transfer {
     }
 }
 
+/// The progress of a call's request body and response body.
 #[derive(Debug, Default)]
 struct Bodies {
     chunks_taken: AtomicU64,
@@ -158,7 +164,7 @@ struct RequestBody {
     bodies: Arc<Bodies>,
 }
 
-/// h2 accepts a chunk long before it writes it, and drops the chunk when it has.
+/// A chunk of a request, which counts as written when it is dropped. h2 accepts a chunk long before it writes it.
 struct Chunk {
     bytes: Bytes,
     bodies: Arc<Bodies>,
@@ -208,7 +214,7 @@ impl Drop for Chunk {
     }
 }
 
-/// It arrives in frames of at most 16 KiB.
+/// A response body that records each arrival. It arrives in frames of at most 16 KiB.
 struct ResponseBody {
     body: Body,
     bodies: Arc<Bodies>,

@@ -15,13 +15,15 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// A ping follows this many bytes: one frame of the default size. That is a ping a second at 130 kbit/s.
 const PING_EVERY_BYTES: usize = 16 * 1024;
-/// Between other pings. Attempts that request a ping within this time share it.
+/// The minimum interval between other pings. Attempts that request a ping within this time share it.
 const PING_PAUSE: Duration = Duration::from_millis(25);
-/// Unacknowledged pings that are remembered, more than the flow control windows allow; the oldest is forgotten.
+/// The maximum number of unacknowledged pings to remember, which is more than the flow control windows allow. The
+/// oldest is dropped.
 const PINGS_MAX: usize = 8_192;
-/// Bytes of pings and acknowledgements that wait to be written; further ones are dropped.
+/// The maximum size of the queued pings and acknowledgements. Further ones are dropped.
 const CONTROL_BYTES_MAX: usize = 64 * 1024;
-/// Of a pause between two reads only this much counts as queueing. So a server that stood still does not look like a congested link.
+/// At most this much of a pause between two reads counts as queueing, so that a stalled server does not look like a
+/// congested link.
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Keeps sums of instants and settings from overflowing.
 const SETTING_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -37,9 +39,9 @@ pub struct KeepAlive {
 struct SentPing {
     number: u64,
     sent: Instant,
-    /// [`Socket::busy`] when it was sent.
-    busy: Duration,
-    /// Its acknowledgement shows that an upload advances.
+    /// The value of [`Socket::busy_time`] when the ping was sent.
+    busy_time: Duration,
+    /// Whether the ping follows data, so that its acknowledgement shows the progress of an upload.
     follows_data: bool,
 }
 
@@ -62,7 +64,7 @@ pub(super) struct Socket<S> {
     written_since_ping: usize,
     received_at: Instant,
     /// The total time in which bytes kept arriving.
-    busy: Duration,
+    busy_time: Duration,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
@@ -87,13 +89,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
             ping_requested: false,
             written_since_ping: 0,
             received_at: now,
-            busy: Duration::ZERO,
+            busy_time: Duration::ZERO,
         }
     }
 
     fn on_read(&mut self, bytes: &mut [u8]) {
         let now = Instant::now();
-        self.busy += (now - self.received_at).min(BUSY_PAUSE_MAX);
+        self.busy_time += (now - self.received_at).min(BUSY_PAUSE_MAX);
         self.received_at = now;
         let mut acknowledged = None;
         let control = &mut self.control;
@@ -107,7 +109,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         }
         // The oldest ping is a lower bound of the queue's delay even before its acknowledgement arrives.
         if let Some(oldest) = self.unacknowledged.front() {
-            self.link.congestion.record(self.busy - oldest.busy, now);
+            self.link
+                .congestion
+                .record(self.busy_time - oldest.busy_time, now);
         }
     }
 
@@ -117,7 +121,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         let mut follows_data = false;
         for ping in self.unacknowledged.drain(..count) {
             follows_data |= ping.follows_data;
-            self.link.congestion.record(self.busy - ping.busy, now);
+            self.link
+                .congestion
+                .record(self.busy_time - ping.busy_time, now);
             self.link.on_round_trip(RoundTrip {
                 sent: ping.sent,
                 acknowledged: now,
@@ -138,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         self.unacknowledged.push_back(SentPing {
             number: self.pings_sent,
             sent: now,
-            busy: self.busy,
+            busy_time: self.busy_time,
             follows_data,
         });
         (self.pinged_at, self.ping_requested) = (now, false);
@@ -152,8 +158,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         }
     }
 
-    /// When the connection counts as broken unless something arrives. A ping always gets its full timeout, also if this process was
-    /// suspended and sent it late.
+    /// Returns the time at which the connection counts as broken unless something arrives. A ping always gets its full
+    /// timeout, even if this process was suspended and sent it late.
     fn expiry(&self, now: Instant) -> Option<Instant> {
         let (keep_alive, oldest) = (self.keep_alive?, self.unacknowledged.front()?);
         let since = oldest.sent.max(self.received_at + keep_alive.interval);
@@ -245,14 +251,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Socket<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let start = buffer.filled().len();
         if Pin::new(&mut self.stream)
             .poll_read(cx, buffer)?
             .is_pending()
         {
             return self.poll_idle(cx);
         }
-        self.on_read(&mut buffer.filled_mut()[before..]);
+        self.on_read(&mut buffer.filled_mut()[start..]);
         Poll::Ready(Ok(()))
     }
 }

@@ -1,8 +1,9 @@
-//! Decides when an attempt has stalled. It reads no clock, and is consulted a few times per timeout.
+//! Decides when an attempt has stalled. The code reads no clock, and is called a few times per timeout.
 //!
 //! An attempt has stalled in two cases:
 //!
-//! - **The connection is silent.** No request and no response has moved on it for the timeout. This is how a frozen server is left.
+//! - **The connection is silent.** No request or response has made progress on it for the timeout. This detects a
+//!   frozen server.
 //! - **The request is stuck** at a server that serves others. The server has had the whole request for the timeout, and no part of the
 //!   response is on its way.
 //!
@@ -53,12 +54,12 @@ impl AttemptLimit {
     }
 }
 
-/// How far one request has come.
+/// The progress of one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CallState {
     /// The whole request was written to the socket.
     pub written: bool,
-    /// When bytes last arrived that may belong to its response.
+    /// The last arrival of bytes that may belong to the request's response.
     pub received_at: Option<Instant>,
     /// The start of the newest attempt on the same stream that has its response.
     pub newest_answered: Option<Instant>,
@@ -76,9 +77,9 @@ pub(super) struct Stall {
     /// The longest that congestion has made the timeout during this attempt.
     silence_max: Duration,
     /// By this time the server had read the whole request.
-    delivered: Option<Instant>,
+    delivered_at: Option<Instant>,
     /// The attempt waits for the acknowledgement of a ping that was sent at this time or later.
-    pinged: Option<Instant>,
+    pinged_at: Option<Instant>,
 }
 
 impl Stall {
@@ -86,12 +87,12 @@ impl Stall {
         Stall {
             limit,
             silence_max: limit.timeout,
-            delivered: None,
-            pinged: None,
+            delivered_at: None,
+            pinged_at: None,
         }
     }
 
-    /// `extended_timeout`: the timeout as congestion extends it now.
+    /// `extended_timeout` is the timeout with the current extension for congestion.
     pub fn check(
         &mut self,
         now: Instant,
@@ -105,32 +106,33 @@ impl Stall {
         if now >= end {
             return Verdict::Stalled;
         }
-        if self.delivered.is_none() {
-            self.delivered = self.acknowledged(link);
+        if self.delivered_at.is_none() {
+            self.delivered_at = self.acked_at(link);
         }
-        let needs_ping = match self.delivered {
+        let needs_ping = match self.delivered_at {
             None => call.written,
             Some(delivered) => {
                 let due = latest(delivered, call.received_at) + self.limit.timeout;
-                self.pinged = self.pinged.filter(|pinged| *pinged >= due);
+                self.pinged_at = self.pinged_at.filter(|pinged| *pinged >= due);
                 let overtaken = call.newest_answered >= Some(delivered + self.limit.timeout);
-                if overtaken || self.acknowledged(link).is_some() {
+                if overtaken || self.acked_at(link).is_some() {
                     return Verdict::Stalled;
                 }
                 now >= due
             }
         };
-        let ping = needs_ping && self.pinged.is_none();
+        let ping = needs_ping && self.pinged_at.is_none();
         if ping {
-            self.pinged = Some(now);
+            self.pinged_at = Some(now);
         }
         let until = end.min(self.limit.check_after(now));
         Verdict::Wait { until, ping }
     }
 
-    fn acknowledged(&self, link: LinkState) -> Option<Instant> {
+    /// Returns when the ping that the attempt waits for was acknowledged, if it was.
+    fn acked_at(&self, link: LinkState) -> Option<Instant> {
         let round_trip = link.last_round_trip?;
-        (round_trip.sent >= self.pinged?).then_some(round_trip.acknowledged)
+        (round_trip.sent >= self.pinged_at?).then_some(round_trip.acknowledged)
     }
 }
 
@@ -146,9 +148,9 @@ mod tests {
     const NEVER: u64 = u64::MAX;
     const DEADLINE: u64 = 60_000;
 
-    /// What happens around an attempt with a timeout of 1 s. All times are milliseconds since its start.
+    /// The events around an attempt with a timeout of 1 s. All times are milliseconds since its start.
     #[derive(Clone, Copy)]
-    struct Story {
+    struct Scenario {
         active_until: u64,
         written_at: u64,
         /// Acknowledgements queue until then.
@@ -159,7 +161,7 @@ mod tests {
         extended_timeout: u64,
     }
 
-    const QUIET: Story = Story {
+    const QUIET: Scenario = Scenario {
         active_until: 0,
         written_at: 0,
         queued_until: 0,
@@ -167,31 +169,31 @@ mod tests {
         others_answered: false,
         extended_timeout: 1_000,
     };
-    const BUSY: Story = Story {
+    const BUSY: Scenario = Scenario {
         active_until: NEVER,
         ..QUIET
     };
 
-    fn stalls_at(story: Story) -> u64 {
+    fn stalls_at(scenario: Scenario) -> u64 {
         let began = Instant::now();
         let at = |ms: u64| began + Duration::from_millis(ms);
         let mut stall = Stall::new(AttemptLimit::new(began, at(1_000) - began, at(DEADLINE)));
         let (mut now, mut pinged) = (0, None);
         loop {
-            let acknowledged = pinged.filter(|_| now >= story.queued_until);
+            let acknowledged = pinged.filter(|_| now >= scenario.queued_until);
             let link = LinkState {
-                active_at: Some(at(now.min(story.active_until))),
+                active_at: Some(at(now.min(scenario.active_until))),
                 last_round_trip: acknowledged.map(|sent: u64| RoundTrip {
                     sent: at(sent),
-                    acknowledged: at(sent.max(story.queued_until)),
+                    acknowledged: at(sent.max(scenario.queued_until)),
                 }),
             };
             let call = CallState {
-                written: now >= story.written_at,
-                received_at: Some(at(now.min(story.receives_until))),
-                newest_answered: story.others_answered.then(|| at(now)),
+                written: now >= scenario.written_at,
+                received_at: Some(at(now.min(scenario.receives_until))),
+                newest_answered: scenario.others_answered.then(|| at(now)),
             };
-            match stall.check(at(now), at(story.extended_timeout) - began, link, call) {
+            match stall.check(at(now), at(scenario.extended_timeout) - began, link, call) {
                 Verdict::Stalled => return now,
                 Verdict::Wait { until, ping } => {
                     pinged = ping.then_some(now).or(pinged);
@@ -218,8 +220,8 @@ mod tests {
         unwritten.written_at = NEVER;
         in_buffers.queued_until = NEVER;
         download.receives_until = NEVER;
-        for story in [unwritten, in_buffers, download] {
-            assert_eq!(stalls_at(story), DEADLINE);
+        for scenario in [unwritten, in_buffers, download] {
+            assert_eq!(stalls_at(scenario), DEADLINE);
         }
     }
 

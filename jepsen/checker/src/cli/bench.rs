@@ -1,6 +1,6 @@
-//! `check --bench`: how long verdicts take, beside another program on the same files in the same run.
+//! `check --bench` measures how long verdicts take, optionally next to another program on the same files.
 //!
-//! Reading the histories is left out, on both sides: what is compared is the search.
+//! Only the search is compared. Neither side's time includes reading the history.
 
 use super::{Check, HOLDS, UNUSABLE, VIOLATED, timed};
 use crate::Verdict;
@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use std::path::Path;
 use std::process::Command;
 
-/// Of several runs the fastest counts: it is the one that was disturbed least.
+/// The number of runs. The fastest one counts, because it was disturbed least.
 const RUNS: usize = 3;
 
 pub fn run(check: &Check) -> anyhow::Result<u8> {
@@ -28,29 +28,29 @@ pub fn run(check: &Check) -> anyhow::Result<u8> {
         let mut verdict = Verdict::Holds;
         for _ in 0..RUNS {
             let (checked, ms) = timed(|| {
-                let nobody = || {};
+                let no_callback = || {};
                 check
                     .model
-                    .check(&operations, settings, check.consistency, &nobody)
+                    .check(&operations, settings, check.consistency, &no_callback)
             });
             verdict = checked?.verdict;
             best = best.min(ms);
         }
         ours_ms += best;
-        let word = match verdict {
+        let verdict_name = match verdict {
             Verdict::Holds => check.model.words().0,
             Verdict::Violated(_) => check.model.words().1,
             Verdict::Unknown(_) => "unknown",
         };
         let mut line = format!(
-            "{}: {word} {best:.3} ms (read in {read_ms:.1} ms)",
+            "{}: {verdict_name} {best:.3} ms (read in {read_ms:.1} ms)",
             path.display()
         );
         if let Some(program) = &check.against {
-            let (their_word, ms) = theirs(program, path, &check.model.name())?;
+            let (their_verdict, ms) = run_other(program, path, &check.model.name())?;
             theirs_ms += ms;
-            differ += u64::from(their_word != word);
-            line += &format!("; {}: {their_word} {ms:.3} ms", program.display());
+            differ += u64::from(their_verdict != verdict_name);
+            line += &format!("; {}: {their_verdict} {ms:.3} ms", program.display());
         }
         say!("{line}");
     }
@@ -66,8 +66,8 @@ pub fn run(check: &Check) -> anyhow::Result<u8> {
     Ok(if differ > 0 { VIOLATED } else { HOLDS })
 }
 
-/// The verdict and the milliseconds that the other program prints, the best of as many runs.
-fn theirs(program: &Path, history: &Path, model: &str) -> anyhow::Result<(String, f64)> {
+/// Runs the other program `RUNS` times, and returns the verdict and milliseconds of its fastest run.
+fn run_other(program: &Path, history: &Path, model: &str) -> anyhow::Result<(String, f64)> {
     let mut best: Option<(String, f64)> = None;
     for _ in 0..RUNS {
         let output = Command::new(program)
@@ -77,18 +77,18 @@ fn theirs(program: &Path, history: &Path, model: &str) -> anyhow::Result<(String
             .with_context(|| format!("{}", program.display()))?;
         let text = String::from_utf8_lossy(&output.stdout);
         let mut words = text.split_whitespace();
-        let told = words
+        let parsed = words
             .next()
             .zip(words.next().and_then(|ms| ms.parse::<f64>().ok()));
-        let Some((word, ms)) = told else {
+        let Some((verdict_name, ms)) = parsed else {
             bail!(
                 "{} printed no verdict and milliseconds (exit {UNUSABLE} is for that): {text}{}",
                 program.display(),
                 String::from_utf8_lossy(&output.stderr)
             );
         };
-        if best.as_ref().is_none_or(|(_, least)| ms < *least) {
-            best = Some((word.to_string(), ms));
+        if best.as_ref().is_none_or(|(_, best_ms)| ms < *best_ms) {
+            best = Some((verdict_name.to_string(), ms));
         }
     }
     best.context("no run")

@@ -1,6 +1,6 @@
-//! The verb `check`: judges a history, from whatever system, and shows what is wrong with it.
+//! The command `check`, which checks a history from any system and prints the anomalies.
 //!
-//! Exit codes: 0 it holds, 1 it does not, 2 the input is unusable, 3 unknown (the memory did not suffice).
+//! Exit codes: 0 the history is valid, 1 it is invalid, 2 the input is unusable, 3 unknown (out of memory).
 
 mod bench;
 mod model_name;
@@ -22,7 +22,7 @@ pub const VIOLATED: u8 = 1;
 pub const UNUSABLE: u8 = 2;
 pub const UNKNOWN: u8 = 3;
 
-/// Operations of a finding that are printed; the timeline has all of them.
+/// The maximum number of a finding's operations that are printed. The timeline has all of them.
 const SHOWN_MAX: usize = 40;
 
 #[derive(Args)]
@@ -31,10 +31,10 @@ pub struct Check {
     /// Files with histories, plain or gzip; - is standard input
     #[arg(required = true)]
     histories: Vec<PathBuf>,
-    /// What the system promises to be
+    /// The model that the system claims to implement
     #[arg(long)]
     model: ModelName,
-    /// What transactions of list-append promise
+    /// The consistency level that list-append transactions must meet
     #[arg(long, default_value = "strict-serializable")]
     consistency: Consistency,
     /// The format of the input [default: guessed from the content]
@@ -75,22 +75,22 @@ impl Check {
         );
         let mut worst = HOLDS;
         for path in &self.histories {
-            let code = match self.judge(path) {
-                Ok((operations, checked)) => self.tell(path, &operations, &checked),
+            let code = match self.check_file(path) {
+                Ok((operations, checked)) => self.report(path, &operations, &checked),
                 Err(unusable) => {
-                    self.tell_unusable(path, &unusable);
+                    self.report_unusable(path, &unusable);
                     UNUSABLE
                 }
             };
-            worst = graver(worst, code);
+            worst = more_severe(worst, code);
         }
         Ok(worst)
     }
 
-    fn judge(&self, path: &Path) -> Result<(Operations, CheckResult), InputError> {
+    fn check_file(&self, path: &Path) -> Result<(Operations, CheckResult), InputError> {
         let (_, events) = read(path, self.format)?;
         let operations = Operations::collect(events)?;
-        // Whoever only wants to know whether it holds does not wait for the smallest part that shows why not.
+        // The verdict is printed early, so that the user need not wait for the search for a minimal counterexample.
         let on_violation = || {
             if !self.json {
                 self.print_verdict(path, self.model.words().1);
@@ -120,7 +120,7 @@ impl Check {
         }
     }
 
-    fn tell(&self, path: &Path, operations: &Operations, checked: &CheckResult) -> u8 {
+    fn report(&self, path: &Path, operations: &Operations, checked: &CheckResult) -> u8 {
         if self.json {
             say!("{}", as_json(path, self.model, operations, checked));
         } else {
@@ -128,7 +128,7 @@ impl Check {
         }
         if let (Some(file), Verdict::Violated(findings)) = (&self.timeline, &checked.verdict) {
             let page = timeline::page(path, self.model, operations, findings);
-            // The verdict stands, whatever becomes of the drawing.
+            // A failure to write the timeline does not change the verdict.
             if let Err(error) = std::fs::write(file, page) {
                 note!("understudy-jepsen: {}: {error}", file.display());
             }
@@ -141,11 +141,11 @@ impl Check {
     }
 
     fn print(&self, path: &Path, operations: &Operations, checked: &CheckResult) {
-        let words = self.model.words();
+        let verdicts = self.model.words();
         match &checked.verdict {
-            Verdict::Holds => self.print_verdict(path, words.0),
+            Verdict::Holds => self.print_verdict(path, verdicts.0),
             Verdict::Violated(_) if self.model.tells_early() => {}
-            Verdict::Violated(_) => self.print_verdict(path, words.1),
+            Verdict::Violated(_) => self.print_verdict(path, verdicts.1),
             Verdict::Unknown(why) => self.print_verdict(path, &format!("unknown: {why}")),
         }
         let figures = checked
@@ -165,30 +165,27 @@ impl Check {
         }
     }
 
-    fn tell_unusable(&self, path: &Path, unusable: &InputError) {
+    fn report_unusable(&self, path: &Path, unusable: &InputError) {
         if self.json {
-            let told = json!({
+            let document = json!({
                 "history": path.display().to_string(), "verdict": "unusable", "line": unusable.line, "error": unusable.what,
             });
-            say!("{told}");
+            say!("{document}");
         }
-        // Whoever reads the output of --json may still want to see why on the terminal.
+        // The error also goes to stderr with --json, so that it is visible on the terminal.
         note!("understudy-jepsen: {}: {unusable}", path.display());
     }
 }
 
-/// Of two exit codes. What cannot be judged weighs most, for nothing is known of it.
-fn graver(one: u8, other: u8) -> u8 {
-    let weight = |code: u8| {
+/// Returns the more severe of two exit codes. Unusable input ranks highest, because nothing is known about that
+/// history.
+fn more_severe(one: u8, other: u8) -> u8 {
+    let rank = |code: u8| {
         [UNUSABLE, VIOLATED, UNKNOWN, HOLDS]
             .iter()
             .position(|c| *c == code)
     };
-    if weight(other) < weight(one) {
-        other
-    } else {
-        one
-    }
+    if rank(other) < rank(one) { other } else { one }
 }
 
 fn print_finding(operations: &Operations, finding: &Finding) {
@@ -205,18 +202,18 @@ fn print_finding(operations: &Operations, finding: &Finding) {
     }
 }
 
-/// An operation in one line.
+/// Formats an operation on one line.
 fn line_of(operations: &Operations, operation: &Operation) -> String {
     let name = operations.name(operation);
     let key = operation
         .key
         .as_ref()
         .map_or(String::new(), |key| format!(" {key}"));
-    let asked = match operation.asked.is_nil() {
+    let input = match operation.asked.is_nil() {
         true => String::new(),
         false => format!(" {}", operation.asked),
     };
-    let ended = match operation.outcome {
+    let outcome = match operation.outcome {
         Outcome::Ok if operation.answered == operation.asked => "ok".to_string(),
         Outcome::Ok => format!("ok {}", operation.answered),
         Outcome::Failed => "failed".to_string(),
@@ -227,7 +224,7 @@ fn line_of(operations: &Operations, operation: &Operation) -> String {
         end => format!("lines {} to {end}", operation.line),
     };
     format!(
-        "{lines}: process {} {name}{key}{asked}: {ended}",
+        "{lines}: process {} {name}{key}{input}: {outcome}",
         operation.process
     )
 }
@@ -238,7 +235,7 @@ fn as_json(
     operations: &Operations,
     checked: &CheckResult,
 ) -> serde_json::Value {
-    let one = |number: &u32| {
+    let to_json = |number: &u32| {
         let operation = &operations.all[*number as usize];
         json!({
             "line": operation.line,
@@ -254,7 +251,7 @@ fn as_json(
         json!({
             "name": finding.name,
             "text": finding.text,
-            "operations": finding.operations.iter().map(one).collect::<Vec<_>>(),
+            "operations": finding.operations.iter().map(to_json).collect::<Vec<_>>(),
         })
     };
     let (verdict, why, findings) = match &checked.verdict {
@@ -283,9 +280,9 @@ fn as_json(
     })
 }
 
-/// How long something takes, in milliseconds.
-fn timed<T>(what: impl FnOnce() -> T) -> (T, f64) {
-    let begun = Instant::now();
-    let result = what();
-    (result, begun.elapsed().as_secs_f64() * 1e3)
+/// Runs `what`, and returns its result with the elapsed milliseconds.
+fn timed<T>(work: impl FnOnce() -> T) -> (T, f64) {
+    let start = Instant::now();
+    let result = work();
+    (result, start.elapsed().as_secs_f64() * 1e3)
 }

@@ -1,4 +1,4 @@
-//! The models by the names that the command line has for them.
+//! The models by their command-line names.
 
 use crate::elle::Consistency;
 use crate::history::{InputError, Operations};
@@ -35,19 +35,20 @@ pub enum ModelName {
     ListAppend,
     /// Unique elements: add, read of all; nothing that was acknowledged or seen is lost
     SetFull,
-    /// A counter: add, read; every read is between the least and the most that it can be
+    /// A counter: add, read; every read is between the lowest and the highest possible value
     CounterBounds,
-    /// Accounts: transfer {:from :to :amount}, read of all balances; the total stays, nobody is in debt
+    /// Accounts: transfer {:from :to :amount}, read of all balances; the total is constant, no balance is negative
     Bank,
     /// generate; no id is given twice
     UniqueIds,
-    /// Registers by key: write, read of [key value]; what each process saw before is not taken back
+    /// Registers by key: write, read of [key value]; no process reads an older state than it saw before
     Sessions,
     /// request, and read of the ids in a log; each acknowledged one is there, none twice
     ExactlyOnce,
     /// final-read of each copy; all are equal
     Convergence,
-    /// publish, consent and willing of new values by key, log, and what each subscriber has shown; that is the log, and nobody was passed over
+    /// publish, consent and willing of new values by key, log, and what each subscriber has shown; each state matches
+    /// the log, and no required consent was skipped
     Rollout,
     /// Locks by key, with times: acquire, answered [holder token ms], renew, release, read; one holder, and no lease ends early
     LeasedLocks,
@@ -55,7 +56,7 @@ pub enum ModelName {
     Watches,
 }
 
-/// The words for both verdicts.
+/// The names of the positive and the negative verdict.
 const LINEARIZABLE: (&str, &str) = ("linearizable", "not-linearizable");
 
 pub const HELP: &str = "\
@@ -77,22 +78,22 @@ impl ModelName {
         value.get_name().to_string()
     }
 
-    /// How the verdicts are called.
+    /// Returns the names of the positive and the negative verdict.
     pub fn words(self) -> (&'static str, &'static str) {
         match self.kind() {
             Some(_) => LINEARIZABLE,
-            // Strictly serializable is what linearizable is called of transactions.
+            // For transactions, linearizability is called strict serializability.
             None if self == ModelName::ListAppend => LINEARIZABLE,
             None => ("holds", "violated"),
         }
     }
 
-    /// Whether a violation is told before what shows it is made small.
+    /// Returns whether a violation is reported before its counterexample is minimized.
     pub fn tells_early(self) -> bool {
         self.kind().is_some()
     }
 
-    /// Of a model that the search for a linear order judges.
+    /// Returns the model's kind if the linearizability search checks it.
     fn kind(self) -> Option<ModelKind> {
         Some(match self {
             ModelName::Register => ModelKind::Register,
@@ -109,7 +110,7 @@ impl ModelName {
         })
     }
 
-    /// `on_violation`: see [`linearizable::judge_with`].
+    /// Checks the operations against the model. For `on_violation`, see [`linearizable::judge_with`].
     pub fn check(
         self,
         operations: &Operations,
@@ -119,7 +120,7 @@ impl ModelName {
     ) -> Result<CheckResult, InputError> {
         if let Some(kind) = self.kind() {
             let analysis = linearizable::judge_with(operations, kind, settings, on_violation)?;
-            return Ok(checked(operations, kind, analysis));
+            return Ok(to_check_result(operations, kind, analysis));
         }
         match self {
             ModelName::SetFull => crate::set_full(operations, false),
@@ -132,19 +133,19 @@ impl ModelName {
             ModelName::Rollout => crate::rollout(operations),
             ModelName::LeasedLocks => crate::leased_locks(operations),
             ModelName::Watches => crate::watches(operations),
-            // What is left is judged by its cycles.
+            // The remaining model, list-append, is checked by cycle detection.
             _ => crate::list_append(operations, consistency),
         }
     }
 }
 
-fn checked(operations: &Operations, kind: ModelKind, analysis: Analysis) -> CheckResult {
+fn to_check_result(operations: &Operations, kind: ModelKind, analysis: Analysis) -> CheckResult {
     let verdict = match analysis.verdict {
         linearizable::Linearizability::Linearizable => Verdict::Holds,
         linearizable::Linearizability::Unknown(why) => Verdict::Unknown(why),
         linearizable::Linearizability::Violation(violation) => {
-            let breaks = &operations.all[violation.breaks as usize];
-            let of_key = match (&breaks.key, breaks.asked.pair()) {
+            let culprit = &operations.all[violation.breaks as usize];
+            let of_key = match (&culprit.key, culprit.asked.pair()) {
                 (Some(key), _) => format!(" of key {key}"),
                 (None, Some((key, _))) if kind == ModelKind::CasRegisterKv => {
                     format!(" of key {key}")
@@ -155,7 +156,7 @@ fn checked(operations: &Operations, kind: ModelKind, analysis: Analysis) -> Chec
                 true => format!(
                     "the operations{of_key} are linearizable until line {}; with it there is no order of these, whatever the \
                      others did",
-                    breaks.end_line
+                    culprit.end_line
                 ),
                 false => format!("there is no order of these operations{of_key}"),
             };

@@ -8,7 +8,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::path::Path;
 
 /// The maximum number of operations drawn in addition to those of the finding.
-const AROUND_MAX: usize = 400;
+const CONTEXT_MAX: usize = 400;
 /// Sizes in pixels.
 const LANE: u32 = 190;
 const ROW: u32 = 18;
@@ -56,12 +56,12 @@ fn select<'a>(operations: &'a Operations, finding: &Finding) -> Vec<(&'a Operati
         .map(|n| by_number(n).invoked)
         .min()
         .unwrap_or(0);
-    let known = finding
+    let completed = finding
         .operations
         .iter()
         .map(by_number)
         .filter(|o| o.ended != NEVER);
-    let until = known.map(|o| o.ended).max().unwrap_or(from);
+    let until = completed.map(|o| o.ended).max().unwrap_or(from);
     let mut selected: Vec<(&Operation, bool)> = finding
         .operations
         .iter()
@@ -83,7 +83,7 @@ fn select<'a>(operations: &'a Operations, finding: &Finding) -> Vec<(&'a Operati
     selected.extend(
         around
             .into_iter()
-            .take(AROUND_MAX)
+            .take(CONTEXT_MAX)
             .map(|operation| (operation, false)),
     );
     selected.sort_by_key(|(operation, _)| operation.invoked);

@@ -1,5 +1,5 @@
-//! What must not be and needs no cycle to be seen: reads of what nobody wrote, of what was taken back, of what was not yet
-//! finished, and transactions that contradict themselves or overwrite each other unseen.
+//! Anomalies that need no cycle search: reads of values that were never written, aborted or intermediate, transactions
+//! that contradict themselves, and lost updates.
 
 use super::transactions::{NONE, Step, Transactions};
 use super::versions::{Order, Read, Versions};
@@ -7,9 +7,9 @@ use crate::history::{Outcome, Value};
 use crate::report::Report;
 use rustc_hash::FxHashMap;
 
-/// A read of an element that nobody appended.
+/// A read of an element that no transaction appended.
 pub(super) const UNWRITTEN: &str = "unwritten";
-/// A transaction that does not see its own earlier steps as they were, or sees later ones.
+/// A transaction that does not see its own earlier steps, or sees its later ones.
 pub(super) const INTERNAL: &str = "internal";
 /// A read of an element of a transaction that failed.
 pub(super) const G1A: &str = "G1a";
@@ -32,7 +32,7 @@ pub(super) fn find(transactions: &Transactions, versions: &Versions, report: &mu
                 let order = &versions.orders[read.key as usize];
                 let failed = first_failed[read.key as usize].filter(|at| *at < length);
                 if let Some(at) = failed {
-                    tell_aborted(transactions, read, order.elements[at], report);
+                    report_aborted(transactions, read, order.elements[at], report);
                 }
             }
             None => find_in_misfit(read, transactions, report),
@@ -45,7 +45,7 @@ pub(super) fn find(transactions: &Transactions, versions: &Versions, report: &mu
     find_lost_updates(transactions, versions, report);
 }
 
-/// What the longest read of a key shows. Gives the place of the first element whose transaction failed.
+/// Checks a key's longest read. Returns the index of the first element whose transaction failed.
 fn find_in_order(
     key: u32,
     order: &Order,
@@ -53,37 +53,39 @@ fn find_in_order(
     report: &mut Report,
 ) -> Option<usize> {
     let mut first_failed = None;
-    // The last failed element after which no append of a committed transaction was seen yet.
-    let mut below = None;
+    // The last failed element that no committed append has followed yet.
+    let mut last_failed = None;
     for (at, element) in order.elements.iter().enumerate() {
         if *element == NONE {
-            tell_unwritten(transactions, order.reader, key, order.value(at), report);
+            report_unwritten(transactions, order.reader, key, order.value(at), report);
         } else if transactions.has_failed(*element) {
             first_failed.get_or_insert(at);
-            below = Some(*element);
-        } else if let Some(failed) = below.take() {
-            tell_dirty(transactions, failed, *element, report);
+            last_failed = Some(*element);
+        } else if let Some(failed) = last_failed.take() {
+            report_dirty(transactions, failed, *element, report);
         }
     }
     first_failed
 }
 
+/// Checks a read that is not a prefix of its key's longest read, for elements that were never appended or whose
+/// transaction failed.
 fn find_in_misfit(read: &Read, transactions: &Transactions, report: &mut Report) {
-    let mut told_aborted = false;
+    let mut reported_aborted = false;
     for value in read.list {
         let element = transactions.element(read.key, value);
         if element == NONE {
-            tell_unwritten(transactions, read.reader, read.key, value, report);
-        } else if transactions.has_failed(element) && !told_aborted {
-            told_aborted = true;
-            tell_aborted(transactions, read, element, report);
+            report_unwritten(transactions, read.reader, read.key, value, report);
+        } else if transactions.has_failed(element) && !reported_aborted {
+            reported_aborted = true;
+            report_aborted(transactions, read, element, report);
         }
     }
 }
 
 fn find_intermediate(transactions: &Transactions, read: &Read, last: u32, report: &mut Report) {
     let element = &transactions.elements[last as usize];
-    // What failed is worse than unfinished, and is told as that.
+    // A read of a failed transaction is more severe, and is reported as G1a instead.
     if element.is_last || element.writer == read.reader || transactions.has_failed(last) {
         return;
     }
@@ -98,50 +100,50 @@ fn find_intermediate(transactions: &Transactions, read: &Read, last: u32, report
     });
 }
 
-/// What a transaction knows of a key by its own steps.
+/// The content of a key that a transaction must see, given its own steps.
 #[derive(Default)]
 struct ExpectedList<'a> {
-    /// What it read last.
+    /// The list that the transaction last read.
     base: Option<&'a [Value]>,
-    /// What it appended since then, or at all when it read nothing.
+    /// The elements that it has appended since that read, or since its start.
     appended: Vec<&'a Value>,
 }
 
 fn find_internal(transactions: &Transactions, report: &mut Report) {
     let mut keys: FxHashMap<u32, ExpectedList> = FxHashMap::default();
     for number in 0..transactions.len() as u32 {
-        // Only one that succeeded told what it read, and with a single step none contradicts itself.
+        // Only a successful transaction reports its reads, and a single step cannot contradict itself.
         if transactions.outcome(number) != Outcome::Ok || transactions.steps(number).len() < 2 {
             continue;
         }
         keys.clear();
         for step in transactions.steps(number) {
-            let (key, wrong) = match *step {
+            let (key, problem) = match *step {
                 Step::Append(element) => {
                     let element = &transactions.elements[element as usize];
                     let known = keys.entry(element.key).or_default();
                     known.appended.push(element.value);
                     let base = known.base.unwrap_or(&[]);
-                    let wrong = base.contains(element.value);
+                    let problem = base.contains(element.value);
                     (
                         element.key,
-                        wrong.then_some("saw what it appended only later"),
+                        problem.then_some("saw what it appended only later"),
                     )
                 }
                 Step::Read { key, list } => {
                     let known = keys.entry(key).or_default();
-                    let wrong = (!known.explains(list))
+                    let problem = (!known.explains(list))
                         .then_some("did not see what it had read and appended before");
                     known.base = Some(list);
                     known.appended.clear();
-                    (key, wrong)
+                    (key, problem)
                 }
             };
-            if let Some(wrong) = wrong {
+            if let Some(problem) = problem {
                 report.found(INTERNAL, &[number], || {
                     let key = transactions.keys[key as usize];
                     format!(
-                        "{} {wrong} in the list of key {key}",
+                        "{} {problem} in the list of key {key}",
                         transactions.name(number)
                     )
                 });
@@ -151,19 +153,20 @@ fn find_internal(transactions: &Transactions, report: &mut Report) {
 }
 
 impl ExpectedList<'_> {
+    /// Returns whether `list` ends with the transaction's own appends, preceded by the list that it last read, if any.
     fn explains(&self, list: &[Value]) -> bool {
         let Some(own) = list.len().checked_sub(self.appended.len()) else {
             return false;
         };
-        let (before, own) = list.split_at(own);
-        own.iter().eq(self.appended.iter().copied()) && self.base.is_none_or(|base| base == before)
+        let (prefix, own) = list.split_at(own);
+        own.iter().eq(self.appended.iter().copied()) && self.base.is_none_or(|base| base == prefix)
     }
 }
 
-/// Transactions that first read a key and then append to it: of those that saw one version, one can come first, and the
-/// others would have seen what it appended.
+/// Finds transactions that read the same version of a key and then appended to it. Only one of them can come first, and
+/// the others would have seen its append.
 fn find_lost_updates(transactions: &Transactions, versions: &Versions, report: &mut Report) {
-    // By key and length of what was read: the transactions.
+    // The transactions, by key and by the length of the list that they read.
     let mut updates: FxHashMap<(u32, usize), Vec<u32>> = FxHashMap::default();
     let mut reads = versions.reads.as_slice();
     let mut appends: Vec<u32> = Vec::new();
@@ -177,18 +180,24 @@ fn find_lost_updates(transactions: &Transactions, versions: &Versions, report: &
         reads = rest;
         read_then_appended(transactions, reader, &mut appends);
         for key in &appends {
-            // The first read of the key: nothing of its own is in it yet.
+            // The first read of the key contains none of the transaction's own appends.
             let read = of_reader.iter().find(|read| read.key == *key);
             if let Some(length) = read.and_then(|read| read.length) {
                 updates.entry((*key, length)).or_default().push(reader);
             }
         }
     }
-    let mut lost: Vec<_> = updates.into_iter().filter(|(_, of)| of.len() > 1).collect();
+    let mut lost: Vec<_> = updates
+        .into_iter()
+        .filter(|(_, writers)| writers.len() > 1)
+        .collect();
     lost.sort_unstable();
-    for ((key, length), of) in lost {
-        report.found(LOST_UPDATE, &of, || {
-            let names: Vec<String> = of.iter().map(|number| transactions.name(*number)).collect();
+    for ((key, length), writers) in lost {
+        report.found(LOST_UPDATE, &writers, || {
+            let names: Vec<String> = writers
+                .iter()
+                .map(|number| transactions.name(*number))
+                .collect();
             format!(
                 "{} all saw {length} elements in the list of key {}, and all appended to it",
                 names.join(", "),
@@ -198,7 +207,7 @@ fn find_lost_updates(transactions: &Transactions, versions: &Versions, report: &
     }
 }
 
-/// The keys that a transaction read before it appended to them, each once.
+/// Collects the distinct keys that a transaction read before it appended to them.
 fn read_then_appended(transactions: &Transactions, number: u32, keys: &mut Vec<u32>) {
     keys.clear();
     let steps = transactions.steps(number);
@@ -217,7 +226,7 @@ fn read_then_appended(transactions: &Transactions, number: u32, keys: &mut Vec<u
     }
 }
 
-fn tell_unwritten(
+fn report_unwritten(
     transactions: &Transactions,
     reader: u32,
     key: u32,
@@ -233,7 +242,7 @@ fn tell_unwritten(
     });
 }
 
-fn tell_aborted(transactions: &Transactions, read: &Read, element: u32, report: &mut Report) {
+fn report_aborted(transactions: &Transactions, read: &Read, element: u32, report: &mut Report) {
     let element = &transactions.elements[element as usize];
     report.found(G1A, &[read.reader, element.writer], || {
         format!(
@@ -246,7 +255,7 @@ fn tell_aborted(transactions: &Transactions, read: &Read, element: u32, report: 
     });
 }
 
-fn tell_dirty(transactions: &Transactions, failed: u32, after: u32, report: &mut Report) {
+fn report_dirty(transactions: &Transactions, failed: u32, after: u32, report: &mut Report) {
     let failed = &transactions.elements[failed as usize];
     let after = &transactions.elements[after as usize];
     report.found(DIRTY_UPDATE, &[failed.writer, after.writer], || {

@@ -1,11 +1,13 @@
-//! Cycles of dependencies, and their names: which edges a cycle has says what went wrong.
+//! Finds and names dependency cycles. The kinds of a cycle's edges determine the anomaly.
 //!
-//! A cycle of `ww` alone is G0, one that has `wr` as well G1c, one with a single `rw` G-single, one with several G2-item;
-//! one that needs the order within a process or real time has that added to its name. Cycles lie within strongly
-//! connected components: those of the edges of values first, then those that time adds. In each, one cycle of each of the
-//! four is looked for that was not found without time, as short as can be found with bounded effort. That there is a cycle
-//! is never missed; that one of them is a G-single may be, in a component so large that the effort ends, and then a G2-item
-//! is told.
+//! An edge is a write-write (`ww`), write-read (`wr`) or read-write (`rw`) dependency. A cycle's *shape* gives Adya's
+//! name for the anomaly: a cycle of only `ww` edges is G0, one that also has `wr` is G1c, one with a single `rw` is
+//! G-single, and one with several is G2-item. A cycle that needs process order or real time gets that as a suffix.
+//!
+//! Cycles lie within strongly connected components, which are computed first over the data edges and then with the time
+//! edges added. Each component is searched, with bounded effort, for a short cycle of each shape that was not found
+//! without time. A cycle is never missed. But if the budget runs out in a large component, a G-single may be reported
+//! as G2-item.
 
 use super::Consistency;
 use super::dependencies::{Dependencies, LINK, PROCESS, REALTIME, RW, WR, WW};
@@ -13,77 +15,79 @@ use super::transactions::Transactions;
 use crate::graph::{Components, Edge, Graph, Limits, Mask, Paths};
 use crate::report::Report;
 
-/// Edges that one search may look at: some tenths of a second.
+/// The number of edges that one search may visit, which takes a few tenths of a second.
 const SEARCH_EDGES_MAX: u64 = 10_000_000;
-/// And all of them together: the total is some seconds.
+/// The limit for all searches together, which takes a few seconds.
 const ALL_EDGES_MAX: u64 = 300_000_000;
-/// Cycles that are compared before the shortest is told.
+/// The number of cycles compared before the shortest is reported.
 const CYCLES_MAX: usize = 32;
-/// Steps of a cycle that are told.
-const TOLD_MAX: usize = 25;
+/// The maximum number of a cycle's steps that are printed.
+const PRINTED_MAX: usize = 25;
 
-/// For each of the four, the kind of edge that it must have and those that the rest may have.
+/// For G0, G1c, G-single and G2-item: the edge kind that the cycle must have, and the kinds allowed for its other
+/// edges.
 const SHAPES: [(Mask, Mask); 4] = [(WW, WW), (WR, WW | WR), (RW, WW | WR), (RW, WW | WR | RW)];
 
 struct Search<'a> {
     graph: Graph,
-    /// The nodes of `graph` in the whole one.
+    /// The ids that the nodes of `graph` have in the full graph.
     nodes: &'a [u32],
-    /// How many of the first nodes are transactions.
+    /// The number of leading nodes that are transactions.
     transactions: u32,
     paths: Paths,
-    /// Edges that may yet be looked at.
-    left: &'a mut u64,
-    given_up: &'a mut u64,
+    /// The remaining budget of edge visits.
+    budget: &'a mut u64,
+    /// The number of searches that ran out of budget.
+    abandoned: &'a mut u64,
 }
 
 pub(super) fn find(transactions: &Transactions, dependencies: &Dependencies, report: &mut Report) {
-    let whole = &dependencies.graph;
+    let full = &dependencies.graph;
     let orders: &[Mask] = match dependencies.consistency {
         Consistency::Serializable => &[0],
         Consistency::StrictSerializable => &[0, PROCESS, PROCESS | REALTIME],
     };
-    let mut place = vec![0; whole.nodes()];
-    // For each node, the shapes that were found in a component that it is in: bits by place in `SHAPES`.
-    let mut known = vec![0_u8; whole.nodes()];
-    let (mut left, mut given_up, mut found) = (ALL_EDGES_MAX, 0, 0);
+    let mut index_of = vec![0; full.nodes()];
+    // For each node, the shapes found in its components so far, as bits indexed like `SHAPES`.
+    let mut known = vec![0_u8; full.nodes()];
+    let (mut budget, mut abandoned, mut cyclic) = (ALL_EDGES_MAX, 0, 0);
     for order in orders {
-        let components = whole.components(WW | WR | RW | LINK | order);
-        found = 0;
+        let components = full.components(WW | WR | RW | LINK | order);
+        cyclic = 0;
         for nodes in components.cyclic() {
-            found += 1;
+            cyclic += 1;
             let count = transactions.len() as u32;
             let mut search = Search {
-                graph: whole.part(&nodes, &components, &mut place),
+                graph: full.subgraph(&nodes, &components, &mut index_of),
                 nodes: &nodes,
                 transactions: nodes.partition_point(|node| *node < count) as u32,
                 paths: Paths::default(),
-                left: &mut left,
-                given_up: &mut given_up,
+                budget: &mut budget,
+                abandoned: &mut abandoned,
             };
             let mut shapes = nodes
                 .iter()
                 .fold(0, |all, node| all | known[*node as usize]);
             for cycle in search.cycles(*order, &mut shapes) {
-                let named = search.told(&cycle);
-                let of: Vec<u32> = named.iter().map(|(number, _)| *number).collect();
-                report.found(name(&cycle), &of, || sentence(&named, transactions));
+                let steps = search.steps(&cycle);
+                let involved: Vec<u32> = steps.iter().map(|(number, _)| *number).collect();
+                report.found(name(&cycle), &involved, || describe(&steps, transactions));
             }
             for node in &nodes {
                 known[*node as usize] |= shapes;
             }
         }
     }
-    report.figure("cyclic_components", found);
-    report.figure("searches_given_up", given_up);
+    report.figure("cyclic_components", cyclic);
+    report.figure("searches_given_up", abandoned);
 }
 
 impl Search<'_> {
-    /// A cycle of each shape that is not known yet and is there.
+    /// Returns one cycle of each shape that exists and is not in `known` yet.
     fn cycles(&mut self, order: Mask, known: &mut u8) -> Vec<Vec<Edge>> {
         let mut cycles = Vec::new();
         for (shape, (first, rest)) in SHAPES.into_iter().enumerate() {
-            // A cycle with several `rw` mostly goes a longer way round than one with a single `rw`, and is less grave.
+            // A cycle with several `rw` edges is usually a detour of one with a single `rw`, and is less severe.
             let enough = if shape == 3 { 0b1100 } else { 1 << shape };
             if *known & enough != 0 {
                 continue;
@@ -96,30 +100,31 @@ impl Search<'_> {
         cycles
     }
 
-    /// A short cycle of an edge of the kind `first` and others of the mask `rest`.
+    /// Returns a short cycle of one edge of kind `first` and further edges in the mask `rest`.
     fn cycle(&mut self, first: Mask, rest: Mask) -> Option<Vec<Edge>> {
-        let together = self.graph.components(first | rest);
-        if together.count as usize == self.graph.nodes() {
+        let components = self.graph.components(first | rest);
+        if components.count as usize == self.graph.nodes() {
             return None;
         }
-        // Edges of the rest lead to their own number or to a lower one, which tells where there is no way back.
+        // Edges in `rest` never lead to a higher component number, which rules out many return paths.
         let numbers_are_shared = rest & first != 0;
         let numbers = match numbers_are_shared {
-            true => together,
+            true => components,
             false => self.graph.components(rest),
         };
-        let several = first == RW && rest & RW != 0;
-        let mut budget = SEARCH_EDGES_MAX.min(*self.left);
+        let many_rw = first == RW && rest & RW != 0;
+        let mut budget = SEARCH_EDGES_MAX.min(*self.budget);
         if numbers_are_shared {
-            // The first candidate has a way back. A search may come past an edge again on a shorter way.
+            // The first candidate is sure to have a return path. The search may revisit an edge when it finds a shorter
+            // route.
             budget = budget.max(4 * self.graph.edges().len() as u64);
         }
-        let before = budget;
+        let initial = budget;
         let (mut best, mut tried): (Option<Vec<Edge>>, _) = (None, 0);
         for edge in self.candidates(first, rest, &numbers) {
             let length = best.as_ref().map_or(u32::MAX, |best| self.length(best));
-            // Cycles of two transactions cannot be beaten, unless they are not quite what is looked for.
-            let enough = |best: &Vec<Edge>| !several || reads_overtaken(best) > 1;
+            // A cycle of two transactions is minimal, unless it has too few `rw` edges for the shape.
+            let enough = |best: &Vec<Edge>| !many_rw || rw_count(best) > 1;
             if best
                 .as_ref()
                 .is_some_and(|best| length == 2 && enough(best))
@@ -128,11 +133,11 @@ impl Search<'_> {
                 break;
             }
             if budget == 0 {
-                *self.given_up += 1;
+                *self.abandoned += 1;
                 break;
             }
             let good = best.as_ref().is_some_and(enough);
-            let own = u32::from(self.counts(edge.to));
+            let own = u32::from(self.is_transaction(edge.to));
             let (from, to) = (
                 numbers.number[edge.to as usize],
                 numbers.number[edge.from as usize],
@@ -156,11 +161,11 @@ impl Search<'_> {
                 best = Some(cycle);
             }
         }
-        *self.left = self.left.saturating_sub(before - budget);
+        *self.budget = self.budget.saturating_sub(initial - budget);
         best
     }
 
-    /// Edges with which a cycle may begin, those first that go back least.
+    /// Returns the edges that may start a cycle, ordered by how far they point backwards.
     fn candidates(&self, first: Mask, rest: Mask, numbers: &Components) -> Vec<Edge> {
         let number = |node: u32| numbers.number[node as usize];
         let mut candidates: Vec<(u32, Edge)> = Vec::new();
@@ -174,7 +179,7 @@ impl Search<'_> {
             if rest & first != 0 && back > 0 {
                 continue;
             }
-            // A graver kind of edge between the same two makes a graver cycle, which is told as that.
+            // A more severe edge between the same two nodes gives a more severe cycle, which is reported instead.
             let mut alike = self.graph.out(edge.from).iter();
             if alike
                 .any(|other| other.to == edge.to && other.kind < first && other.kind & rest != 0)
@@ -187,30 +192,33 @@ impl Search<'_> {
         candidates.into_iter().map(|(_, edge)| edge).collect()
     }
 
-    fn counts(&self, node: u32) -> bool {
+    fn is_transaction(&self, node: u32) -> bool {
         node < self.transactions
     }
 
-    /// In transactions.
+    /// Returns the number of transactions in a cycle.
     fn length(&self, cycle: &[Edge]) -> u32 {
-        cycle.iter().filter(|edge| self.counts(edge.to)).count() as u32
+        cycle
+            .iter()
+            .filter(|edge| self.is_transaction(edge.to))
+            .count() as u32
     }
 
-    /// The transactions of a cycle, each with the edge by which it is left.
-    fn told(&self, cycle: &[Edge]) -> Vec<(u32, Edge)> {
-        let from = cycle.iter().filter(|edge| self.counts(edge.from));
+    /// Returns the transactions of a cycle, each with its outgoing edge.
+    fn steps(&self, cycle: &[Edge]) -> Vec<(u32, Edge)> {
+        let from = cycle.iter().filter(|edge| self.is_transaction(edge.from));
         from.map(|edge| (self.nodes[edge.from as usize], *edge))
             .collect()
     }
 }
 
-fn reads_overtaken(cycle: &[Edge]) -> usize {
+fn rw_count(cycle: &[Edge]) -> usize {
     cycle.iter().filter(|edge| edge.kind == RW).count()
 }
 
 fn name(cycle: &[Edge]) -> &'static str {
     let has = |kind| cycle.iter().any(|edge| edge.kind == kind);
-    let names = match (reads_overtaken(cycle), has(WR)) {
+    let names = match (rw_count(cycle), has(WR)) {
         (0, false) => ["G0", "G0-process", "G0-realtime"],
         (0, true) => ["G1c", "G1c-process", "G1c-realtime"],
         (1, _) => ["G-single", "G-single-process", "G-single-realtime"],
@@ -223,9 +231,9 @@ fn name(cycle: &[Edge]) -> &'static str {
     }
 }
 
-fn sentence(named: &[(u32, Edge)], transactions: &Transactions) -> String {
+fn describe(steps: &[(u32, Edge)], transactions: &Transactions) -> String {
     let mut text = String::new();
-    for (number, edge) in named.iter().take(TOLD_MAX) {
+    for (number, edge) in steps.iter().take(PRINTED_MAX) {
         text += &transactions.name(*number);
         text += &match edge.kind {
             PROCESS => " -process-> ".to_string(),
@@ -243,8 +251,8 @@ fn sentence(named: &[(u32, Edge)], transactions: &Transactions) -> String {
             }
         };
     }
-    if named.len() > TOLD_MAX {
-        text += &format!("… ({} more) -> ", named.len() - TOLD_MAX);
+    if steps.len() > PRINTED_MAX {
+        text += &format!("… ({} more) -> ", steps.len() - PRINTED_MAX);
     }
-    text + &format!("T{}", named[0].0)
+    text + &format!("T{}", steps[0].0)
 }

@@ -1,11 +1,12 @@
-//! Which transaction must be before which, as a graph.
+//! Builds the dependency graph of the transactions.
 //!
-//! Of writes: who appended the next element (`ww`). From a write to a read that saw it last (`wr`). From a read to the
-//! write of the next element that it did not see (`rw`). Within a process, and between what ended and what began later.
+//! `ww` leads from a writer to the writer of the next element, `wr` from a writer to a read that saw its element last,
+//! and `rw` from a read to the writer of the first element that it missed. Further edges give process order and
+//! real-time order.
 //!
-//! The graph stays as large as the history. Where many nodes would each lead to many, nodes that are no transactions stand
-//! between them. For real time they are *barriers*: what ended leads to the next barrier, that to the one after it, and
-//! what begins is reached from the last one:
+//! The graph's size is linear in the history. Where many nodes would each have edges to many others, auxiliary nodes
+//! connect them. For real time these are *barriers*: a completed transaction leads to the next barrier, each barrier to
+//! the following one, and the latest barrier to each transaction that begins:
 //!
 //! ```text
 //!     T1 ended     T2 ended
@@ -27,11 +28,11 @@ pub(super) const WR: Mask = 1 << 1;
 pub(super) const RW: Mask = 1 << 2;
 pub(super) const PROCESS: Mask = 1 << 3;
 pub(super) const REALTIME: Mask = 1 << 4;
-/// From a node that is no transaction. Every search follows it: what led to that node decides.
+/// An edge out of an auxiliary node. Every search follows it, because the edge into that node determines the kind.
 pub(super) const LINK: Mask = 1 << 5;
 
 pub(super) struct Dependencies {
-    /// Transactions have their numbers, and after them come the nodes in between.
+    /// The first nodes are the transactions, by number. The auxiliary nodes follow.
     pub graph: Graph,
     pub consistency: Consistency,
 }
@@ -67,13 +68,13 @@ impl Dependencies {
     }
 }
 
-/// Of a key: where its order leads from each length on, and who saw the end of it.
-struct End {
+/// For one key, the writer that follows each prefix of its order, and the readers of the whole order.
+struct KeyOrder {
     /// For each length the transaction that appended the next element; [`NONE`] at the end.
     next: Vec<u32>,
-    /// The one that appended the last element.
+    /// The transaction that appended the last element.
     last: u32,
-    /// Transactions that saw all of it.
+    /// The transactions that read the whole order.
     readers: Vec<u32>,
 }
 
@@ -95,7 +96,7 @@ impl Builder<'_> {
         self.nodes - 1
     }
 
-    fn add_orders(&mut self) -> Vec<End> {
+    fn add_orders(&mut self) -> Vec<KeyOrder> {
         let mut ends = Vec::with_capacity(self.versions.orders.len());
         for (key, order) in self.versions.orders.iter().enumerate() {
             let writers = self.writers(order);
@@ -106,8 +107,8 @@ impl Builder<'_> {
                 }
                 last = writer;
             }
-            ends.push(End {
-                next: next(&writers),
+            ends.push(KeyOrder {
+                next: next_writers(&writers),
                 last,
                 readers: Vec::new(),
             });
@@ -115,23 +116,23 @@ impl Builder<'_> {
         ends
     }
 
-    /// Who appended each element; nobody where it is no part of any order, since its transaction failed or is unknown.
+    /// Returns the writer of each element, or `NONE` if no transaction appended it or the writer failed.
     fn writers(&self, order: &Order) -> Vec<u32> {
-        let of = |element: &u32| match *element {
+        let writer_of = |element: &u32| match *element {
             NONE => NONE,
             element if self.transactions.has_failed(element) => NONE,
             element => self.transactions.elements[element as usize].writer,
         };
-        order.elements.iter().map(of).collect()
+        order.elements.iter().map(writer_of).collect()
     }
 
-    fn add_reads(&mut self, ends: &mut [End]) {
+    fn add_reads(&mut self, ends: &mut [KeyOrder]) {
         let versions = self.versions;
         for read in &versions.reads {
             let last = versions.last_element(read, self.transactions);
             if last != NONE && !self.transactions.has_failed(last) {
                 let writer = self.transactions.elements[last as usize].writer;
-                // What follows its own append follows as `ww`.
+                // The successor of a transaction's own append is already covered by a `ww` edge.
                 if writer == read.reader {
                     continue;
                 }
@@ -149,7 +150,7 @@ impl Builder<'_> {
     }
 
     /// A committed element that no read saw comes after all that were seen.
-    fn add_unseen(&mut self, ends: &[End]) {
+    fn add_unseen(&mut self, ends: &[KeyOrder]) {
         let mut writers: Vec<Vec<u32>> = vec![Vec::new(); ends.len()];
         let unseen = self.transactions.elements.iter().zip(&self.versions.seen);
         for (element, _) in unseen.filter(|(_, seen)| !**seen) {
@@ -171,24 +172,24 @@ impl Builder<'_> {
         }
     }
 
-    /// From each reader to each writer, save from one to itself. A chain of nodes leads to the writers up to a place, and
-    /// another one to those from a place on.
+    /// Adds `rw` dependencies from each reader to each writer except itself. One chain of auxiliary nodes reaches the
+    /// writers up to an index, and another those from an index on.
     fn add_readers_of_end(&mut self, readers: &[u32], writers: &[u32], key: u32) {
         if readers.is_empty() || writers.is_empty() {
             return;
         }
         let (up_to, from) = (self.nodes, self.nodes + writers.len() as u32);
-        for (place, writer) in writers.iter().enumerate() {
+        for (index, writer) in writers.iter().enumerate() {
             let up_to = self.node();
             self.edge(up_to, *writer, LINK, key);
-            if place > 0 {
+            if index > 0 {
                 self.edge(up_to, up_to - 1, LINK, key);
             }
         }
-        for (place, writer) in writers.iter().enumerate() {
+        for (index, writer) in writers.iter().enumerate() {
             let from = self.node();
             self.edge(from, *writer, LINK, key);
-            if place + 1 < writers.len() {
+            if index + 1 < writers.len() {
                 self.edge(from, from + 1, LINK, key);
             }
         }
@@ -210,25 +211,25 @@ impl Builder<'_> {
     }
 
     fn add_processes(&mut self) {
-        let mut before: FxHashMap<i64, u32> = FxHashMap::default();
+        let mut last_txn: FxHashMap<i64, u32> = FxHashMap::default();
         for (number, operation) in self.transactions.operations.all.iter().enumerate() {
             let number = number as u32;
             if !self.versions.committed[number as usize] {
                 continue;
             }
-            if let Some(before) = before.get(&operation.process) {
-                self.edge(*before, number, PROCESS, NONE);
+            if let Some(previous) = last_txn.get(&operation.process) {
+                self.edge(*previous, number, PROCESS, NONE);
             }
-            // One of unknown outcome may take effect after all that its process does later.
+            // A transaction with an unknown outcome may take effect after its process's later ones.
             if operation.outcome == Outcome::Ok {
-                before.insert(operation.process, number);
+                last_txn.insert(operation.process, number);
             }
         }
     }
 
     fn add_real_time(&mut self) {
         let operations = self.transactions.operations;
-        // By place in the history: what begins or ends there.
+        // For each event index, the transaction and whether it completes there.
         let mut events: Vec<(u32, bool)> = vec![(NONE, false); operations.events as usize];
         for (number, operation) in operations.all.iter().enumerate() {
             if self.versions.committed[number] {
@@ -238,20 +239,20 @@ impl Builder<'_> {
                 }
             }
         }
-        let mut ended: Vec<u32> = Vec::new();
+        let mut completed: Vec<u32> = Vec::new();
         let mut barrier = NONE;
         for (number, ends) in events {
             if number == NONE {
                 continue;
             }
             if ends {
-                ended.push(number);
+                completed.push(number);
                 continue;
             }
-            if !ended.is_empty() {
+            if !completed.is_empty() {
                 let next = self.node();
-                for before in ended.drain(..) {
-                    self.edge(before, next, REALTIME, NONE);
+                for earlier in completed.drain(..) {
+                    self.edge(earlier, next, REALTIME, NONE);
                 }
                 if barrier != NONE {
                     self.edge(barrier, next, LINK, NONE);
@@ -265,8 +266,8 @@ impl Builder<'_> {
     }
 }
 
-/// For each length of a list, who appended the next element that counts.
-fn next(writers: &[u32]) -> Vec<u32> {
+/// Returns, for each prefix length, the writer of the next element that has a valid writer.
+fn next_writers(writers: &[u32]) -> Vec<u32> {
     let mut next = vec![NONE; writers.len() + 1];
     for at in (0..writers.len()).rev() {
         next[at] = match writers[at] {

@@ -1,11 +1,12 @@
-//! Whether transactions that append to lists and read them are serializable, and in an order that keeps real time.
+//! Checks that transactions which append to lists and read them are serializable, or strictly serializable.
 //!
-//! The function is `txn`, its steps are `[:append k v]` and `[:r k list]`; what is appended to a key is unique. In what was
-//! answered, a list of nil is an empty one. Since a list only grows, a read tells every version before the one it saw, and
-//! from that, who must have been before whom. Where transactions must be before each other there is no order, and the kind
-//! of the circle has a name. A transaction of unknown outcome counts as committed when somebody read what it appended.
+//! The function is `txn`, with the steps `[:append k v]` and `[:r k list]`. The values appended to a key are unique,
+//! and a read of nil is an empty list. Because a list only grows, a read reveals all earlier versions, and so the
+//! dependencies between transactions. A dependency cycle means that no serial order exists, and its edges determine the
+//! anomaly's name. A transaction with an unknown outcome counts as committed if a read saw one of its appends.
 //!
-//! What is found here is a fault of the system for certain. Nothing found is no proof: reads may have seen too little.
+//! The check is sound but not complete: every finding is a real fault, but the reads may have seen too little to reveal
+//! one.
 //!
 //! Sources: Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations" (VLDB 2020), and
 //! github.com/jepsen-io/elle; the names of anomalies are those of Adya, "Weak Consistency" (1999), and of Elle.
@@ -28,18 +29,18 @@ use dependencies::Dependencies;
 use transactions::Transactions;
 use versions::Versions;
 
-/// What the system promises.
+/// The consistency level that the system claims.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, clap::ValueEnum)]
 pub enum Consistency {
-    /// Some order explains what the transactions saw.
+    /// Some serial order explains what the transactions read.
     Serializable,
-    /// And what ended before another began is before it in that order.
+    /// In addition, that order respects real time.
     #[default]
     StrictSerializable,
 }
 
-/// The gravest first: what cannot be trusted at all, what no order of writes explains, what only reads show, and what is
-/// wrong only when real time counts.
+/// The anomalies, the most severe first: corrupt data, write cycles, anomalies that involve reads, and those that need
+/// process order or real time.
 const FINDINGS: &[&str] = &[
     anomalies::UNWRITTEN,
     versions::DUPLICATE_ELEMENTS,

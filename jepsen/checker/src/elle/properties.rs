@@ -1,5 +1,5 @@
-//! What the search for anomalies must never do: find one where there is none. Histories are random, of stores that keep
-//! the rules and of stores that do not, and small ones are also judged by trying every order.
+//! Property tests that the checker reports no false anomalies. Random histories come from correct and from faulty
+//! stores, and small ones are cross-checked by trying every order.
 
 use super::{Consistency, list_append};
 use crate::Verdict;
@@ -14,20 +14,20 @@ const PROCESSES: usize = 3;
 
 type Store = BTreeMap<i64, Vec<i64>>;
 
-/// Of one transaction: which key each step is about, and whether it appends.
+/// A transaction's steps: the key, and whether the step appends.
 type Steps = Vec<(i64, bool)>;
 
-/// How the store departs from the rules for one transaction.
+/// The store's misbehaviour for one transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     None,
-    /// It reads what was there when it began.
+    /// The transaction reads a snapshot from its start.
     Snapshot,
-    /// Its reads miss the last element.
+    /// The transaction's reads miss the last element.
     Short,
-    /// What it appends comes before what is there.
+    /// The transaction's appends go to the front of the list.
     Front,
-    /// What it appends is gone at once.
+    /// The transaction's appends are lost.
     Forgotten,
 }
 
@@ -35,34 +35,34 @@ enum Fault {
 struct Plan {
     steps: Steps,
     fault: Fault,
-    /// Whether the client hears of it, hears that it failed (and it did), or hears nothing.
+    /// The outcome that the client observes. A failed transaction has no effect.
     outcome: Outcome,
 }
 
-/// Where the transaction of a process is.
+/// The stage of a process's transaction.
 enum Stage {
     Idle,
-    /// With what was there when it began, and the first of the values that are its own.
+    /// Holds the store's state at the start, and the transaction's first unique value.
     Begun(Plan, Store, i64),
     Done(Plan, Value),
 }
 
-/// Who goes on, one stage each time: a transaction begins, takes effect, and ends.
-fn run(plans: &[Plan], turns: &[usize]) -> Operations {
+/// Builds a history. Each entry of `schedule` advances one process by one stage: invoke, take effect, complete.
+fn run(plans: &[Plan], schedule: &[usize]) -> Operations {
     let mut store: Store = BTreeMap::new();
     let mut stages: Vec<Stage> = (0..PROCESSES).map(|_| Stage::Idle).collect();
     let mut names: Vec<i64> = (0..PROCESSES as i64).collect();
     let (mut plans, mut next_value) = (plans.iter(), 0);
     let mut events = Vec::new();
-    for turn in turns {
-        let process = names[*turn];
-        let stage = std::mem::replace(&mut stages[*turn], Stage::Idle);
-        stages[*turn] = match stage {
+    for actor in schedule {
+        let process = names[*actor];
+        let stage = std::mem::replace(&mut stages[*actor], Stage::Idle);
+        stages[*actor] = match stage {
             Stage::Idle => match plans.next() {
                 None => Stage::Idle,
                 Some(plan) => {
-                    let asked = steps(plan, None, next_value).0;
-                    events.push(event(process, Type::Invoke, asked, events.len()));
+                    let input = steps(plan, None, next_value).0;
+                    events.push(event(process, Type::Invoke, input, events.len()));
                     let begun = Stage::Begun(plan.clone(), store.clone(), next_value);
                     next_value += plan.steps.len() as i64;
                     begun
@@ -87,7 +87,7 @@ fn run(plans: &[Plan], turns: &[usize]) -> Operations {
                 };
                 events.push(event(process, kind, answer, events.len()));
                 if kind == Type::Info {
-                    names[*turn] += PROCESSES as i64;
+                    names[*actor] += PROCESSES as i64;
                 }
                 Stage::Idle
             }
@@ -108,10 +108,10 @@ fn event(process: i64, kind: Type, value: Value, line: usize) -> Event {
     }
 }
 
-/// The steps, with what they answer once there is a store to ask, and what each key got.
+/// Returns the steps, with the results of reads if a store is given, and the values appended to each key.
 fn steps(plan: &Plan, store: Option<&Store>, first_value: i64) -> (Value, Store) {
     let mut own = Store::new();
-    let mut told = Vec::new();
+    let mut steps_done = Vec::new();
     for ((key, appends), value) in plan.steps.iter().zip(first_value..) {
         let (name, what) = match store {
             _ if *appends => {
@@ -129,9 +129,9 @@ fn steps(plan: &Plan, store: Option<&Store>, first_value: i64) -> (Value, Store)
             }
         };
         let name = Value::Keyword(name.into());
-        told.push(Value::List(vec![name, Value::Int(*key), what]));
+        steps_done.push(Value::List(vec![name, Value::Int(*key), what]));
     }
-    (Value::List(told), own)
+    (Value::List(steps_done), own)
 }
 
 fn apply(plan: &Plan, store: &mut Store, own: Store) {
@@ -145,44 +145,45 @@ fn apply(plan: &Plan, store: &mut Store, own: Store) {
     }
 }
 
-/// Whether some order of all transactions that succeeded, and of some that are unknown, explains all reads.
-fn some_order(operations: &Operations, real_time: bool) -> bool {
-    let judged = operations
+/// Returns whether some order of all successful transactions, and any of the unknown ones, explains all reads.
+fn has_order(operations: &Operations, real_time: bool) -> bool {
+    let txns = operations
         .all
         .iter()
         .filter(|o| o.outcome != Outcome::Failed);
-    let judged: Vec<&Operation> = judged.collect();
-    go_on(&judged, real_time, 0, &BTreeMap::new())
+    let txns: Vec<&Operation> = txns.collect();
+    extend_order(&txns, real_time, 0, &BTreeMap::new())
 }
 
-fn go_on(
-    judged: &[&Operation],
+fn extend_order(
+    txns: &[&Operation],
     real_time: bool,
     placed: u32,
     store: &BTreeMap<Value, Vec<Value>>,
 ) -> bool {
-    let open = |at: usize| placed & 1 << at == 0;
-    if (0..judged.len()).all(|at| !open(at) || judged[at].outcome != Outcome::Ok) {
+    let unplaced = |at: usize| placed & 1 << at == 0;
+    if (0..txns.len()).all(|at| !unplaced(at) || txns[at].outcome != Outcome::Ok) {
         return true;
     }
-    (0..judged.len()).filter(|at| open(*at)).any(|at| {
-        let before = |other: usize| open(other) && judged[other].ended < judged[at].invoked;
-        if real_time && (0..judged.len()).any(before) {
+    (0..txns.len()).filter(|at| unplaced(*at)).any(|at| {
+        let precedes = |other: usize| unplaced(other) && txns[other].ended < txns[at].invoked;
+        if real_time && (0..txns.len()).any(precedes) {
             return false;
         }
         let mut store = store.clone();
-        explained(judged[at], &mut store) && go_on(judged, real_time, placed | 1 << at, &store)
+        replay(txns[at], &mut store) && extend_order(txns, real_time, placed | 1 << at, &store)
     })
 }
 
-fn explained(operation: &Operation, store: &mut BTreeMap<Value, Vec<Value>>) -> bool {
+/// Applies the transaction to `store`. Returns whether its reads match the store.
+fn replay(operation: &Operation, store: &mut BTreeMap<Value, Vec<Value>>) -> bool {
     let known = operation.ended != NEVER;
-    let told = if known {
+    let txn = if known {
         &operation.answered
     } else {
         &operation.asked
     };
-    told.elements().unwrap().iter().all(|step| {
+    txn.elements().unwrap().iter().all(|step| {
         let parts = step.elements().unwrap();
         let list = store.entry(parts[1].clone()).or_default();
         if parts[0].name() == Some("append") {
@@ -212,8 +213,8 @@ fn histories(
     transactions: usize,
 ) -> impl Strategy<Value = (Vec<Plan>, Vec<usize>)> {
     let plans = prop::collection::vec(plan(faults), 1..=transactions);
-    let turns = prop::collection::vec(0..PROCESSES, 3 * transactions..5 * transactions);
-    (plans, turns)
+    let schedule = prop::collection::vec(0..PROCESSES, 3 * transactions..5 * transactions);
+    (plans, schedule)
 }
 
 fn findings(operations: &Operations, consistency: Consistency) -> Option<String> {
@@ -236,41 +237,41 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn a_store_that_keeps_the_rules_is_never_blamed(
-        (plans, turns) in histories(&[Fault::None], 30)
+    fn a_correct_store_has_no_findings(
+        (plans, schedule) in histories(&[Fault::None], 30)
     ) {
-        let operations = run(&plans, &turns);
+        let operations = run(&plans, &schedule);
         for consistency in [Consistency::Serializable, Consistency::StrictSerializable] {
             prop_assert_eq!(findings(&operations, consistency), None);
         }
     }
 
     #[test]
-    fn what_is_found_no_order_explains((plans, turns) in histories(FAULTS, 6)) {
-        let operations = run(&plans, &turns);
+    fn a_finding_implies_that_no_order_exists((plans, schedule) in histories(FAULTS, 6)) {
+        let operations = run(&plans, &schedule);
         for (consistency, real_time) in [
             (Consistency::Serializable, false),
             (Consistency::StrictSerializable, true),
         ] {
             if let Some(found) = findings(&operations, consistency) {
-                prop_assert!(!some_order(&operations, real_time), "{}", found);
+                prop_assert!(!has_order(&operations, real_time), "{}", found);
             }
         }
     }
 }
 
-/// Lest the property above holds because nothing is ever found.
+/// Guards against the property above holding only because nothing is ever found.
 #[test]
-fn most_of_what_no_order_explains_is_found() {
+fn most_invalid_histories_have_a_finding() {
     let mut runner = TestRunner::deterministic();
     let (mut unexplained, mut found) = (0, 0);
     for _ in 0..3_000 {
-        let (plans, turns) = histories(FAULTS, 6)
+        let (plans, schedule) = histories(FAULTS, 6)
             .new_tree(&mut runner)
             .unwrap()
             .current();
-        let operations = run(&plans, &turns);
-        if !some_order(&operations, true) {
+        let operations = run(&plans, &schedule);
+        if !has_order(&operations, true) {
             unexplained += 1;
             found += usize::from(findings(&operations, Consistency::default()).is_some());
         }

@@ -1,4 +1,4 @@
-//! Each anomaly in a history that shows it and little else.
+//! Tests each anomaly with a minimal history.
 
 use super::{Consistency, list_append};
 use crate::history::{Format, Operations, Outcome, read};
@@ -6,25 +6,25 @@ use crate::report::testing::{figure, history, names};
 use crate::{CheckResult, Verdict};
 use std::path::Path;
 
-/// Transactions that are all open at once, `type steps` each: there is no order in time.
-fn at_once(transactions: &[&str]) -> Operations {
+/// Builds a history of concurrent transactions, each given as `type steps`.
+fn concurrent(transactions: &[&str]) -> Operations {
     let mut text = String::new();
-    for (process, told) in transactions.iter().enumerate() {
-        let steps = told.split_once(' ').unwrap().1;
+    for (process, txn) in transactions.iter().enumerate() {
+        let steps = txn.split_once(' ').unwrap().1;
         text += &format!("{{:process {process} :type :invoke :f :txn :value [{steps}]}}\n");
     }
-    for (process, told) in transactions.iter().enumerate() {
-        let (kind, steps) = told.split_once(' ').unwrap();
+    for (process, txn) in transactions.iter().enumerate() {
+        let (kind, steps) = txn.split_once(' ').unwrap();
         text += &format!("{{:process {process} :type :{kind} :f :txn :value [{steps}]}}\n");
     }
     history(&text)
 }
 
-/// One after the other, `process type steps` each.
-fn in_turn(transactions: &[&str]) -> Operations {
+/// Builds a history of sequential transactions, each given as `process type steps`.
+fn sequential(transactions: &[&str]) -> Operations {
     let mut text = String::new();
-    for told in transactions {
-        let mut words = told.splitn(3, ' ');
+    for txn in transactions {
+        let mut words = txn.splitn(3, ' ');
         let [process, kind, steps] = [(); 3].map(|()| words.next().unwrap());
         for kind in ["invoke", kind] {
             text += &format!("{{:process {process} :type :{kind} :f :txn :value [{steps}]}}\n");
@@ -41,8 +41,8 @@ fn serializable(operations: &Operations) -> CheckResult {
     list_append(operations, Consistency::Serializable).unwrap()
 }
 
-fn found_at_once(transactions: &[&str]) -> Vec<&'static str> {
-    names(&strict(&at_once(transactions)))
+fn found_concurrent(transactions: &[&str]) -> Vec<&'static str> {
+    names(&strict(&concurrent(transactions)))
 }
 
 fn first_text(checked: &CheckResult) -> &str {
@@ -54,7 +54,7 @@ fn first_text(checked: &CheckResult) -> &str {
 
 #[test]
 fn a_serial_history_has_no_anomaly() {
-    let checked = strict(&in_turn(&[
+    let checked = strict(&sequential(&[
         "0 ok [:append 1 1] [:r 1 [1]] [:append 1 2] [:r 1 [1 2]] [:r 2 nil]",
         "1 ok [:r 1 [1 2]] [:append 1 3] [:append 2 1]",
         "2 info [:append 2 2] [:r 1 nil]",
@@ -69,7 +69,7 @@ fn a_serial_history_has_no_anomaly() {
 
 #[test]
 fn two_orders_of_writes_are_g0() {
-    let found = at_once(&[
+    let found = concurrent(&[
         "ok [:append 1 1] [:append 2 1]",
         "ok [:append 1 2] [:append 2 2]",
         "ok [:r 1 [1 2]]",
@@ -85,13 +85,13 @@ fn two_orders_of_writes_are_g0() {
 
 #[test]
 fn reads_that_wait_for_each_other_are_g1c() {
-    let found = found_at_once(&["ok [:append 1 1] [:r 2 [1]]", "ok [:append 2 1] [:r 1 [1]]"]);
+    let found = found_concurrent(&["ok [:append 1 1] [:r 2 [1]]", "ok [:append 2 1] [:r 1 [1]]"]);
     assert_eq!(found, ["G1c"]);
 }
 
 #[test]
 fn a_read_of_half_a_transaction_is_g_single() {
-    let found = found_at_once(&[
+    let found = found_concurrent(&[
         "ok [:append 1 1] [:append 2 1]",
         "ok [:r 1 [1]] [:r 2 nil]",
         "ok [:r 2 [1]]",
@@ -100,49 +100,49 @@ fn a_read_of_half_a_transaction_is_g_single() {
 }
 
 #[test]
-fn write_skew_is_g2_also_where_nobody_saw_the_writes() {
+fn write_skew_is_g2_even_if_the_writes_are_never_read() {
     let skew = ["ok [:r 1 nil] [:append 2 1]", "ok [:r 2 nil] [:append 1 1]"];
-    assert_eq!(found_at_once(&skew), ["G2-item"]);
+    assert_eq!(found_concurrent(&skew), ["G2-item"]);
     let seen = [skew[0], skew[1], "ok [:r 1 [1]] [:r 2 [1]]"];
-    assert_eq!(found_at_once(&seen), ["G2-item"]);
+    assert_eq!(found_concurrent(&seen), ["G2-item"]);
 }
 
 #[test]
-fn an_append_that_nobody_saw_is_no_conflict_with_its_own_transaction() {
+fn an_unread_append_does_not_conflict_with_its_own_transaction() {
     let one = ["ok [:r 1 nil] [:append 1 1]", "ok [:r 1 nil]"];
-    assert_eq!(found_at_once(&one), [""; 0]);
+    assert_eq!(found_concurrent(&one), [""; 0]);
     let blind = [
         "ok [:append 1 1]",
         "ok [:append 1 2]",
         "ok [:append 1 3] [:r 1 nil]",
     ];
-    assert_eq!(found_at_once(&blind), ["internal"]);
+    assert_eq!(found_concurrent(&blind), ["internal"]);
 }
 
 #[test]
 fn a_lost_update_is_named() {
     let lost = ["ok [:r 1 nil] [:append 1 1]", "ok [:r 1 nil] [:append 1 2]"];
-    assert_eq!(found_at_once(&lost), ["lost-update", "G2-item"]);
+    assert_eq!(found_concurrent(&lost), ["lost-update", "G2-item"]);
     let seen = [lost[0], lost[1], "ok [:r 1 [1]]"];
-    assert_eq!(found_at_once(&seen), ["lost-update", "G-single"]);
+    assert_eq!(found_concurrent(&seen), ["lost-update", "G-single"]);
 }
 
 #[test]
 fn a_stale_read_is_wrong_only_in_real_time() {
     let stale = ["0 ok [:append 1 1]", "1 ok [:r 1 nil]", "2 ok [:r 1 [1]]"];
-    let checked = strict(&in_turn(&stale));
+    let checked = strict(&sequential(&stale));
     assert_eq!(names(&checked), ["G-single-realtime"]);
     assert_eq!(
         first_text(&checked),
         "T1 (line 3) -rw[key 1]-> T0 (line 1) -realtime-> T1"
     );
-    assert_eq!(names(&serializable(&in_turn(&stale))), [""; 0]);
+    assert_eq!(names(&serializable(&sequential(&stale))), [""; 0]);
     let own = ["0 ok [:append 1 1]", "0 ok [:r 1 nil]"];
-    assert_eq!(names(&strict(&in_turn(&own))), ["G-single-process"]);
+    assert_eq!(names(&strict(&sequential(&own))), ["G-single-process"]);
 }
 
 #[test]
-fn all_shapes_have_variants_in_time() {
+fn cycles_have_process_and_realtime_variants() {
     for (in_time, expected) in [
         (
             &[
@@ -163,19 +163,19 @@ fn all_shapes_have_variants_in_time() {
         (&["0 ok [:r 1 [1]]", "1 ok [:append 1 1]"], "G1c-realtime"),
         (&["0 ok [:r 1 [1]]", "0 ok [:append 1 1]"], "G1c-process"),
     ] {
-        assert_eq!(names(&strict(&in_turn(in_time))), [expected]);
-        assert_eq!(names(&serializable(&in_turn(in_time))), [""; 0]);
+        assert_eq!(names(&strict(&sequential(in_time))), [expected]);
+        assert_eq!(names(&serializable(&sequential(in_time))), [""; 0]);
     }
 }
 
 #[test]
-fn several_reads_that_were_overtaken_may_need_time_as_well() {
+fn g2_item_has_process_and_realtime_variants() {
     let check = |second: u32| {
         let line = |process: u32, kind: &str, steps: &str| {
             format!("{{:process {process} :type :{kind} :f :txn :value [{steps}]}}\n")
         };
-        // One reader saw the first append and later not the second; one that is open all the time saw it the other way
-        // round.
+        // One reader sees the first append and later misses the second. A reader that is open throughout sees the
+        // opposite.
         let text = [
             line(0, "invoke", "[:append 1 1]"),
             line(1, "invoke", "[:append 2 1]"),
@@ -196,43 +196,43 @@ fn several_reads_that_were_overtaken_may_need_time_as_well() {
 }
 
 #[test]
-fn reads_of_what_is_not_committed_are_found() {
+fn reads_of_uncommitted_data_are_found() {
     let failed = ["fail [:append 1 1]", "ok [:r 1 [1]]"];
-    assert_eq!(found_at_once(&failed), ["G1a"]);
+    assert_eq!(found_concurrent(&failed), ["G1a"]);
     let below = ["fail [:append 1 1]", "ok [:append 1 2]", "ok [:r 1 [1 2]]"];
-    assert_eq!(found_at_once(&below), ["G1a", "dirty-update"]);
+    assert_eq!(found_concurrent(&below), ["G1a", "dirty-update"]);
     let half = [
         "ok [:append 1 1] [:append 1 2]",
         "ok [:r 1 [1]]",
         "ok [:r 1 [1 2]]",
     ];
-    assert_eq!(found_at_once(&half), ["G1b", "G-single"]);
-    assert_eq!(found_at_once(&["ok [:r 1 [7]]"]), ["unwritten"]);
+    assert_eq!(found_concurrent(&half), ["G1b", "G-single"]);
+    assert_eq!(found_concurrent(&["ok [:r 1 [7]]"]), ["unwritten"]);
 }
 
 #[test]
-fn unknown_transactions_bind_once_they_are_seen() {
+fn an_unknown_transaction_counts_once_it_is_read() {
     let unseen = [
         "info [:append 1 1] [:append 2 1]",
         "ok [:r 1 nil] [:r 2 nil]",
     ];
-    assert_eq!(found_at_once(&unseen), [""; 0]);
+    assert_eq!(found_concurrent(&unseen), [""; 0]);
     let half = [
         "info [:append 1 1] [:append 2 1]",
         "ok [:r 1 nil] [:r 2 [1]]",
     ];
-    assert_eq!(found_at_once(&half), ["G-single"]);
+    assert_eq!(found_concurrent(&half), ["G-single"]);
 }
 
 #[test]
 fn lists_must_grow_in_one_order_and_hold_each_element_once() {
     let writes = ["ok [:append 1 1]", "ok [:append 1 2]"];
     let orders = [writes[0], writes[1], "ok [:r 1 [1 2]]", "ok [:r 1 [2 1]]"];
-    assert_eq!(found_at_once(&orders), ["incompatible-order"]);
+    assert_eq!(found_concurrent(&orders), ["incompatible-order"]);
     let twice = [writes[0], writes[1], "ok [:r 1 [1 2 1]]"];
-    assert_eq!(found_at_once(&twice), ["duplicate-elements"]);
+    assert_eq!(found_concurrent(&twice), ["duplicate-elements"]);
     let other = [writes[0], writes[1], "ok [:r 1 [2 1]]", "ok [:r 1 [1 1]]"];
-    assert_eq!(found_at_once(&other), ["duplicate-elements"]);
+    assert_eq!(found_concurrent(&other), ["duplicate-elements"]);
     // A read of a failed element in an order of its own is found as well.
     let both = [
         "ok [:append 1 1]",
@@ -240,7 +240,7 @@ fn lists_must_grow_in_one_order_and_hold_each_element_once() {
         "ok [:r 1 [1]]",
         "ok [:r 1 [2]]",
     ];
-    assert_eq!(found_at_once(&both), ["incompatible-order", "G1a"]);
+    assert_eq!(found_concurrent(&both), ["incompatible-order", "G1a"]);
 }
 
 #[test]
@@ -252,55 +252,52 @@ fn a_transaction_must_agree_with_itself() {
         "ok [:r 1 [1]] [:append 1 1]",
         "ok [:r 1 nil] [:append 1 1] [:r 1 [1]] [:r 1 nil]",
     ] {
-        assert!(found_at_once(&[steps]).contains(&"internal"), "{steps}");
+        assert!(found_concurrent(&[steps]).contains(&"internal"), "{steps}");
     }
 }
 
 #[test]
 fn many_blind_appends_to_one_key_stay_few_edges() {
-    let mut told: Vec<String> = Vec::new();
+    let mut txns: Vec<String> = Vec::new();
     for number in 0..1_000 {
-        told.push(format!(
+        txns.push(format!(
             "ok [:r 1 nil] [:r {} nil] [:append 2 {number}]",
             number + 10
         ));
     }
-    let told: Vec<&str> = told.iter().map(String::as_str).collect();
-    let checked = strict(&at_once(&told));
+    let txns: Vec<&str> = txns.iter().map(String::as_str).collect();
+    let checked = strict(&concurrent(&txns));
     assert_eq!(names(&checked), [""; 0]);
     let readers: Vec<String> = (0..1_000)
         .map(|number| format!("ok [:r 1 nil] [:append 1 {number}]"))
         .collect();
     let readers: Vec<&str> = readers.iter().map(String::as_str).collect();
-    let checked = strict(&at_once(&readers));
+    let checked = strict(&concurrent(&readers));
     assert_eq!(names(&checked), ["lost-update", "G2-item"]);
     assert!(figure(&checked, "dependencies") < 10_000);
 }
 
 #[test]
-fn what_is_no_list_append_is_refused_with_its_line() {
+fn malformed_input_is_rejected_with_its_line() {
     let line = |operations: Operations| {
         let refused = list_append(&operations, Consistency::StrictSerializable);
         refused.unwrap_err().line
     };
     assert_eq!(
-        line(in_turn(&["0 ok [:append 1 1]", "1 ok [:append 1 1]"])),
+        line(sequential(&["0 ok [:append 1 1]", "1 ok [:append 1 1]"])),
         3
     );
-    assert_eq!(line(in_turn(&["0 ok [:w 1 1]"])), 1);
-    assert_eq!(line(in_turn(&["0 ok [:r 1 5]"])), 2);
-    assert_eq!(line(in_turn(&["0 ok [:r 1]"])), 2);
+    assert_eq!(line(sequential(&["0 ok [:w 1 1]"])), 1);
+    assert_eq!(line(sequential(&["0 ok [:r 1 5]"])), 2);
+    assert_eq!(line(sequential(&["0 ok [:r 1]"])), 2);
     assert_eq!(line(history("{:process 0 :type :invoke :f :read}")), 1);
 }
 
 #[test]
-fn a_history_of_snapshot_isolation_is_told_from_a_serializable_one() {
+fn a_snapshot_isolation_history_is_not_serializable() {
     let name = "shared/histories/elle/si-without-g-single.edn";
     let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let Some(path) = above
-        .map(|folder| folder.join(name))
-        .find(|path| path.exists())
-    else {
+    let Some(path) = above.map(|dir| dir.join(name)).find(|path| path.exists()) else {
         println!("skipped: there is no {name} beside the project");
         return;
     };
@@ -312,7 +309,7 @@ fn a_history_of_snapshot_isolation_is_told_from_a_serializable_one() {
     assert!(strictly.contains(&"G2-item") && strictly.contains(&"G-single-realtime"));
 }
 
-/// Run with `--ignored --nocapture`: what a large history takes.
+/// Prints the time for large histories. Run with `--ignored --nocapture`.
 #[test]
 #[ignore = "measures speed"]
 fn a_large_history_takes_seconds() {
@@ -320,7 +317,7 @@ fn a_large_history_takes_seconds() {
         (0, ""),
         (100, ""),
         (3, ""),
-        // Everything that happened since is between this read and what it missed.
+        // The whole history lies between this read and the appends that it missed.
         (0, "[:r 0 nil]"),
         (100, "[:r 0 nil] [:r 1 nil]"),
     ] {
@@ -341,12 +338,13 @@ fn a_large_history_takes_seconds() {
     }
 }
 
-/// Twenty clients, keys of a hundred elements each. One read in so many misses an element (with 0, none does).
+/// Generates a history of 20 clients with about 100 elements per key. One read in `stale_in` misses an element, or none
+/// for 0.
 fn large(transactions: usize, stale_in: usize) -> String {
-    let mut dice = 1_u64;
+    let mut rng = 1_u64;
     let mut roll = |sides: usize| {
-        dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (dice >> 33) as usize % sides
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (rng >> 33) as usize % sides
     };
     let mut lists: Vec<Vec<String>> = vec![Vec::new(); transactions];
     let mut open: Vec<Option<String>> = vec![None; 20];

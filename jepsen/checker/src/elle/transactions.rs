@@ -1,18 +1,19 @@
-//! The steps of transactions, with keys and appended elements as numbers. A transaction has the number of its operation.
+//! Parses the steps of transactions, and numbers their keys and appended elements. A transaction's number is its
+//! operation's index.
 
 use crate::history::{InputError, Operation, Operations, Outcome, Value};
 use crate::models::unknown_function;
 use rustc_hash::FxHashMap;
 use std::collections::hash_map::Entry;
 
-/// Where a number stands for no transaction or no element.
+/// Marks the absence of a transaction or element.
 pub(super) const NONE: u32 = u32::MAX;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step<'a> {
-    /// Of the element with this number.
+    /// An append of the element with this number.
     Append(u32),
-    /// Only what was surely seen.
+    /// A read whose result is known.
     Read { key: u32, list: &'a [Value] },
 }
 
@@ -21,9 +22,9 @@ pub(super) enum Step<'a> {
 pub(super) struct Element<'a> {
     pub key: u32,
     pub value: &'a Value,
-    /// The transaction.
+    /// The transaction that appended the value.
     pub writer: u32,
-    /// It is the last that its transaction appended to the key.
+    /// True for the transaction's last append to the key.
     pub is_last: bool,
 }
 
@@ -33,9 +34,10 @@ pub(super) struct Transactions<'a> {
     pub keys: Vec<&'a Value>,
     pub elements: Vec<Element<'a>>,
     steps: Vec<Step<'a>>,
-    /// Where the steps of each transaction begin; one more at the end.
+    /// The offset of each transaction's steps, plus a final end offset.
     starts: Vec<u32>,
     key_numbers: FxHashMap<&'a Value, u32>,
+    /// The number of each element, by key number and value.
     numbers: FxHashMap<(u32, &'a Value), u32>,
 }
 
@@ -50,7 +52,7 @@ impl<'a> Transactions<'a> {
             key_numbers: FxHashMap::default(),
             numbers: FxHashMap::default(),
         };
-        // The last element that the transaction at hand appended to each key.
+        // The current transaction's last append to each key.
         let mut last_of: FxHashMap<u32, u32> = FxHashMap::default();
         for (number, operation) in operations.all.iter().enumerate() {
             let name = operations.name(operation);
@@ -77,7 +79,7 @@ impl<'a> Transactions<'a> {
         self.operation(transaction).outcome
     }
 
-    /// Whether the transaction that appended the element did.
+    /// Returns whether the transaction that appended the element failed.
     pub fn has_failed(&self, element: u32) -> bool {
         self.outcome(self.elements[element as usize].writer) == Outcome::Failed
     }
@@ -87,12 +89,12 @@ impl<'a> Transactions<'a> {
         &self.steps[self.starts[at] as usize..self.starts[at + 1] as usize]
     }
 
-    /// [`NONE`] when nobody appended it.
+    /// Returns the element's number, or [`NONE`] if no transaction appended the value.
     pub fn element(&self, key: u32, value: &'a Value) -> u32 {
         self.numbers.get(&(key, value)).copied().unwrap_or(NONE)
     }
 
-    /// A transaction, with the line by which one finds it.
+    /// Returns a transaction's name for findings, with its line.
     pub fn name(&self, transaction: u32) -> String {
         format!("T{transaction} (line {})", self.operation(transaction).line)
     }
@@ -103,17 +105,14 @@ impl<'a> Transactions<'a> {
         operation: &'a Operation,
         last_of: &mut FxHashMap<u32, u32>,
     ) -> Result<(), InputError> {
-        // An answer that repeats no steps tells nothing of what was read.
-        let answers = !operation.answered.is_nil();
-        let (told, line) = match answers {
+        // A completion that does not repeat the steps says nothing about what was read.
+        let has_result = !operation.answered.is_nil();
+        let (txn, line) = match has_result {
             true => (&operation.answered, operation.end_line),
             false => (&operation.asked, operation.line),
         };
-        let Some(steps) = told.elements() else {
-            return Err(InputError::at(
-                line,
-                format!("'{told}' is no list of steps"),
-            ));
+        let Some(steps) = txn.elements() else {
+            return Err(InputError::at(line, format!("'{txn}' is no list of steps")));
         };
         for step in steps {
             let Some([function, key, value]) = step.elements() else {
@@ -134,7 +133,7 @@ impl<'a> Transactions<'a> {
                         }
                     };
                     let key = self.key(key);
-                    if answers {
+                    if has_result {
                         self.steps.push(Step::Read { key, list });
                     }
                 }
@@ -167,16 +166,16 @@ impl<'a> Transactions<'a> {
             is_last: true,
         };
         let number = match self.numbers.entry((key, value)) {
-            Entry::Vacant(place) => {
+            Entry::Vacant(entry) => {
                 let number = self.elements.len() as u32;
                 self.elements.push(element);
-                *place.insert(number)
+                *entry.insert(number)
             }
-            Entry::Occupied(place) => {
-                let number = *place.get();
+            Entry::Occupied(entry) => {
+                let number = *entry.get();
                 let earlier = self.elements[number as usize].writer;
                 let failed = |transaction| self.outcome(transaction) == Outcome::Failed;
-                // What failed may be tried again: then it is the attempt that counts that appended it.
+                // A failed append may be retried. The element then belongs to the attempt that did not fail.
                 if failed(writer) {
                     return Ok(());
                 }
@@ -192,8 +191,8 @@ impl<'a> Transactions<'a> {
                 number
             }
         };
-        if let Some(before) = last_of.insert(key, number) {
-            self.elements[before as usize].is_last = false;
+        if let Some(previous) = last_of.insert(key, number) {
+            self.elements[previous as usize].is_last = false;
         }
         self.steps.push(Step::Append(number));
         Ok(())

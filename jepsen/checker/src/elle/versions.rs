@@ -1,6 +1,6 @@
-//! The order of the elements of each key: that of its longest read. All other reads must have seen a beginning of it.
+//! Infers each key's version order from its longest read. Every other read must be a prefix of it.
 //!
-//! Of a read, it is enough to know how long a beginning it saw. A read that fits into no order is kept as it is.
+//! Such a read is represented by its length. A read that is not a prefix (a *misfit*) keeps its list.
 
 use super::transactions::{NONE, Step, Transactions};
 use crate::history::{Outcome, Value};
@@ -14,11 +14,11 @@ pub(super) const INCOMPATIBLE_ORDER: &str = "incompatible-order";
 pub(super) struct Order<'a> {
     /// The longest read.
     longest: &'a [Value],
-    /// The transaction that made it.
+    /// The transaction that made the longest read.
     pub reader: u32,
-    /// Its elements up to the first that it repeats; [`NONE`] for what nobody appended.
+    /// The read's elements up to the first duplicate, with [`NONE`] for a value that no transaction appended.
     pub elements: Vec<u32>,
-    /// No read contradicts it or itself: what no read saw comes after all of it.
+    /// True if no read contradicts the order or itself, so that unread elements must come after it.
     pub certain: bool,
 }
 
@@ -33,19 +33,19 @@ pub(super) struct Read<'a> {
     pub reader: u32,
     pub key: u32,
     pub list: &'a [Value],
-    /// How many elements of the order it saw; `None` when what it saw is not a beginning of that.
+    /// The length of the prefix that was read, or `None` if the list is not a prefix of the order.
     pub length: Option<usize>,
 }
 
 #[derive(Debug)]
 pub(super) struct Versions<'a> {
-    /// By key.
+    /// The version order of each key.
     pub orders: Vec<Order<'a>>,
-    /// Of transactions that certainly committed.
+    /// The reads of transactions that definitely committed.
     pub reads: Vec<Read<'a>>,
-    /// By element: whether some read saw it.
+    /// For each element, whether some read saw it.
     pub seen: Vec<bool>,
-    /// By transaction.
+    /// For each transaction, whether it is known to have committed.
     pub committed: Vec<bool>,
 }
 
@@ -57,13 +57,13 @@ impl<'a> Versions<'a> {
             seen: vec![false; transactions.elements.len()],
             committed: Vec::new(),
         };
-        versions.put_in_order(transactions, report);
+        versions.build_orders(transactions, report);
         versions.measure_reads(transactions, report);
         versions.committed = committed(transactions, &versions.seen);
         versions
     }
 
-    /// The element that a read saw last.
+    /// Returns the last element of a read.
     pub fn last_element(&self, read: &Read<'a>, transactions: &Transactions<'a>) -> u32 {
         match (read.length, read.list.last()) {
             (_, None) => NONE,
@@ -72,21 +72,21 @@ impl<'a> Versions<'a> {
         }
     }
 
-    fn put_in_order(&mut self, transactions: &Transactions<'a>, report: &mut Report) {
-        let mut strangers: FxHashSet<&Value> = FxHashSet::default();
+    fn build_orders(&mut self, transactions: &Transactions<'a>, report: &mut Report) {
+        let mut unwritten: FxHashSet<&Value> = FxHashSet::default();
         for (key, order) in self.orders.iter_mut().enumerate() {
-            strangers.clear();
+            unwritten.clear();
             order.elements.reserve_exact(order.longest.len());
             for value in order.longest {
                 let element = transactions.element(key as u32, value);
                 // Each element belongs to one key, so only this order can have marked it.
                 let is_new = match element {
-                    NONE => strangers.insert(value),
+                    NONE => unwritten.insert(value),
                     _ => !std::mem::replace(&mut self.seen[element as usize], true),
                 };
                 if !is_new {
                     order.certain = false;
-                    tell_duplicate(transactions, order.reader, key as u32, value, report);
+                    report_duplicate(transactions, order.reader, key as u32, value, report);
                     break;
                 }
                 order.elements.push(element);
@@ -94,6 +94,7 @@ impl<'a> Versions<'a> {
         }
     }
 
+    /// Records each read with its prefix length, and reports the reads that are not a prefix of the longest one.
     fn measure_reads(&mut self, transactions: &Transactions<'a>, report: &mut Report) {
         for read in reads(transactions) {
             let order = &mut self.orders[read.key as usize];
@@ -107,7 +108,7 @@ impl<'a> Versions<'a> {
             order.certain = false;
             if !fits {
                 let longest = order.reader;
-                judge_misfit(transactions, &read, longest, report);
+                report_misfit(transactions, &read, longest, report);
             }
             for value in read.list {
                 let element = transactions.element(read.key, value);
@@ -153,10 +154,10 @@ fn longest_reads<'a>(transactions: &Transactions<'a>) -> Vec<Order<'a>> {
     orders
 }
 
-fn judge_misfit(transactions: &Transactions, read: &Read, longest: u32, report: &mut Report) {
-    let mut before: FxHashSet<&Value> = FxHashSet::default();
-    if let Some(value) = read.list.iter().find(|value| !before.insert(value)) {
-        tell_duplicate(transactions, read.reader, read.key, value, report);
+fn report_misfit(transactions: &Transactions, read: &Read, longest: u32, report: &mut Report) {
+    let mut seen: FxHashSet<&Value> = FxHashSet::default();
+    if let Some(value) = read.list.iter().find(|value| !seen.insert(value)) {
+        report_duplicate(transactions, read.reader, read.key, value, report);
         return;
     }
     report.found(INCOMPATIBLE_ORDER, &[read.reader, longest], || {
@@ -169,7 +170,7 @@ fn judge_misfit(transactions: &Transactions, read: &Read, longest: u32, report: 
     });
 }
 
-fn tell_duplicate(
+fn report_duplicate(
     transactions: &Transactions,
     reader: u32,
     key: u32,
@@ -185,10 +186,10 @@ fn tell_duplicate(
     });
 }
 
-/// What is unknown happened when somebody saw a part of it.
+/// Returns which transactions committed. One with an unknown outcome did if a read saw any of its appends.
 fn committed(transactions: &Transactions, seen: &[bool]) -> Vec<bool> {
     let numbers = 0..transactions.len() as u32;
-    let of = |number: u32| match transactions.outcome(number) {
+    let is_committed = |number: u32| match transactions.outcome(number) {
         Outcome::Ok => true,
         Outcome::Failed => false,
         Outcome::Unknown => transactions.steps(number).iter().any(|step| match step {
@@ -196,5 +197,5 @@ fn committed(transactions: &Transactions, seen: &[bool]) -> Vec<bool> {
             Step::Read { .. } => false,
         }),
     };
-    numbers.map(of).collect()
+    numbers.map(is_committed).collect()
 }

@@ -1,7 +1,7 @@
-//! EDN, as Jepsen writes histories: a collection of maps, or one map after the other.
+//! Parses EDN as Jepsen writes histories: a collection of maps, or a sequence of maps.
 //!
-//! Source of the grammar: github.com/edn-format/edn. What a history does not need is read and dropped; what is no EDN is
-//! refused with its line.
+//! Source of the grammar: github.com/edn-format/edn. Fields that a history does not need are parsed and dropped.
+//! Invalid EDN is rejected with its line number.
 
 use super::event::{Event, InputError, Type};
 use super::text::{TOKEN_BYTES_MAX, Text};
@@ -9,17 +9,17 @@ use super::value::Value;
 use std::io::Read;
 use std::sync::Arc;
 
-/// Collections within each other; hostile input must not use up the stack.
+/// The maximum nesting depth, so that hostile input cannot overflow the stack.
 const DEPTH_MAX: usize = 200;
 
-/// Functions whose names are kept once; a history has a handful.
+/// The maximum number of interned function names. A history has only a few.
 const NAMES_MAX: usize = 64;
 
 pub struct Edn<R> {
     text: Text<R>,
-    /// Strings have no escapes: a backslash is a backslash (`kv-txt`).
+    /// True if strings have no escapes, so that a backslash is literal (`kv-txt`).
     plain_strings: bool,
-    /// Discarded values within each other.
+    /// The nesting depth of `#_` discards.
     discards: usize,
     token: Vec<u8>,
 }
@@ -34,16 +34,16 @@ impl<R: Read> Edn<R> {
         }
     }
 
-    /// The next value; `None` at the end of the input.
+    /// Returns the next value, or `None` at the end of the input.
     pub fn next_value(&mut self) -> Result<Option<Value>, InputError> {
-        match self.space()? {
+        match self.skip_space()? {
             None => Ok(None),
             Some(_) => self.value(0).map(Some),
         }
     }
 
-    /// Goes past white space, commas, comments and `#_` with what it discards. Gives the byte that follows.
-    fn space(&mut self) -> Result<Option<u8>, InputError> {
+    /// Skips whitespace, commas, comments and values discarded by `#_`. Returns the next byte.
+    fn skip_space(&mut self) -> Result<Option<u8>, InputError> {
         loop {
             match self.text.peek()? {
                 Some(b' ' | b'\t' | b'\n' | b'\r' | b',' | 0x0c) => self.text.skip(),
@@ -66,7 +66,7 @@ impl<R: Read> Edn<R> {
                 "more than {DEPTH_MAX} collections within each other"
             ));
         }
-        let Some(byte) = self.space()? else {
+        let Some(byte) = self.skip_space()? else {
             return self.text.wrong("the input ends where a value is due");
         };
         match byte {
@@ -96,7 +96,7 @@ impl<R: Read> Edn<R> {
         }
     }
 
-    /// What follows a `#`.
+    /// Parses the form after a `#`.
     fn dispatched(&mut self, depth: usize) -> Result<Value, InputError> {
         match self.text.peek()? {
             Some(b'{') => self.collection(b'}', depth).map(Value::set),
@@ -137,9 +137,10 @@ impl<R: Read> Edn<R> {
         }
     }
 
-    /// Whether an element comes (and not `close`, which is taken); discarded ones are gone past.
+    /// Returns whether another element follows, or consumes `close` and returns false. Returns `None` at the end of the
+    /// input.
     fn element(&mut self, close: u8) -> Result<Option<bool>, InputError> {
-        match self.space()? {
+        match self.skip_space()? {
             None => Ok(None),
             Some(byte) if byte == close => {
                 self.text.skip();
@@ -199,7 +200,7 @@ impl<R: Read> Edn<R> {
         Ok(())
     }
 
-    /// `\uXXXX`; half of a surrogate pair becomes the replacement character.
+    /// Parses the digits of `\uXXXX`. Half of a surrogate pair becomes the replacement character.
     fn four_digits(&mut self) -> Result<char, InputError> {
         let mut code = 0;
         for _ in 0..4 {
@@ -247,7 +248,7 @@ impl<R: Read> Edn<R> {
         }
     }
 
-    /// A keyword's name, a symbol, a number, a tag.
+    /// Reads a keyword's name, a symbol, a number or a tag.
     fn token(&mut self) -> Result<&str, InputError> {
         self.token.clear();
         self.text
@@ -299,14 +300,15 @@ fn atom(token: &str) -> Result<Value, String> {
     if let Ok(number) = token.strip_suffix('N').unwrap_or(token).parse() {
         return Ok(Value::Int(number));
     }
-    let whole = digits
+    let is_integer = digits
         .trim_end_matches('N')
         .bytes()
         .all(|byte| byte.is_ascii_digit());
-    if !whole && let Ok(number) = token.strip_suffix('M').unwrap_or(token).parse::<f64>() {
+    if !is_integer && let Ok(number) = token.strip_suffix('M').unwrap_or(token).parse::<f64>() {
         return Ok(Value::Float(number.to_bits()));
     }
-    // Larger than 64 bits, or a ratio, or in another base: the text tells numbers of one kind apart.
+    // A number beyond 64 bits, a ratio or a number in another base keeps its text, which suffices to compare numbers of
+    // one kind.
     if digits
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'/')
@@ -319,11 +321,13 @@ fn atom(token: &str) -> Result<Value, String> {
 /// The events of a history in EDN.
 pub struct EdnEvents<R> {
     edn: Edn<R>,
-    /// What ends the collection that holds the maps; `None` while maps follow each other.
+    /// The closing delimiter of the collection around the maps, or `None` for a bare sequence of maps.
     close: Option<u8>,
+    /// True once the opening delimiter or the first map has been read.
     begun: bool,
+    /// True once the closing delimiter has been read.
     ended: bool,
-    /// Names of functions that were seen, so that each is kept once.
+    /// The interned function names.
     names: Vec<Arc<str>>,
 }
 
@@ -347,7 +351,7 @@ impl<R: Read> EdnEvents<R> {
 
     fn next_event(&mut self) -> Result<Option<Event>, InputError> {
         loop {
-            let Some(byte) = self.edn.space()? else {
+            let Some(byte) = self.edn.skip_space()? else {
                 return self.at_end();
             };
             if self.ended {
@@ -388,13 +392,13 @@ impl<R: Read> EdnEvents<R> {
         Ok(None)
     }
 
-    /// `#tag` before a map, or before all of them, is dropped.
+    /// Skips a `#tag` before a map or before the whole collection.
     fn tag(&mut self) -> Result<(), InputError> {
         self.edn.text.skip();
         self.edn.token().map(|_| ())
     }
 
-    /// `None`: no operation of a client.
+    /// Parses one map. Returns `None` if it is not a client's operation.
     fn event(&mut self) -> Result<Option<Event>, InputError> {
         let line = self.edn.text.line();
         self.edn.text.skip();
@@ -412,7 +416,7 @@ impl<R: Read> EdnEvents<R> {
                 Some(true) => {}
             }
             let name = self.edn.value(1)?;
-            if self.edn.space()? == Some(b'}') {
+            if self.edn.skip_space()? == Some(b'}') {
                 return self.edn.text.wrong("a map with a key and no value");
             }
             let content = self.edn.value(1)?;
@@ -429,7 +433,7 @@ impl<R: Read> EdnEvents<R> {
         }
         let process = match process {
             Some(Value::Int(process)) => process,
-            // The nemesis, or whoever else of the harness.
+            // The process is the nemesis or another part of the harness.
             Some(Value::Keyword(_) | Value::Nil) => return Ok(None),
             Some(other) => {
                 let what = format!("process {other} is no whole number");
@@ -448,7 +452,7 @@ impl<R: Read> EdnEvents<R> {
             }
             None => return Err(InputError::at(line, "an operation without :type")),
         };
-        let Some(f) = f.as_ref().and_then(Value::name).map(|f| self.kept(f)) else {
+        let Some(f) = f.as_ref().and_then(Value::name).map(|f| self.intern(f)) else {
             return Err(InputError::at(line, "an operation without :f"));
         };
         Ok(Some(Event {
@@ -462,15 +466,15 @@ impl<R: Read> EdnEvents<R> {
         }))
     }
 
-    fn kept(&mut self, name: &str) -> Arc<str> {
-        if let Some(kept) = self.names.iter().find(|kept| &***kept == name) {
-            return kept.clone();
+    fn intern(&mut self, name: &str) -> Arc<str> {
+        if let Some(interned) = self.names.iter().find(|interned| &***interned == name) {
+            return interned.clone();
         }
-        let kept: Arc<str> = name.into();
+        let interned: Arc<str> = name.into();
         if self.names.len() < NAMES_MAX {
-            self.names.push(kept.clone());
+            self.names.push(interned.clone());
         }
-        kept
+        interned
     }
 }
 
@@ -491,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_edn_can_say_is_read_and_written_alike() {
+    fn edn_values_round_trip() {
         for text in [
             "nil",
             "true",
@@ -524,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_edn_is_refused_with_its_line() {
+    fn invalid_edn_is_rejected_with_its_line() {
         for (text, line) in [
             ("[1\n2", 2),
             ("\n)", 2),

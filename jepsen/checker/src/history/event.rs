@@ -1,18 +1,18 @@
-//! One line of a history, in whatever format it was written: who did what, and whether it began or how it ended.
+//! One event of a history, in any format: the invocation or completion of an operation by a process.
 
 use super::value::Value;
 use std::fmt;
 use std::sync::Arc;
 
-/// What a line says about its operation.
+/// The type of an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Type {
     Invoke,
-    /// It took effect, with the result shown.
+    /// The operation took effect, with the given result.
     Ok,
-    /// It did not take effect and never will.
+    /// The operation did not take effect and never will.
     Fail,
-    /// Whether it took or will take effect is open.
+    /// The outcome is unknown: the operation may have taken effect, or may still do so.
     Info,
 }
 
@@ -46,16 +46,16 @@ pub struct Event {
     /// The key, where the format has a field for it.
     pub key: Option<Value>,
     pub value: Value,
-    /// Nanoseconds since the start, where the history tells.
+    /// Nanoseconds since the start, if the history has times.
     pub time_ns: Option<i64>,
-    /// Of the file, from 1.
+    /// The line in the file, starting at 1.
     pub line: u64,
 }
 
-/// Why an input cannot be judged, and where.
+/// An error that makes the input unusable, with its line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InputError {
-    /// 0 when no line is at fault.
+    /// 0 if the error belongs to no line.
     pub line: u64,
     pub what: String,
 }

@@ -1,6 +1,7 @@
-//! The log lines of an old Jepsen: `INFO  jepsen.util - 4 :invoke :write 3`, fields apart by tabs or spaces.
+//! Parses the log lines of old Jepsen versions: `INFO  jepsen.util - 4 :invoke :write 3`, with fields separated by tabs
+//! or spaces.
 //!
-//! Lines of other loggers, and of the nemesis, are gone past.
+//! Lines of other loggers and of the nemesis are skipped.
 
 use super::edn::Edn;
 use super::event::{Event, InputError, Type};
@@ -9,7 +10,7 @@ use super::value::Value;
 use std::io::Read;
 use std::sync::Arc;
 
-/// What stands before the fields of an event.
+/// The logger name that precedes an event's fields.
 pub const LOGGER: &str = "jepsen.util";
 
 pub struct JepsenLog<R> {
@@ -38,20 +39,20 @@ impl<R: Read> JepsenLog<R> {
     }
 }
 
-/// `None`: no line about an operation of a client.
+/// Parses one line. Returns `None` if it is not about a client's operation.
 fn event(line: &str, number: u64) -> Result<Option<Event>, InputError> {
-    let Some((before, fields)) = line.split_once(" - ") else {
+    let Some((prefix, fields)) = line.split_once(" - ") else {
         return Ok(None);
     };
-    if !before.trim_end().ends_with(LOGGER) {
+    if !prefix.trim_end().ends_with(LOGGER) {
         return Ok(None);
     }
-    let (process, rest) = word(fields);
+    let (process, rest) = split_word(fields);
     let Ok(process) = process.parse() else {
         return Ok(None);
     };
-    let (kind, rest) = word(rest);
-    let (f, value) = word(rest);
+    let (kind, rest) = split_word(rest);
+    let (f, value) = split_word(rest);
     let Some(kind) = kind.strip_prefix(':') else {
         return Ok(None);
     };
@@ -76,7 +77,7 @@ fn event(line: &str, number: u64) -> Result<Option<Event>, InputError> {
     }))
 }
 
-fn word(text: &str) -> (&str, &str) {
+fn split_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     let end = text.find(char::is_whitespace).unwrap_or(text.len());
     text.split_at(end)
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tabs_and_spaces_separate_and_other_lines_are_gone_past() {
+    fn tabs_and_spaces_separate_fields_and_other_lines_are_skipped() {
         let text = "INFO  jepsen.util - 4\t:invoke\t:cas\t[3 0]\n\
                     INFO  jepsen.core - Everything is fine\n\
                     INFO  jepsen.util - :nemesis\t:info\t:start\tnil\n\

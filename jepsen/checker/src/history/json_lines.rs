@@ -1,5 +1,5 @@
-//! Our own format: one JSON object a line with `process`, `type`, `f`, `value`, and where they apply `key` and `time`
-//! (nanoseconds). The names and their meanings are those of Jepsen's EDN.
+//! Parses this project's format: one JSON object per line with `process`, `type`, `f`, `value`, and optionally `key`
+//! and `time` (nanoseconds). The names and their meanings are those of Jepsen's EDN.
 
 use super::event::{Event, InputError, Type};
 use super::text::Text;
@@ -47,7 +47,7 @@ impl<R: Read> JsonLines<R> {
     }
 }
 
-/// `None`: not of a client.
+/// Parses one line. Returns `None` if it is not a client's event.
 fn event(line: &[u8], number: u64) -> Result<Option<Event>, InputError> {
     let fields: Fields =
         serde_json::from_slice(line).map_err(|error| InputError::at(number, error.to_string()))?;
@@ -81,7 +81,7 @@ fn from_json(json: serde_json::Value) -> Value {
         serde_json::Value::Null => Value::Nil,
         serde_json::Value::Bool(yes) => Value::Bool(yes),
         serde_json::Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(whole), _) => Value::Int(whole),
+            (Some(integer), _) => Value::Int(integer),
             (None, Some(float)) if !number.is_u64() => Value::Float(float.to_bits()),
             _ => Value::Symbol(number.to_string().into()),
         },

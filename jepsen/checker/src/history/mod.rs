@@ -1,7 +1,7 @@
-//! What clients saw: operations that were invoked, and what came of them, of real clusters and of other systems.
+//! Histories: the operations that clients invoked and their outcomes, from Understudy or from any other system.
 //!
-//! [`read`] takes histories in the formats of others (and our own) and gives [`Event`]s one after the other; [`Operations`]
-//! pairs them. Nothing here judges.
+//! [`read()`] parses several formats into a stream of [`Event`]s, and [`Operations`] pairs invocations with completions.
+//! Nothing here checks a history.
 
 pub mod edn;
 pub mod event;

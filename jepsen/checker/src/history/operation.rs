@@ -1,14 +1,15 @@
-//! Operations: an invocation and what came of it.
+//! Pairs events into operations: an invocation and its outcome.
 //!
-//! The order of the lines is the order in time. What never ended, or ended with `info`, is unknown: it may take effect at
-//! any time after its invocation, once or never. What failed did not take effect.
+//! The order of the lines is the order in time. An operation that never completed, or completed with `info`, has an
+//! unknown outcome: it may take effect once at any time after its invocation, or never. A failed operation did not take
+//! effect.
 
 use super::event::{Event, InputError, Type};
 use super::value::Value;
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
 
-/// Where an operation of unknown outcome ends.
+/// The end index of an operation that is not known to have taken effect.
 pub const NEVER: u32 = u32::MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,29 +25,30 @@ pub struct Operation {
     /// Index into [`Operations::names`].
     pub f: u16,
     pub outcome: Outcome,
-    /// Its place among the events.
+    /// The event index of the invocation.
     pub invoked: u32,
-    /// The place of its end; [`NEVER`] unless it is known that it took effect.
+    /// The event index of the completion, or [`NEVER`] unless the operation definitely took effect.
     pub ended: u32,
     pub key: Option<Value>,
-    /// What was asked for.
+    /// The value of the invocation.
     pub asked: Value,
-    /// What was answered; nil unless `Ok` (an `info` line may tell something, and that binds nothing).
+    /// The value of the completion. Nil unless the outcome is `Ok`, because the value of an `info` line constrains
+    /// nothing.
     pub answered: Value,
     pub line: u64,
-    /// 0: it never ended.
+    /// The line of the completion, or 0 if there is none.
     pub end_line: u64,
     pub time_ns: Option<i64>,
     pub end_time_ns: Option<i64>,
 }
 
-/// All operations of a history, by invocation.
+/// All operations of a history, in order of invocation.
 #[derive(Default, Debug)]
 pub struct Operations {
     pub all: Vec<Operation>,
-    /// Functions.
+    /// The function names.
     pub names: Vec<Arc<str>>,
-    /// How many events there were.
+    /// The number of events.
     pub events: u32,
 }
 
@@ -133,8 +135,8 @@ impl Operations {
     }
 
     fn number_of(&mut self, event: &Event) -> Result<u16, InputError> {
-        if let Some(found) = self.names.iter().position(|name| *name == event.f) {
-            return Ok(found as u16);
+        if let Some(index) = self.names.iter().position(|name| *name == event.f) {
+            return Ok(index as u16);
         }
         if self.names.len() >= 1_000 {
             return Err(InputError::at(
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_belong_to_the_open_invocation_of_their_process() {
+    fn a_completion_matches_the_open_invocation_of_its_process() {
         let read = operations(
             "{:process 0 :type :invoke :f :write :value 1}
              {:process 1 :type :invoke :f :read :value nil}
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_no_process_can_have_is_refused_with_its_line() {
+    fn an_impossible_event_order_is_rejected_with_its_line() {
         for (text, line) in [
             ("{:process 0 :type :ok :f :read}", 1),
             (

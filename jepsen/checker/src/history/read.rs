@@ -1,4 +1,5 @@
-//! A history from a file or from standard input, in a format that is named or guessed from the content, packed or not.
+//! Reads a history from a file or standard input, plain or gzip, in a format that is given or detected from the
+//! content.
 
 use super::edn::EdnEvents;
 use super::event::{Event, InputError};
@@ -8,8 +9,8 @@ use std::fs::File;
 use std::io::{Cursor, Read};
 use std::path::Path;
 
-/// What a guess looks at.
-const LOOK_BYTES: u64 = 64 << 10;
+/// The number of bytes examined to detect the format.
+const PEEK_BYTES: u64 = 64 << 10;
 const BYTE_ORDER_MARK: [u8; 3] = [0xef, 0xbb, 0xbf];
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
@@ -38,7 +39,7 @@ impl Format {
 
 pub type Events = Box<dyn Iterator<Item = Result<Event, InputError>>>;
 
-/// The events of `path` (`-`: standard input), and the format they are in.
+/// Returns the format and the events of `path`, where `-` is standard input.
 pub fn read(path: &Path, format: Option<Format>) -> Result<(Format, Events), InputError> {
     if path == Path::new("-") {
         return read_from(std::io::stdin(), format);
@@ -53,24 +54,24 @@ pub fn read_from(
     input: impl Read + 'static,
     format: Option<Format>,
 ) -> Result<(Format, Events), InputError> {
-    let (begin, input) = look(input)?;
-    if begin.starts_with(&GZIP) {
-        return plain(flate2::read::MultiGzDecoder::new(input), format);
+    let (head, input) = peek(input)?;
+    if head.starts_with(&GZIP) {
+        return read_plain(flate2::read::MultiGzDecoder::new(input), format);
     }
-    plain(input, format)
+    read_plain(input, format)
 }
 
-fn plain(
+fn read_plain(
     input: impl Read + 'static,
     format: Option<Format>,
 ) -> Result<(Format, Events), InputError> {
-    let (begin, mut input) = look(input)?;
-    if begin.starts_with(&BYTE_ORDER_MARK) {
+    let (head, mut input) = peek(input)?;
+    if head.starts_with(&BYTE_ORDER_MARK) {
         let skipped = input.read_exact(&mut [0; BYTE_ORDER_MARK.len()]);
         skipped.map_err(|error| InputError::at(0, format!("cannot be read: {error}")))?;
     }
-    let begin = begin.strip_prefix(&BYTE_ORDER_MARK).unwrap_or(&begin);
-    let format = format.map_or_else(|| guess(begin), Ok)?;
+    let head = head.strip_prefix(&BYTE_ORDER_MARK).unwrap_or(&head);
+    let format = format.map_or_else(|| guess(head), Ok)?;
     let events: Events = match format {
         Format::Edn => Box::new(EdnEvents::new(input)),
         Format::JepsenLog => Box::new(JepsenLog::new(input)),
@@ -80,16 +81,16 @@ fn plain(
     Ok((format, events))
 }
 
-/// The beginning of an input, and the input from its beginning.
-fn look<R: Read>(mut input: R) -> Result<(Vec<u8>, impl Read + use<R>), InputError> {
-    let mut begin = Vec::new();
-    let taken = input.by_ref().take(LOOK_BYTES).read_to_end(&mut begin);
+/// Returns the first bytes of the input, and a reader that still yields the whole input.
+fn peek<R: Read>(mut input: R) -> Result<(Vec<u8>, impl Read + use<R>), InputError> {
+    let mut head = Vec::new();
+    let taken = input.by_ref().take(PEEK_BYTES).read_to_end(&mut head);
     taken.map_err(|error| InputError::at(0, format!("cannot be read: {error}")))?;
-    Ok((begin.clone(), Cursor::new(begin).chain(input)))
+    Ok((head.clone(), Cursor::new(head).chain(input)))
 }
 
-fn guess(begin: &[u8]) -> Result<Format, InputError> {
-    let text = String::from_utf8_lossy(begin);
+fn guess(head: &[u8]) -> Result<Format, InputError> {
+    let text = String::from_utf8_lossy(head);
     let text = text.trim_start();
     if text
         .strip_prefix('{')
@@ -111,7 +112,7 @@ fn guess(begin: &[u8]) -> Result<Format, InputError> {
     Err(InputError::at(1, what))
 }
 
-/// Whether the first map has a field for the key.
+/// Returns whether the first map has a key field.
 fn is_kv_txt(text: &str) -> bool {
     let first = EdnEvents::kv_txt(Cursor::new(text.as_bytes().to_vec())).next();
     matches!(first, Some(Ok(event)) if event.key.is_some())
@@ -123,7 +124,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn formats_are_guessed_packed_or_not() {
+    fn formats_are_detected_with_and_without_gzip() {
         for (text, format) in [
             ("", Format::JepsenLog),
             (
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_history_is_refused() {
+    fn unreadable_input_is_rejected() {
         assert!(read_from(Cursor::new("hello"), None).is_err());
         assert!(read(Path::new("/nonexistent/history"), None).is_err());
         let truncated = read_from(Cursor::new(&[0x1f, 0x8b, 8, 0, 0][..]), None);

@@ -1,10 +1,10 @@
-//! Bytes of an input one after the other, with the line they stand in. Inputs are read as streams, however long they are.
+//! A buffered byte reader that counts lines. Input is streamed, so it can have any length.
 
 use super::event::InputError;
 use std::io::Read;
 
 const CHUNK: usize = 1 << 16;
-/// Bytes of one line, string, number or name.
+/// The maximum size of one line, string, number or name.
 pub const TOKEN_BYTES_MAX: usize = 64 << 20;
 
 pub struct Text<R> {
@@ -26,16 +26,17 @@ impl<R: Read> Text<R> {
         }
     }
 
-    /// That of the next byte, from 1.
+    /// Returns the line of the next byte, starting at 1.
     pub fn line(&self) -> u64 {
         self.line
     }
 
+    /// Returns an error at the current line.
     pub fn wrong<T>(&self, what: impl Into<String>) -> Result<T, InputError> {
         Err(InputError::at(self.line, what))
     }
 
-    /// `None` at the end of the input.
+    /// Returns the next byte without consuming it, or `None` at the end of the input.
     #[inline]
     pub fn peek(&mut self) -> Result<Option<u8>, InputError> {
         if self.at == self.end {
@@ -59,7 +60,7 @@ impl<R: Read> Text<R> {
         }
     }
 
-    /// Goes past the byte that was peeked.
+    /// Consumes the byte that was peeked.
     #[inline]
     pub fn skip(&mut self) {
         if self.buffer[self.at] == b'\n' {
@@ -68,12 +69,12 @@ impl<R: Read> Text<R> {
         self.at += 1;
     }
 
-    /// The byte after the one that was peeked.
+    /// Returns the byte after the one that was peeked.
     pub fn second(&mut self) -> Result<Option<u8>, InputError> {
         if self.at + 1 == self.end {
             let first = self.buffer[self.at];
             self.at = self.end;
-            // What comes next is read behind it.
+            // The peeked byte moves to the front of the buffer, and new input is read after it.
             let read = match self.input.read(&mut self.buffer[1..]) {
                 Ok(read) => read,
                 Err(error) => return self.wrong(format!("cannot be read: {error}")),
@@ -93,7 +94,8 @@ impl<R: Read> Text<R> {
         Ok(byte)
     }
 
-    /// Puts the next line into `line`, without its end, and gives its number; `None` at the end of the input.
+    /// Reads the next line into `line`, without its newline. Returns the line's number, or `None` at the end of the
+    /// input.
     pub fn next_line(&mut self, line: &mut Vec<u8>) -> Result<Option<u64>, InputError> {
         if self.peek()?.is_none() {
             return Ok(None);
@@ -105,20 +107,20 @@ impl<R: Read> Text<R> {
         Ok(Some(number))
     }
 
-    /// Appends what comes until a byte for which `stop` holds, or the end.
+    /// Appends bytes to `into` until `stop` matches or the input ends. Fails beyond `limit` bytes.
     #[inline]
     pub fn take_until(
         &mut self,
         stop: impl Fn(u8) -> bool,
         into: &mut Vec<u8>,
-        most: usize,
+        limit: usize,
     ) -> Result<(), InputError> {
         while self.peek()?.is_some() {
             let ready = &self.buffer[self.at..self.end];
             let length = ready.iter().position(|byte| stop(*byte));
             let taken = &ready[..length.unwrap_or(ready.len())];
-            if into.len() + taken.len() > most {
-                return self.wrong(format!("a text of more than {most} bytes"));
+            if into.len() + taken.len() > limit {
+                return self.wrong(format!("a text of more than {limit} bytes"));
             }
             into.extend_from_slice(taken);
             self.line += taken.iter().filter(|byte| **byte == b'\n').count() as u64;

@@ -1,7 +1,7 @@
-//! A value in a history: whatever EDN or JSON can say, compared by what it says.
+//! A value in a history: any EDN or JSON value, with structural equality.
 //!
-//! A list and a vector with the same elements are equal, as they are in Clojure, and so are sets and maps whatever their
-//! order. Numbers that fit into no `i64` keep their text.
+//! As in Clojure, a list equals a vector with the same elements, and the order within sets and maps does not matter.
+//! Numbers that do not fit into an `i64` keep their text.
 
 use std::fmt;
 
@@ -11,17 +11,17 @@ pub enum Value {
     Nil,
     Bool(bool),
     Int(i64),
-    /// The bits of a float: two are equal when they are the same number.
+    /// The bits of a float, so that values can be compared and hashed.
     Float(u64),
     Text(Box<str>),
     /// Without the colon.
     Keyword(Box<str>),
-    /// A symbol, or a number that only its text holds.
+    /// A symbol, or a number that is kept as text.
     Symbol(Box<str>),
     Char(char),
     /// A list or a vector.
     List(Vec<Value>),
-    /// Sorted, each once.
+    /// Sorted and without duplicates.
     Set(Vec<Value>),
     /// Sorted by key.
     Map(Vec<(Value, Value)>),
@@ -55,7 +55,7 @@ impl Value {
         }
     }
 
-    /// The elements of a list, of a set, or of what a tag is about.
+    /// Returns the elements of a list or set, also inside a tag.
     pub fn elements(&self) -> Option<&[Value]> {
         match self {
             Value::List(elements) | Value::Set(elements) => Some(elements),
@@ -64,7 +64,7 @@ impl Value {
         }
     }
 
-    /// A pair, in whatever brackets.
+    /// Returns the elements of a collection that has exactly two.
     pub fn pair(&self) -> Option<(&Value, &Value)> {
         match self.elements()? {
             [first, second] => Some((first, second)),
@@ -72,7 +72,7 @@ impl Value {
         }
     }
 
-    /// The name that a keyword, a symbol or a string gives.
+    /// Returns the text of a keyword, symbol or string.
     pub fn name(&self) -> Option<&str> {
         match self {
             Value::Keyword(name) | Value::Symbol(name) | Value::Text(name) => Some(name),
@@ -80,18 +80,18 @@ impl Value {
         }
     }
 
-    /// What a map has under the keyword or the string.
+    /// Returns a map's value for the keyword or string `name`.
     pub fn get(&self, name: &str) -> Option<&Value> {
         let Value::Map(pairs) = self else {
             return None;
         };
-        let found = pairs
+        let entry = pairs
             .iter()
             .find(|(key, _)| !matches!(key, Value::Symbol(_)) && key.name() == Some(name));
-        found.map(|(_, value)| value)
+        entry.map(|(_, value)| value)
     }
 
-    /// Bytes that it takes, roughly.
+    /// Returns the approximate size in memory.
     pub fn size(&self) -> usize {
         let own = size_of::<Value>();
         own + match self {
@@ -104,7 +104,7 @@ impl Value {
     }
 }
 
-/// As EDN.
+/// Formats the value as EDN.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -116,8 +116,8 @@ impl fmt::Display for Value {
             Value::Keyword(name) => write!(f, ":{name}"),
             Value::Symbol(name) => f.write_str(name),
             Value::Char(c) => character(*c, f),
-            Value::List(elements) => between("[", elements, "]", f),
-            Value::Set(elements) => between("#{", elements, "}", f),
+            Value::List(elements) => delimited("[", elements, "]", f),
+            Value::Set(elements) => delimited("#{", elements, "}", f),
             Value::Map(pairs) => {
                 f.write_str("{")?;
                 for (index, (key, value)) in pairs.iter().enumerate() {
@@ -167,7 +167,12 @@ fn quoted(text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     f.write_str("\"")
 }
 
-fn between(open: &str, elements: &[Value], close: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn delimited(
+    open: &str,
+    elements: &[Value],
+    close: &str,
+    f: &mut fmt::Formatter<'_>,
+) -> fmt::Result {
     f.write_str(open)?;
     for (index, element) in elements.iter().enumerate() {
         let space = if index > 0 { " " } else { "" };

@@ -1,16 +1,16 @@
-//! A history as Jepsen writes it, one EDN map a line, so that Knossos and Elle can judge it.
+//! Writes a history in Jepsen's format, one EDN map per line, so that Knossos and Elle can check it.
 
 use super::event::Event;
 use std::io::{self, Write};
 
-/// With an index, which Elle wants.
+/// Writes one event, with the index that Elle requires.
 pub fn edn_line(event: &Event, index: u64, into: &mut impl Write) -> io::Result<()> {
     let (kind, process, f) = (event.kind.name(), event.process, &event.f);
     write!(
         into,
         "{{:index {index}, :type :{kind}, :process {process}, :f :{f}"
     )?;
-    // A register per key is what Jepsen calls independent: the value is a pair.
+    // For one register per key (Jepsen's "independent"), the value is a `[key value]` pair.
     match &event.key {
         Some(key) => write!(into, ", :value [{key} {}]", event.value)?,
         None => write!(into, ", :value {}", event.value)?,

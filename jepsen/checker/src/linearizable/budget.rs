@@ -1,24 +1,24 @@
-//! What a check may use: memory for all its threads together, and steps for one search where somebody bounds them.
+//! The resource limits of a check: memory shared by all its threads, and optionally steps and time for one search.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Bytes that a thread takes at a time from what all have.
+/// The bytes that a thread reserves from the shared pool at a time.
 const PORTION: u64 = 1 << 20;
-/// Steps from one look at the clock to the next.
-const STEPS_TO_A_LOOK: u64 = 1_024;
+/// The number of steps between two reads of the clock.
+const STEPS_PER_CLOCK_CHECK: u64 = 1_024;
 
 pub struct Budget {
     shared: Arc<Shared>,
-    /// Taken from the shared part and not used yet.
-    ready: u64,
-    /// Taken from the shared part in all.
-    taken: u64,
+    /// The bytes reserved from the pool and not used yet.
+    unused: u64,
+    /// The total bytes reserved from the pool.
+    reserved: u64,
     steps_left: u64,
-    /// Looked at with every portion of memory and of steps.
-    until: Option<Instant>,
-    /// Somebody who began earlier found what this search would only find again.
+    /// The deadline, which is checked periodically as steps are taken.
+    deadline: Option<Instant>,
+    /// Set when an earlier part has a violation, which makes this search unnecessary.
     stop: Option<Arc<AtomicBool>>,
 }
 
@@ -32,37 +32,39 @@ impl Budget {
             shared: Arc::new(Shared {
                 bytes_left: AtomicU64::new(bytes),
             }),
-            ready: 0,
-            taken: 0,
+            unused: 0,
+            reserved: 0,
             steps_left: u64::MAX,
-            until: None,
+            deadline: None,
             stop: None,
         }
     }
 
-    /// For another search at the same time: the same memory, at most so many steps.
+    /// Returns a budget for a concurrent search, with the same memory pool and at most `steps` steps.
     pub fn for_search(&self, steps: u64) -> Budget {
         Budget {
             shared: self.shared.clone(),
-            ready: 0,
-            taken: 0,
+            unused: 0,
+            reserved: 0,
             steps_left: steps,
-            until: None,
+            deadline: None,
             stop: None,
         }
     }
 
+    /// Makes the search stop once `stop` is set.
     pub fn until(mut self, stop: Arc<AtomicBool>) -> Budget {
         self.stop = Some(stop);
         self
     }
 
+    /// Sets the search's deadline.
     pub fn before(mut self, until: Instant) -> Budget {
-        self.until = Some(until);
+        self.deadline = Some(until);
         self
     }
 
-    /// False when there is not so much.
+    /// Consumes steps and bytes. Returns false if the budget is exhausted.
     pub fn take(&mut self, steps: u64, bytes: usize) -> bool {
         let bytes = bytes as u64;
         if self.steps_left < steps {
@@ -70,20 +72,20 @@ impl Budget {
         }
         self.steps_left -= steps;
         if steps > 0
-            && self.steps_left.is_multiple_of(STEPS_TO_A_LOOK)
-            && self.until.is_some_and(|until| Instant::now() > until)
+            && self.steps_left.is_multiple_of(STEPS_PER_CLOCK_CHECK)
+            && self.deadline.is_some_and(|until| Instant::now() > until)
         {
             return false;
         }
-        if self.ready < bytes && !self.fetch(bytes) {
+        if self.unused < bytes && !self.fetch(bytes) {
             return false;
         }
-        self.ready -= bytes;
+        self.unused -= bytes;
         true
     }
 
     pub fn give_back(&mut self, bytes: usize) {
-        self.ready += bytes as u64;
+        self.unused += bytes as u64;
     }
 
     fn fetch(&mut self, bytes: u64) -> bool {
@@ -100,18 +102,18 @@ impl Budget {
             left.checked_sub(portion)
         });
         if fetched.is_ok() {
-            self.ready += portion;
-            self.taken += portion;
+            self.unused += portion;
+            self.reserved += portion;
         }
         fetched.is_ok()
     }
 }
 
-/// What a search took is free again when it ends.
+/// Returns the search's memory to the pool.
 impl Drop for Budget {
     fn drop(&mut self) {
         self.shared
             .bytes_left
-            .fetch_add(self.taken, Ordering::Relaxed);
+            .fetch_add(self.reserved, Ordering::Relaxed);
     }
 }

@@ -1,8 +1,8 @@
-//! Whether a history is linearizable: its operations can be put into one order that the model allows and that keeps what
-//! was before what.
+//! Checks whether a history is linearizable: whether its operations have a total order that the model allows and that
+//! respects real time.
 //!
-//! A history is judged in parts that have nothing to do with each other (keys), on several threads, and each part from one
-//! point to the next at which only one state is possible. When memory runs out the verdict is unknown, never a guess.
+//! The history is split into independent parts (keys), which are checked on several threads. Each part is split further
+//! at points where only one state is possible. If memory runs out, the verdict is unknown and never a guess.
 
 mod budget;
 mod cut;
@@ -23,9 +23,9 @@ use std::sync::{Arc, Mutex};
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub threads: usize,
-    /// For all threads together, beside the history itself.
+    /// The memory limit of all threads together, not counting the history.
     pub memory_bytes: u64,
-    /// Look for the smallest part that shows a violation.
+    /// True if a violation's counterexample should be minimized.
     pub explain: bool,
 }
 
@@ -33,28 +33,29 @@ pub struct Settings {
 pub enum Linearizability {
     Linearizable,
     Violation(Violation),
-    /// Why.
+    /// The reason why no verdict is possible.
     Unknown(String),
 }
 
 #[derive(Clone, Debug)]
 pub struct Analysis {
     pub verdict: Linearizability,
-    /// Operations that were judged: failed ones and reads of unknown outcome bind nothing.
+    /// The number of operations checked. Failed ones and reads with an unknown outcome constrain nothing, and are not
+    /// counted.
     pub operations: usize,
-    /// Of these, those whose outcome is unknown.
+    /// The number of checked operations whose outcome is unknown.
     pub unknown: usize,
     pub parts: usize,
-    /// Places that the search looked at.
+    /// The number of configurations that the search visited.
     pub looked_at: u64,
 }
 
-/// What came of a part.
+/// The result for one part.
 struct Part {
-    found: SearchResult,
+    result: SearchResult,
     operations: usize,
     unknown: usize,
-    looked_at: u64,
+    visited: u64,
 }
 
 pub fn judge(
@@ -65,7 +66,8 @@ pub fn judge(
     judge_with(operations, kind, settings, &|| {})
 }
 
-/// `on_violation` is called once a violation is certain: before the smallest part that shows it is looked for, which may take long.
+/// Like `judge`, but calls `on_violation` as soon as a violation is certain, before the counterexample is minimized,
+/// which can take long.
 pub fn judge_with(
     operations: &Operations,
     kind: ModelKind,
@@ -74,7 +76,7 @@ pub fn judge_with(
 ) -> Result<Analysis, InputError> {
     let parts = kind.parts(operations)?;
     let budget = Budget::new(settings.memory_bytes);
-    let done = on_threads(operations, kind, &parts, settings.threads, &budget)?;
+    let done = check_parts(operations, kind, &parts, settings.threads, &budget)?;
     let mut analysis = Analysis {
         verdict: Linearizability::Linearizable,
         operations: 0,
@@ -82,14 +84,14 @@ pub fn judge_with(
         parts: parts.len(),
         looked_at: 0,
     };
-    let mut broken = None;
+    let mut violated = None;
     for (index, part) in done.iter().enumerate() {
         analysis.operations += part.operations;
         analysis.unknown += part.unknown;
-        analysis.looked_at += part.looked_at;
-        match part.found {
+        analysis.looked_at += part.visited;
+        match part.result {
             SearchResult::Order => {}
-            SearchResult::NoOrder => broken = broken.or(Some(index)),
+            SearchResult::NoOrder => violated = violated.or(Some(index)),
             SearchResult::Exhausted
                 if matches!(analysis.verdict, Linearizability::Linearizable) =>
             {
@@ -102,7 +104,7 @@ pub fn judge_with(
             SearchResult::Exhausted => {}
         }
     }
-    if let Some(index) = broken {
+    if let Some(index) = violated {
         on_violation();
         let violation =
             shrink::explain(operations, kind, &parts[index], &budget, settings.explain)?;
@@ -111,8 +113,9 @@ pub fn judge_with(
     Ok(analysis)
 }
 
-/// Every part. When one is broken those after it are only counted, so that the same one is told whatever the threads do.
-fn on_threads(
+/// Checks all parts in parallel. After a violation, later parts are only counted, so that the same part is reported
+/// under any thread schedule.
+fn check_parts(
     operations: &Operations,
     kind: ModelKind,
     parts: &[Vec<Selected>],
@@ -120,9 +123,9 @@ fn on_threads(
     budget: &Budget,
 ) -> Result<Vec<Part>, InputError> {
     let next = AtomicUsize::new(0);
-    let broken = AtomicUsize::new(usize::MAX);
+    let violated = AtomicUsize::new(usize::MAX);
     let stops: Vec<Arc<AtomicBool>> = (0..threads.max(1)).map(|_| Arc::default()).collect();
-    let at_work: Vec<AtomicUsize> = (0..threads.max(1)).map(|_| AtomicUsize::new(0)).collect();
+    let current: Vec<AtomicUsize> = (0..threads.max(1)).map(|_| AtomicUsize::new(0)).collect();
     let done: Mutex<Vec<(usize, Result<Part, InputError>)>> = Mutex::new(Vec::new());
     let work = |thread: usize| {
         loop {
@@ -130,21 +133,21 @@ fn on_threads(
             if index >= parts.len() {
                 return;
             }
-            at_work[thread].store(index, Ordering::SeqCst);
+            current[thread].store(index, Ordering::SeqCst);
             stops[thread].store(false, Ordering::SeqCst);
             let budget = budget.for_search(u64::MAX).until(stops[thread].clone());
-            let needed = index < broken.load(Ordering::SeqCst);
-            let part = judge_part(operations, kind, &parts[index], needed.then_some(budget));
-            if matches!(&part, Ok(part) if part.found == SearchResult::NoOrder) {
-                broken.fetch_min(index, Ordering::SeqCst);
+            let needed = index < violated.load(Ordering::SeqCst);
+            let part = check_part(operations, kind, &parts[index], needed.then_some(budget));
+            if matches!(&part, Ok(part) if part.result == SearchResult::NoOrder) {
+                violated.fetch_min(index, Ordering::SeqCst);
                 for (other, stop) in stops.iter().enumerate() {
-                    if at_work[other].load(Ordering::SeqCst) > index {
+                    if current[other].load(Ordering::SeqCst) > index {
                         stop.store(true, Ordering::SeqCst);
                     }
                 }
             }
             done.lock()
-                .expect("no thread panics with it")
+                .expect("the mutex is not poisoned")
                 .push((index, part));
         }
     };
@@ -155,27 +158,27 @@ fn on_threads(
         }
         work(0);
     });
-    let mut done = done.into_inner().expect("no thread panics with it");
+    let mut done = done.into_inner().expect("the mutex is not poisoned");
     done.sort_by_key(|(index, _)| *index);
     done.into_iter().map(|(_, part)| part).collect()
 }
 
-fn judge_part(
+fn check_part(
     operations: &Operations,
     kind: ModelKind,
     part: &[Selected],
     budget: Option<Budget>,
 ) -> Result<Part, InputError> {
     let mut prepared = kind.prepare(operations, part)?;
-    let (found, looked_at) = match budget {
+    let (result, visited) = match budget {
         Some(mut budget) => prepared.search(&mut budget),
         None => (SearchResult::Exhausted, 0),
     };
     let calls = prepared.calls();
     Ok(Part {
-        found,
+        result,
         operations: calls.len(),
         unknown: calls.iter().filter(|call| call.ended == NEVER).count(),
-        looked_at,
+        visited,
     })
 }

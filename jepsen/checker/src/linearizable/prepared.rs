@@ -1,4 +1,4 @@
-//! The models by name, and a part of a history made ready for one of them.
+//! The kinds of models, and a part of a history prepared for one of them.
 
 use super::budget::Budget;
 use super::cut;
@@ -27,7 +27,7 @@ pub struct Prepared {
     model: Box<dyn Searchable>,
 }
 
-/// A model of whatever type, with its search made for that type.
+/// Erases a model's type, while its search stays monomorphized.
 trait Searchable {
     fn search(&mut self, calls: &[Call], budget: &mut Budget) -> (SearchResult, u64);
 }
@@ -50,14 +50,14 @@ impl Prepared {
         &self.calls
     }
 
-    /// Whether there is an order of its calls, and how many places were looked at.
+    /// Searches for an order of the calls. Returns the result and the number of configurations visited.
     pub fn search(&mut self, budget: &mut Budget) -> (SearchResult, u64) {
         self.model.search(&self.calls, budget)
     }
 }
 
 impl ModelKind {
-    /// The operations of each part that can be judged alone, by their numbers.
+    /// Splits the operations into parts that can be checked independently.
     pub fn parts(self, operations: &Operations) -> Result<Vec<Vec<Selected>>, InputError> {
         let with_key = operations
             .all
@@ -75,6 +75,7 @@ impl ModelKind {
             ModelKind::MultiRegister | ModelKind::Transactions => models::components(operations),
             _ => vec![(0..operations.all.len() as u32).collect()],
         };
+        // A firm operation keeps its recorded outcome. Only the minimization of a counterexample clears the flag.
         let firm = true;
         let selected = |operation| Selected { operation, firm };
         Ok(parts

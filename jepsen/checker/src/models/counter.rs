@@ -1,6 +1,6 @@
-//! A counter that begins at 0: `add` of a number (also a negative one), `read`.
+//! A counter that starts at 0, with `add` of a number (which may be negative) and `read`.
 
-use super::{Numbers, Selected, argument, calls_of, happened, unknown_function};
+use super::{Interner, Selected, argument, calls_of, took_effect, unknown_function};
 use crate::history::{InputError, Operation, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 
@@ -12,11 +12,11 @@ enum Kind {
 
 pub struct Counter {
     classes: Vec<Kind>,
-    numbers: Numbers<i128>,
+    numbers: Interner<i128>,
     values: Vec<i128>,
-    /// Nothing is ever subtracted, so a counter does not come back from beyond.
+    /// True if nothing is ever subtracted, so that a counter above a read's value cannot return to it.
     grows: bool,
-    grown: usize,
+    new_bytes: usize,
 }
 
 pub fn counter(
@@ -24,7 +24,7 @@ pub fn counter(
     part: &[Selected],
 ) -> Result<(Counter, Vec<Call>), InputError> {
     let calls = calls_of(operations, part, |name, operation| match name {
-        "read" if !happened(operation) => Ok(None),
+        "read" if !took_effect(operation) => Ok(None),
         "read" => Ok(Some(Kind::Read(number(&operation.answered, operation)?))),
         "add" => Ok(Some(Kind::Add(number(argument(operation)?, operation)?))),
         "inc" | "increment" => Ok(Some(Kind::Add(match &operation.asked {
@@ -43,16 +43,16 @@ pub fn counter(
         .any(|kind| matches!(kind, Kind::Add(n) if *n < 0));
     let mut counter = Counter {
         classes: calls.classes,
-        numbers: Numbers::default(),
+        numbers: Interner::default(),
         values: Vec::new(),
         grows,
-        grown: 0,
+        new_bytes: 0,
     };
     counter.state(0);
     Ok((counter, calls.calls))
 }
 
-/// No sum of as many as there can be is too large for an `i128`.
+/// Parses an integer as `i128`, whose sums cannot overflow in any history.
 fn number(value: &Value, operation: &Operation) -> Result<i128, InputError> {
     let number = value.as_int().map(i128::from);
     number.ok_or_else(|| InputError::at(operation.line, format!("'{value}' is no whole number")))
@@ -63,7 +63,7 @@ impl Counter {
         let number = self.numbers.of(value);
         if number as usize == self.values.len() {
             self.values.push(value);
-            self.grown += 5 * size_of::<i128>();
+            self.new_bytes += 5 * size_of::<i128>();
         }
         number
     }
@@ -105,6 +105,6 @@ impl Model for Counter {
     }
 
     fn grown(&mut self) -> usize {
-        std::mem::take(&mut self.grown)
+        std::mem::take(&mut self.new_bytes)
     }
 }

@@ -1,14 +1,14 @@
-//! Strings by key with get, put and append, each key `""` at first (the model of porcupine's kv tests).
+//! Strings by key with get, put and append, each initially `""` (the model of porcupine's kv tests).
 //!
-//! Mostly no text that is written begins with another, and nearly every one is written once. Then what a get answered can be
-//! taken apart in one way only, and tells for each piece what stood before it: a key is a register of plain values, an
-//! append a compare-and-set from what stood before to what stands then.
+//! Usually no written text is a prefix of another, and nearly every text is written once. Then a get's result splits
+//! into pieces in only one way, which reveals each piece's predecessor. The key is then modelled as a register of plain
+//! values, and an append as a compare-and-set from the old text to the new one.
 //!
-//! Otherwise a state is a chain of the pieces that it was put together from. What a get answered tells which chains can
-//! still lead to it: only the beginnings of that text, unless a put is to come.
+//! Otherwise a state is the chain of pieces that it was built from. Only the chains that are prefixes of a get's result
+//! can still lead to it, unless a put is still to come.
 
 use super::register::{Register, Swap};
-use super::{Calls, Numbers, Selected, calls_of, happened, keyed, unknown_function};
+use super::{Calls, Interner, Selected, calls_of, keyed, took_effect, unknown_function};
 use crate::history::{InputError, NEVER, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -21,15 +21,15 @@ enum Kind {
     Append(u32),
 }
 
-/// A text that is put together: what it was before, and the piece at its end.
+/// A text as a chain: the preceding text and the last piece.
 struct Node {
-    /// [`NEVER`]: nothing.
-    before: u32,
+    /// The preceding node, or [`NEVER`] for the first piece.
+    parent: u32,
     piece: u32,
     length: usize,
 }
 
-/// The operations of one key, made ready.
+/// The operations of one key, prepared for one of the two representations.
 pub enum Kv {
     Register(Register, Vec<Call>),
     Texts(Texts, Vec<Call>),
@@ -40,14 +40,14 @@ pub struct Texts {
     texts: Vec<Arc<str>>,
     nodes: Vec<Node>,
     by_parts: FxHashMap<(u32, u32), u32>,
-    /// By (node, text): whether the text begins with what the node is.
-    begins: FxHashMap<(u32, u32), bool>,
-    grown: usize,
+    /// For each (node, text), whether the node is a prefix of the text.
+    is_prefix: FxHashMap<(u32, u32), bool>,
+    new_bytes: usize,
 }
 
-/// All operations of the part are of one key.
+/// Builds the model. All operations of the part must have the same key.
 pub fn kv(operations: &Operations, part: &[Selected]) -> Result<Kv, InputError> {
-    let mut numbers: Numbers<Arc<str>> = Numbers::default();
+    let mut numbers: Interner<Arc<str>> = Interner::default();
     let mut texts = Vec::new();
     let mut number = |value: &Value, line: u64| {
         let Value::Text(text) = value else {
@@ -62,17 +62,17 @@ pub fn kv(operations: &Operations, part: &[Selected]) -> Result<Kv, InputError> 
     };
     number(&Value::text(""), 0)?;
     let calls = calls_of(operations, part, |name, operation| {
-        let (_, asked, answered) = keyed(operation)?;
+        let (_, input, answered) = keyed(operation)?;
         let (line, end_line) = (operation.line, operation.end_line);
         match name {
-            "get" if !happened(operation) => Ok(None),
+            "get" if !took_effect(operation) => Ok(None),
             "get" => Ok(Some(Kind::Get(number(&answered, end_line)?))),
-            "put" => Ok(Some(Kind::Put(number(&asked, line)?))),
-            "append" => Ok(Some(Kind::Append(number(&asked, line)?))),
+            "put" => Ok(Some(Kind::Put(number(&input, line)?))),
+            "append" => Ok(Some(Kind::Append(number(&input, line)?))),
             _ => Err(unknown_function(name, operation, "get, put, append")),
         }
     })?;
-    if let Some(register) = taken_apart(&calls, &texts) {
+    if let Some(register) = as_register(&calls, &texts) {
         return Ok(Kv::Register(register, calls.calls));
     }
     let mut kv = Texts {
@@ -80,26 +80,26 @@ pub fn kv(operations: &Operations, part: &[Selected]) -> Result<Kv, InputError> 
         texts,
         nodes: Vec::new(),
         by_parts: FxHashMap::default(),
-        begins: FxHashMap::default(),
-        grown: 0,
+        is_prefix: FxHashMap::default(),
+        new_bytes: 0,
     };
     kv.node(NEVER, 0);
     Ok(Kv::Texts(kv, calls.calls))
 }
 
-/// The state of a key to which nothing was written.
+/// The state of a key that was never written.
 const EMPTY: State = 0;
-/// Any that nobody saw, and one in which no key ever is.
+/// `UNSEEN` is the state for all texts that no get observed. `IMPOSSIBLE` is a state that no key can reach.
 const UNSEEN: State = State::MAX - 1;
 const IMPOSSIBLE: State = State::MAX - 2;
 
-/// Transitions that calls can have on average before a key is judged by whole texts instead.
+/// The mean number of transitions per call above which a key is modelled as chains of pieces instead.
 const TRANSITIONS_FOR_A_CALL_MAX: usize = 16;
 
-/// The register that the key is when what is read can be taken apart in one way. A state is what somebody saw, down to
-/// each piece of it; whatever nobody saw is one state.
-fn taken_apart(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
-    let written = Written::of(calls, texts)?;
+/// Builds the register model if every get's result splits in only one way. Each observed text and each of its prefixes
+/// of whole pieces is a state. All unobserved texts share one state.
+fn as_register(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
+    let written = Written::collect(calls, texts)?;
     let mut seen = Seen::default();
     let mut state_of: FxHashMap<u32, State> = FxHashMap::default();
     let mut gets: Vec<&Call> = calls
@@ -116,7 +116,7 @@ fn taken_apart(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
         }
     }
     let mut transitions = Vec::new();
-    // A text that many calls append and that was seen in many places makes a table of all of these for all of those.
+    // A text that many calls append and that was observed after many prefixes would make the tables quadratic.
     let entries = seen.transitions.iter().map(|(text, transitions)| {
         transitions.len() * *written.appends.get(text).unwrap_or(&0) as usize
     });
@@ -128,8 +128,8 @@ fn taken_apart(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
         Kind::Put(text) => Swap::write(*seen.after.get(&(EMPTY, text)).unwrap_or(&UNSEEN)),
         Kind::Append(text) => match seen.transitions.get(&text).map_or(&[][..], Vec::as_slice) {
             [] => Swap::write(UNSEEN),
-            // Only this call can have made what was seen.
-            [(before, after)] if written.once(text) => Swap::cas(*before, *after),
+            // Only this call can have produced the observed text.
+            [(before, after)] if written.is_unique(text) => Swap::cas(*before, *after),
             some => {
                 transitions.push(some.to_vec());
                 Swap::at_transitions(transitions.len() - 1)
@@ -140,17 +140,17 @@ fn taken_apart(calls: &Calls<Kind>, texts: &[Arc<str>]) -> Option<Register> {
     Some(Register::with_transitions(swaps, transitions, UNSEEN))
 }
 
-/// The texts that were written, none the beginning of another.
+/// The written texts, none of which is a prefix of another.
 struct Written<'a> {
     sorted: Vec<(&'a str, u32)>,
-    /// By text: calls that append it, and whether one puts it.
+    /// The number of calls that append each text, and the texts that some call puts.
     appends: FxHashMap<u32, u32>,
     puts: FxHashSet<u32>,
 }
 
 impl<'a> Written<'a> {
-    /// `None`: they are not such.
-    fn of(calls: &Calls<Kind>, texts: &'a [Arc<str>]) -> Option<Written<'a>> {
+    /// Returns `None` if a written text is empty or a prefix of another.
+    fn collect(calls: &Calls<Kind>, texts: &'a [Arc<str>]) -> Option<Written<'a>> {
         let mut written = Written {
             sorted: Vec::new(),
             appends: FxHashMap::default(),
@@ -178,35 +178,36 @@ impl<'a> Written<'a> {
         (!empty && !ambiguous).then_some(written)
     }
 
-    /// By one call, which appends it.
-    fn once(&self, text: u32) -> bool {
+    /// Returns whether exactly one call writes the text, and that call is an append.
+    fn is_unique(&self, text: u32) -> bool {
         self.appends.get(&text) == Some(&1) && !self.puts.contains(&text)
     }
 
-    /// The first piece of a text, and the rest.
-    fn first<'b>(&self, whole: &'b str) -> Option<(u32, &'b str)> {
-        // A piece is not greater than what it begins, and only what it begins lies between them.
+    /// Splits a text into its first piece and the rest.
+    fn first<'b>(&self, full: &'b str) -> Option<(u32, &'b str)> {
+        // A prefix sorts no later than the text, and no other piece can sort between the two.
         let at = self
             .sorted
-            .partition_point(|(text, _)| *text <= whole)
+            .partition_point(|(text, _)| *text <= full)
             .checked_sub(1)?;
         let (text, number) = self.sorted[at];
-        Some((number, whole.strip_prefix(text)?))
+        Some((number, full.strip_prefix(text)?))
     }
 }
 
-/// What was seen, as a tree: states, and the piece that leads from one to the next.
+/// The observed texts as a tree of states, whose edges are pieces.
 #[derive(Default)]
 struct Seen {
     after: FxHashMap<(State, u32), State>,
-    /// By text: where it was seen appended.
+    /// For each piece, the transitions in which it was observed to be appended.
     transitions: FxHashMap<u32, Vec<(State, State)>>,
 }
 
 impl Seen {
-    /// The state in which somebody read this. If it cannot have come about, or not beside what others saw, nobody can have.
-    fn state(&mut self, whole: &str, written: &Written<'_>) -> State {
-        let (mut state, mut rest) = (EMPTY, whole);
+    /// Returns the state in which a get returns this text, or `IMPOSSIBLE` if the text cannot arise or contradicts
+    /// other gets.
+    fn state(&mut self, full: &str, written: &Written<'_>) -> State {
+        let (mut state, mut rest) = (EMPTY, full);
         while !rest.is_empty() {
             let Some((text, after)) = written.first(rest) else {
                 return IMPOSSIBLE;
@@ -221,7 +222,7 @@ impl Seen {
                 continue;
             }
             let transitions = self.transitions.entry(text).or_default();
-            if written.once(text) && !transitions.is_empty() {
+            if written.is_unique(text) && !transitions.is_empty() {
                 return IMPOSSIBLE;
             }
             let next = self.after.len() as State + 1;
@@ -236,62 +237,62 @@ impl Seen {
 }
 
 impl Texts {
-    fn node(&mut self, before: u32, piece: u32) -> u32 {
-        if let Some(node) = self.by_parts.get(&(before, piece)) {
+    fn node(&mut self, parent: u32, piece: u32) -> u32 {
+        if let Some(node) = self.by_parts.get(&(parent, piece)) {
             return *node;
         }
         let own = self.texts[piece as usize].len();
         let length = own
             + self
                 .nodes
-                .get(before as usize)
+                .get(parent as usize)
                 .map_or(0, |node| node.length);
         let number = self.nodes.len() as u32;
         self.nodes.push(Node {
-            before,
+            parent,
             piece,
             length,
         });
-        self.by_parts.insert((before, piece), number);
-        self.grown += size_of::<Node>() + 2 * size_of::<((u32, u32), u32)>();
+        self.by_parts.insert((parent, piece), number);
+        self.new_bytes += size_of::<Node>() + 2 * size_of::<((u32, u32), u32)>();
         number
     }
 
-    /// Whether the text begins with what the node is. Walks back to an ancestor for which that is known.
+    /// Returns whether the node is a prefix of the text. Walks back to an ancestor for which the result is cached.
     fn begins_with(&mut self, text: u32, node: u32) -> bool {
-        let whole = self.texts[text as usize].clone();
-        let whole = whole.as_bytes();
+        let full = self.texts[text as usize].clone();
+        let full = full.as_bytes();
         let (mut at, mut walked) = (node, Vec::new());
-        let yes = loop {
+        let is_prefix = loop {
             if at == NEVER {
                 break true;
             }
-            if let Some(known) = self.begins.get(&(at, text)) {
+            if let Some(known) = self.is_prefix.get(&(at, text)) {
                 break *known;
             }
             walked.push(at);
             let Node {
-                before,
+                parent: before,
                 piece,
                 length,
             } = self.nodes[at as usize];
             let piece = self.texts[piece as usize].as_bytes();
-            if length > whole.len() || whole[length - piece.len()..length] != *piece {
+            if length > full.len() || full[length - piece.len()..length] != *piece {
                 break false;
             }
             at = before;
         };
-        // What is a beginning has only beginnings before it; what is none tells of the node that was asked for alone.
-        let known = if yes {
+        // All ancestors of a prefix are prefixes too. A negative result holds only for the queried node.
+        let known = if is_prefix {
             &walked[..]
         } else {
             &walked[..walked.len().min(1)]
         };
         for node in known {
-            self.begins.insert((*node, text), yes);
+            self.is_prefix.insert((*node, text), is_prefix);
         }
-        self.grown += known.len() * 2 * size_of::<((u32, u32), bool)>();
-        yes
+        self.new_bytes += known.len() * 2 * size_of::<((u32, u32), bool)>();
+        is_prefix
     }
 }
 
@@ -303,8 +304,8 @@ impl Model for Texts {
     fn step(&mut self, state: State, class: Class) -> Option<State> {
         match self.classes[class as usize] {
             Kind::Get(text) => {
-                let long = self.nodes[state as usize].length == self.texts[text as usize].len();
-                (long && self.begins_with(text, state)).then_some(state)
+                let same_len = self.nodes[state as usize].length == self.texts[text as usize].len();
+                (same_len && self.begins_with(text, state)).then_some(state)
             }
             Kind::Put(piece) => Some(self.node(NEVER, piece)),
             Kind::Append(piece) => Some(self.node(state, piece)),
@@ -338,6 +339,6 @@ impl Model for Texts {
     }
 
     fn grown(&mut self) -> usize {
-        std::mem::take(&mut self.grown)
+        std::mem::take(&mut self.new_bytes)
     }
 }

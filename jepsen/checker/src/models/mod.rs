@@ -1,6 +1,8 @@
-//! Models of what a system promises to be, for the search of [`linearizable`](super::linearizable).
+//! Sequential specifications (models) for the search in [`linearizable`](super::linearizable).
 //!
-//! Each begins with the functions that it knows. An operation that a model does not know makes the input unusable.
+//! A *part* is a set of operations that is checked independently, such as those of one key. A *class* groups the calls
+//! with the same argument and result. Each model's file begins with the functions that it supports. An operation with
+//! another function makes the input unusable.
 
 mod counter;
 mod kv;
@@ -22,39 +24,40 @@ use rustc_hash::FxHashMap;
 use std::borrow::Cow;
 use std::hash::Hash;
 
-/// Numbers things from 0, each once.
+/// Assigns consecutive numbers, starting at 0, to distinct values.
 #[derive(Debug)]
-pub(crate) struct Numbers<T> {
-    by_thing: FxHashMap<T, u32>,
+pub(crate) struct Interner<T> {
+    by_value: FxHashMap<T, u32>,
 }
 
-impl<T: Hash + Eq> Default for Numbers<T> {
+impl<T: Hash + Eq> Default for Interner<T> {
     fn default() -> Self {
-        Numbers {
-            by_thing: FxHashMap::default(),
+        Interner {
+            by_value: FxHashMap::default(),
         }
     }
 }
 
-impl<T: Hash + Eq> Numbers<T> {
-    pub fn of(&mut self, thing: T) -> u32 {
-        let next = self.by_thing.len() as u32;
-        *self.by_thing.entry(thing).or_insert(next)
+impl<T: Hash + Eq> Interner<T> {
+    /// Returns the value's number, and assigns the next one if the value is new.
+    pub fn of(&mut self, value: T) -> u32 {
+        let next = self.by_value.len() as u32;
+        *self.by_value.entry(value).or_insert(next)
     }
 
     pub fn len(&self) -> usize {
-        self.by_thing.len()
+        self.by_value.len()
     }
 }
 
-/// The calls of one part of a history, and the classes that they are of.
+/// The calls of one part of a history, and their classes.
 pub(crate) struct Calls<C> {
     pub calls: Vec<Call>,
     pub classes: Vec<C>,
 }
 
-/// An operation of a part, and whether what is known of its end counts. If not, it may have taken effect at any time after
-/// its invocation or not at all, and what it answered binds nothing.
+/// An operation of a part. Unless `firm` is set, its completion is ignored: it may have taken effect at any time after
+/// its invocation or not at all, and its result constrains nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Selected {
     pub operation: u32,
@@ -62,7 +65,7 @@ pub struct Selected {
 }
 
 impl Selected {
-    fn of(self, operations: &Operations) -> Cow<'_, Operation> {
+    fn resolve(self, operations: &Operations) -> Cow<'_, Operation> {
         let operation = &operations.all[self.operation as usize];
         if self.firm || operation.outcome == Outcome::Failed {
             return Cow::Borrowed(operation);
@@ -78,19 +81,20 @@ impl Selected {
     }
 }
 
-/// The calls that `class` finds for the operations; `None`: it binds nothing. What failed is left out.
+/// Builds the calls of a part. `class` classifies an operation, or returns `None` if it constrains nothing. Failed
+/// operations are skipped.
 pub(crate) fn calls_of<C: Hash + Eq + Clone>(
     operations: &Operations,
     part: &[Selected],
     mut class: impl FnMut(&str, &Operation) -> Result<Option<C>, InputError>,
 ) -> Result<Calls<C>, InputError> {
     let mut numbers: FxHashMap<C, Class> = FxHashMap::default();
-    let mut found = Calls {
+    let mut built = Calls {
         calls: Vec::with_capacity(part.len()),
         classes: Vec::new(),
     };
     for selected in part {
-        let operation = selected.of(operations);
+        let operation = selected.resolve(operations);
         if operation.outcome == Outcome::Failed {
             continue;
         }
@@ -98,20 +102,20 @@ pub(crate) fn calls_of<C: Hash + Eq + Clone>(
             continue;
         };
         let number = *numbers.entry(class.clone()).or_insert_with(|| {
-            found.classes.push(class);
-            found.classes.len() as Class - 1
+            built.classes.push(class);
+            built.classes.len() as Class - 1
         });
-        found.calls.push(Call {
+        built.calls.push(Call {
             invoked: operation.invoked,
             ended: operation.ended,
             class: number,
             operation: selected.operation,
         });
     }
-    Ok(found)
+    Ok(built)
 }
 
-/// The key of an operation and what is asked and answered about it: a field of its own, or the first of a pair.
+/// Returns an operation's key, argument and result. The key is in its own field, or is the first element of a pair.
 pub fn keyed(operation: &Operation) -> Result<(Value, Value, Value), InputError> {
     if let Some(key) = &operation.key {
         return Ok((
@@ -120,15 +124,15 @@ pub fn keyed(operation: &Operation) -> Result<(Value, Value, Value), InputError>
             operation.answered.clone(),
         ));
     }
-    let Some((key, asked)) = operation.asked.pair() else {
+    let Some((key, input)) = operation.asked.pair() else {
         let what = format!("'{}' is no pair [key value]", operation.asked);
         return Err(InputError::at(operation.line, what));
     };
     if operation.outcome != Outcome::Ok {
-        return Ok((key.clone(), asked.clone(), Value::Nil));
+        return Ok((key.clone(), input.clone(), Value::Nil));
     }
     match operation.answered.pair() {
-        Some((same, answered)) if same == key => Ok((key.clone(), asked.clone(), answered.clone())),
+        Some((same, answered)) if same == key => Ok((key.clone(), input.clone(), answered.clone())),
         Some(_) => Err(InputError::at(
             operation.end_line,
             "another key than was asked for",
@@ -140,8 +144,8 @@ pub fn keyed(operation: &Operation) -> Result<(Value, Value, Value), InputError>
     }
 }
 
-/// Whether it is certain that the operation took effect.
-pub(crate) fn happened(operation: &Operation) -> bool {
+/// Returns whether the operation definitely took effect.
+pub(crate) fn took_effect(operation: &Operation) -> bool {
     operation.ended != NEVER
 }
 
@@ -150,11 +154,11 @@ pub(crate) fn unknown_function(name: &str, operation: &Operation, known: &str) -
     InputError::at(operation.line, what)
 }
 
-/// The argument; where a harness tells it only with the answer, that.
+/// Returns the operation's argument, from the completion if the harness gives it only there.
 pub(crate) fn argument(operation: &Operation) -> Result<&Value, InputError> {
     match (&operation.asked, &operation.answered) {
         (Value::Nil, Value::Nil) => Err(InputError::at(operation.line, "an argument is missing")),
         (Value::Nil, answered) => Ok(answered),
-        (asked, _) => Ok(asked),
+        (input, _) => Ok(input),
     }
 }

@@ -1,9 +1,9 @@
-//! A first-in, first-out queue that is empty at first: `enqueue` of a value, `dequeue`, which answers nil (or `:empty`)
-//! when there is nothing in it.
+//! A FIFO queue that is initially empty, with `enqueue` of a value and `dequeue`, which returns nil (or `:empty`) for
+//! an empty queue.
 //!
-//! A dequeue of unknown outcome may have taken whatever was first.
+//! A dequeue with an unknown outcome may have removed whichever element was first.
 
-use super::{Numbers, Selected, argument, calls_of, happened, unknown_function};
+use super::{Interner, Selected, argument, calls_of, took_effect, unknown_function};
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use std::sync::Arc;
@@ -18,16 +18,16 @@ enum Kind {
 
 pub struct Queue {
     classes: Vec<Kind>,
-    states: Numbers<Arc<[u32]>>,
+    states: Interner<Arc<[u32]>>,
     contents: Vec<Arc<[u32]>>,
-    grown: usize,
+    new_bytes: usize,
 }
 
 pub fn queue(operations: &Operations, part: &[Selected]) -> Result<(Queue, Vec<Call>), InputError> {
-    let mut values: Numbers<Value> = Numbers::default();
+    let mut values: Interner<Value> = Interner::default();
     let calls = calls_of(operations, part, |name, operation| match name {
         "enqueue" => Ok(Some(Kind::Enqueue(values.of(argument(operation)?.clone())))),
-        "dequeue" if !happened(operation) => Ok(Some(Kind::DequeueAny)),
+        "dequeue" if !took_effect(operation) => Ok(Some(Kind::DequeueAny)),
         "dequeue" => Ok(Some(match &operation.answered {
             Value::Nil => Kind::FoundEmpty,
             Value::Keyword(name) if &**name == "empty" => Kind::FoundEmpty,
@@ -37,9 +37,9 @@ pub fn queue(operations: &Operations, part: &[Selected]) -> Result<(Queue, Vec<C
     })?;
     let mut queue = Queue {
         classes: calls.classes,
-        states: Numbers::default(),
+        states: Interner::default(),
         contents: Vec::new(),
-        grown: 0,
+        new_bytes: 0,
     };
     queue.state(Arc::from([]));
     Ok((queue, calls.calls))
@@ -49,7 +49,7 @@ impl Queue {
     fn state(&mut self, contents: Arc<[u32]>) -> State {
         let number = self.states.of(contents.clone());
         if number as usize == self.contents.len() {
-            self.grown += contents.len() * 4 + 64;
+            self.new_bytes += contents.len() * 4 + 64;
             self.contents.push(contents);
         }
         number
@@ -88,6 +88,6 @@ impl Model for Queue {
     }
 
     fn grown(&mut self) -> usize {
-        std::mem::take(&mut self.grown)
+        std::mem::take(&mut self.new_bytes)
     }
 }

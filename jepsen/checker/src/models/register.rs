@@ -2,16 +2,16 @@
 //!
 //! `register`: read, write. `cas-register`: also cas `[old new]`. Both begin as nil. `mutex`: acquire, release.
 
-use super::{Calls, Numbers, Selected, argument, calls_of, happened, keyed, unknown_function};
+use super::{Calls, Interner, Selected, argument, calls_of, keyed, took_effect, unknown_function};
 use crate::history::{InputError, Operation, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 
-/// What a call needs to find, and what it leaves; `None`: anything, and what it found.
+/// The state that a call needs and the state that it writes. `None` means any state, and no change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Swap {
     needs: Option<State>,
     leaves: Option<State>,
-    /// What it leaves depends on what it finds: index into [`Register::transitions`].
+    /// An index into [`Register::transitions`], if the new state depends on the old one.
     transitions: Option<u32>,
 }
 
@@ -51,28 +51,29 @@ impl Swap {
 
 pub struct Register {
     swaps: Vec<Swap>,
-    /// (found, left)
+    /// For each call whose new state depends on the old one, its transitions as (state before, state after).
     transitions: Vec<Vec<(State, State)>>,
-    /// What a call leaves that finds none of its places.
-    elsewhere: State,
+    /// The state that such a call writes if none of its transitions matches.
+    fallback: State,
 }
 
 impl Register {
-    /// By class. The state 0 is the first.
+    /// Builds a register from one swap per class. The initial state is 0.
     pub(super) fn with_transitions(
         swaps: Vec<Swap>,
         transitions: Vec<Vec<(State, State)>>,
-        elsewhere: State,
+        fallback: State,
     ) -> Register {
         Register {
             swaps,
             transitions,
-            elsewhere,
+            fallback,
         }
     }
 }
 
-/// `by_key`: values are `[key value]` (or have a field `key`), and all operations of the part are of one key.
+/// Builds a register with compare-and-set. With `by_key`, values are `[key value]` or have a field `key`, and all
+/// operations of the part have the same key.
 pub fn cas_register(
     operations: &Operations,
     part: &[Selected],
@@ -94,7 +95,7 @@ fn build(
     by_key: bool,
     with_cas: bool,
 ) -> Result<(Register, Vec<Call>), InputError> {
-    let mut values: Numbers<Value> = Numbers::default();
+    let mut values: Interner<Value> = Interner::default();
     // Every register begins as nil, which is state 0.
     values.of(Value::Nil);
     let calls = calls_of(operations, part, |name, operation| {
@@ -109,10 +110,10 @@ fn build(
         };
         swap(name, &of_key, with_cas, &mut values)
     })?;
-    Ok(made(calls))
+    Ok(into_register(calls))
 }
 
-fn made(calls: Calls<Swap>) -> (Register, Vec<Call>) {
+fn into_register(calls: Calls<Swap>) -> (Register, Vec<Call>) {
     (
         Register::with_transitions(calls.classes, vec![], 0),
         calls.calls,
@@ -123,10 +124,10 @@ fn swap(
     name: &str,
     operation: &Operation,
     with_cas: bool,
-    values: &mut Numbers<Value>,
+    values: &mut Interner<Value>,
 ) -> Result<Option<Swap>, InputError> {
     match name {
-        "read" if !happened(operation) => Ok(None),
+        "read" if !took_effect(operation) => Ok(None),
         "read" => Ok(Some(Swap::read(values.of(operation.answered.clone())))),
         "write" => Ok(Some(Swap::write(values.of(operation.asked.clone())))),
         "cas" if with_cas => {
@@ -154,7 +155,7 @@ pub fn mutex(
         "release" => Ok(Some(Swap::cas(HELD, FREE))),
         _ => Err(unknown_function(name, operation, "acquire, release")),
     })?;
-    Ok(made(calls))
+    Ok(into_register(calls))
 }
 
 impl Model for Register {
@@ -168,11 +169,11 @@ impl Model for Register {
         match swap.needs {
             Some(needed) if needed != state => None,
             _ if swap.transitions.is_some() => {
-                let found = self
+                let matching = self
                     .transitions(class)
                     .iter()
-                    .find(|(found, _)| *found == state);
-                Some(found.map_or(self.elsewhere, |(_, left)| *left))
+                    .find(|(from, _)| *from == state);
+                Some(matching.map_or(self.fallback, |(_, to)| *to))
             }
             _ => Some(swap.leaves.unwrap_or(state)),
         }

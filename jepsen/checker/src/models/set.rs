@@ -1,6 +1,6 @@
-//! A set that is empty at first: `add` of an element, `read` of all of them.
+//! A set that is initially empty, with `add` of an element and `read` of all elements.
 
-use super::{Numbers, Selected, argument, calls_of, happened, unknown_function};
+use super::{Interner, Selected, argument, calls_of, took_effect, unknown_function};
 use crate::history::{InputError, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::FxHashMap;
@@ -13,20 +13,20 @@ enum Kind {
     Read(Arc<[u32]>),
 }
 
-/// A state is a tree of bits, each part of it kept once: equal sets are the same number, and a set shares with the one that
-/// it grew from all but the way to the new element.
+/// A state is a hash-consed trie of bits: equal sets have the same number, and a set shares all nodes with its
+/// predecessor except the path to the new element.
 pub struct Set {
     classes: Vec<Kind>,
-    /// Levels of inner nodes above the leaves.
+    /// The number of levels of inner nodes above the leaves.
     levels: u32,
-    /// The number 0 is for nothing, on every level.
+    /// The interned nodes. Number 0 is the empty set on every level.
     nodes: Vec<Node>,
     by_content: FxHashMap<Node, u32>,
-    /// By pair of nodes: whether the first is a subset of the second.
-    within: FxHashMap<(u32, u32), bool>,
-    /// By class, for reads: the tree of what was seen; [`NOT_A_SET`] if that cannot be.
+    /// For pairs of nodes, whether the first is a subset of the second.
+    subsets: FxHashMap<(u32, u32), bool>,
+    /// For each class of reads, the trie of the observed set, or [`NOT_A_SET`] if that is not a valid set.
     seen: Vec<State>,
-    grown: usize,
+    new_bytes: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -36,16 +36,16 @@ enum Node {
 }
 
 const CHILDREN: usize = 16;
-/// Bits of an element's number that a leaf and an inner node tell apart.
+/// The bits of an element's number that a leaf and an inner node consume.
 const LEAF_BITS: u32 = 6;
 const INNER_BITS: u32 = 4;
 const EMPTY: State = 0;
 const NOT_A_SET: State = State::MAX - 1;
 
 pub fn set(operations: &Operations, part: &[Selected]) -> Result<(Set, Vec<Call>), InputError> {
-    let mut elements: Numbers<Value> = Numbers::default();
+    let mut elements: Interner<Value> = Interner::default();
     let calls = calls_of(operations, part, |name, operation| match name {
-        "read" if !happened(operation) => Ok(None),
+        "read" if !took_effect(operation) => Ok(None),
         "read" => {
             let Some(seen) = operation.answered.elements() else {
                 let what = format!("'{}' is no set or list", operation.answered);
@@ -67,9 +67,9 @@ pub fn set(operations: &Operations, part: &[Selected]) -> Result<(Set, Vec<Call>
         levels,
         nodes: vec![Node::Leaf(0)],
         by_content: FxHashMap::default(),
-        within: FxHashMap::default(),
+        subsets: FxHashMap::default(),
         seen: Vec::new(),
-        grown: 0,
+        new_bytes: 0,
     };
     set.seen = (0..set.classes.len())
         .map(|class| set.tree_of(class))
@@ -82,28 +82,28 @@ impl Set {
         let Kind::Read(seen) = self.classes[class].clone() else {
             return NOT_A_SET;
         };
-        // No set shows an element twice.
+        // A set cannot contain an element twice.
         if seen.windows(2).any(|two| two[0] == two[1]) {
             return NOT_A_SET;
         }
         seen.iter().fold(EMPTY, |tree, element| {
-            self.with(tree, self.levels, *element)
+            self.insert(tree, self.levels, *element)
         })
     }
 
-    /// The tree with one element more.
-    fn with(&mut self, node: u32, level: u32, element: u32) -> u32 {
+    /// Returns the trie with `element` added.
+    fn insert(&mut self, node: u32, level: u32, element: u32) -> u32 {
         let content = match (level, self.nodes[node as usize]) {
             (0, Node::Leaf(bits)) => Node::Leaf(bits | 1 << (element % (1 << LEAF_BITS))),
             (_, inner) => {
                 let mut children = match inner {
                     Node::Inner(children) => children,
-                    // Nothing, on any level.
+                    // The empty node, which is the same on every level.
                     Node::Leaf(_) => [EMPTY; CHILDREN],
                 };
                 let shift = LEAF_BITS + (level - 1) * INNER_BITS;
                 let at = (element >> shift) as usize % CHILDREN;
-                children[at] = self.with(children[at], level - 1, element);
+                children[at] = self.insert(children[at], level - 1, element);
                 Node::Inner(children)
             }
         };
@@ -113,29 +113,29 @@ impl Set {
         let number = self.nodes.len() as u32;
         self.nodes.push(content);
         self.by_content.insert(content, number);
-        self.grown += 3 * size_of::<Node>() + size_of::<u32>();
+        self.new_bytes += 3 * size_of::<Node>() + size_of::<u32>();
         number
     }
 
-    fn is_within(&mut self, less: u32, more: u32) -> bool {
+    fn is_subset(&mut self, less: u32, more: u32) -> bool {
         if less == more || less == EMPTY {
             return true;
         }
         if more == EMPTY {
             return false;
         }
-        if let Some(known) = self.within.get(&(less, more)) {
+        if let Some(known) = self.subsets.get(&(less, more)) {
             return *known;
         }
         let yes = match (self.nodes[less as usize], self.nodes[more as usize]) {
             (Node::Leaf(less), Node::Leaf(more)) => less & !more == 0,
             (Node::Inner(less), Node::Inner(more)) => {
-                (0..CHILDREN).all(|child| self.is_within(less[child], more[child]))
+                (0..CHILDREN).all(|child| self.is_subset(less[child], more[child]))
             }
-            _ => unreachable!("both are of one level"),
+            _ => unreachable!("both nodes are on the same level"),
         };
-        self.within.insert((less, more), yes);
-        self.grown += 2 * size_of::<((u32, u32), bool)>();
+        self.subsets.insert((less, more), yes);
+        self.new_bytes += 2 * size_of::<((u32, u32), bool)>();
         yes
     }
 }
@@ -148,7 +148,7 @@ impl Model for Set {
     fn step(&mut self, state: State, class: Class) -> Option<State> {
         match self.classes[class as usize] {
             Kind::Read(_) => (self.seen[class as usize] == state).then_some(state),
-            Kind::Add(element) => Some(self.with(state, self.levels, element)),
+            Kind::Add(element) => Some(self.insert(state, self.levels, element)),
         }
     }
 
@@ -164,15 +164,15 @@ impl Model for Set {
         true
     }
 
-    /// Nothing is ever removed.
+    /// Elements are never removed, so the state must be a subset of the read.
     fn leads_to(&mut self, state: State, read: Class) -> bool {
         match self.seen[read as usize] {
             NOT_A_SET => false,
-            seen => self.is_within(state, seen),
+            seen => self.is_subset(state, seen),
         }
     }
 
     fn grown(&mut self) -> usize {
-        std::mem::take(&mut self.grown)
+        std::mem::take(&mut self.new_bytes)
     }
 }

@@ -1,21 +1,21 @@
-//! Several registers, read and changed by transactions, each done in order and at once.
+//! Several registers, read and changed by atomic transactions whose steps run in order.
 //!
-//! The function is `txn`. Steps: `[:r k v]` or `[:read k v]` (with
-//! a nil value, of unknown value where nil is not what a register begins with), `[:w k v]` or `[:write k v]`,
-//! `[:append k v]` to a list, `[:cas k [old new]]`, and `[:check k v]`, which must hold for the rest to take effect.
+//! The function is `txn`. The steps are `[:r k v]` or `[:read k v]` (where nil means an unknown value, unless registers
+//! start as nil), `[:w k v]` or `[:write k v]`, `[:append k v]` to a list, `[:cas k [old new]]`, and `[:check k v]`,
+//! which must hold for the rest to take effect.
 
-use super::{Numbers, Selected, calls_of, happened, unknown_function};
+use super::{Interner, Selected, calls_of, took_effect, unknown_function};
 use crate::history::{InputError, NEVER, Operation, Operations, Value};
 use crate::model::{Call, Class, Model, State};
 use rustc_hash::FxHashMap;
 use std::sync::Arc;
 
-/// What every register is at first.
+/// The initial value of every register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Initial {
-    /// nil; a list to which something is appended is empty.
+    /// Nil, which is the empty list for an append.
     Nil,
-    /// 0, and a read of nil tells nothing (`multi-register`).
+    /// 0, and a read of nil gives no information (`multi-register`).
     Zero,
 }
 
@@ -32,12 +32,12 @@ type Steps = Arc<[Step]>;
 pub struct Transactions {
     classes: Vec<Steps>,
     contents: Contents,
-    states: Numbers<Arc<[u32]>>,
+    states: Interner<Arc<[u32]>>,
     registers: Vec<Arc<[u32]>>,
-    grown: usize,
+    new_bytes: usize,
 }
 
-/// What registers hold, by number: a value, or a list that grew by an element.
+/// Numbers the contents of registers: plain values, and lists as a shorter list plus one element.
 #[derive(Default)]
 struct Contents {
     values: FxHashMap<Value, u32>,
@@ -48,7 +48,8 @@ struct Contents {
 impl Contents {
     fn value(&mut self, value: &Value) -> u32 {
         if let Value::List(elements) = value {
-            // By its elements, so that it equals the list that appends made. An empty one equals nil.
+            // A list is numbered through its elements, so that it equals the list that appends built. An empty list
+            // equals nil.
             let mut list = self.plain(&Value::Nil);
             for element in elements {
                 let element = self.value(element);
@@ -80,24 +81,24 @@ pub fn transactions(
     part: &[Selected],
     initial: Initial,
 ) -> Result<(Transactions, Vec<Call>), InputError> {
-    let mut keys: Numbers<Value> = Numbers::default();
+    let mut keys: Interner<Value> = Interner::default();
     let mut contents = Contents::default();
-    let begins = contents.value(&match initial {
+    let start = contents.value(&match initial {
         Initial::Nil => Value::Nil,
         Initial::Zero => Value::Int(0),
     });
     let calls = calls_of(operations, part, |name, operation| {
         let steps = steps(name, operation, initial, &mut keys, &mut contents)?;
-        Ok((happened(operation) || !only_reads(&steps)).then_some(steps))
+        Ok((took_effect(operation) || !only_reads(&steps)).then_some(steps))
     })?;
     let mut transactions = Transactions {
         classes: calls.classes,
         contents,
-        states: Numbers::default(),
+        states: Interner::default(),
         registers: Vec::new(),
-        grown: 0,
+        new_bytes: 0,
     };
-    transactions.state(vec![begins; keys.len()].into());
+    transactions.state(vec![start; keys.len()].into());
     Ok((transactions, calls.calls))
 }
 
@@ -105,11 +106,11 @@ fn steps(
     name: &str,
     operation: &Operation,
     initial: Initial,
-    keys: &mut Numbers<Value>,
+    keys: &mut Interner<Value>,
     contents: &mut Contents,
 ) -> Result<Steps, InputError> {
-    let known = happened(operation) && !operation.answered.is_nil();
-    let told = if known {
+    let known = took_effect(operation) && !operation.answered.is_nil();
+    let txn = if known {
         &operation.answered
     } else {
         &operation.asked
@@ -121,8 +122,8 @@ fn steps(
     if name != "txn" {
         return Err(unknown_function(name, operation, "txn"));
     }
-    let Some(list) = told.elements() else {
-        let what = format!("'{told}' is no list of steps");
+    let Some(list) = txn.elements() else {
+        let what = format!("'{txn}' is no list of steps");
         return Err(InputError::at(operation.line, what));
     };
     let mut steps = Vec::with_capacity(list.len());
@@ -135,7 +136,8 @@ fn steps(
         let key = keys.of(key.clone());
         match name.name().unwrap_or_default() {
             "r" | "read" => {
-                // What is not known to have happened has no answers, and nil may mean that nothing was told.
+                // An operation with an unknown outcome has no read results, and nil may mean that no value was
+                // reported.
                 if known && !(value.is_nil() && initial == Initial::Zero) {
                     steps.push(Step::Read(key, contents.value(value)));
                 }
@@ -165,9 +167,10 @@ fn steps(
     Ok(steps.into())
 }
 
-/// Whether two lists of steps do the same to the same keys. Only what was read may differ, for it was not known before.
-fn are_alike(asked: &Value, answered: &Value) -> bool {
-    let (Some(asked), Some(answered)) = (asked.elements(), answered.elements()) else {
+/// Returns whether two lists of steps apply the same functions to the same keys. Values may differ, because the
+/// invocation does not know the results of reads.
+fn are_alike(invoked: &Value, completed: &Value) -> bool {
+    let (Some(invoked), Some(completed)) = (invoked.elements(), completed.elements()) else {
         return false;
     };
     let alike = |(one, other): (&Value, &Value)| {
@@ -182,7 +185,7 @@ fn are_alike(asked: &Value, answered: &Value) -> bool {
                 .take(2)
                 .all(|(one, other)| one == other)
     };
-    asked.len() == answered.len() && asked.iter().zip(answered).all(alike)
+    invoked.len() == completed.len() && invoked.iter().zip(completed).all(alike)
 }
 
 fn only_reads(steps: &[Step]) -> bool {
@@ -193,7 +196,7 @@ impl Transactions {
     fn state(&mut self, registers: Arc<[u32]>) -> State {
         let number = self.states.of(registers.clone());
         if number as usize == self.registers.len() {
-            self.grown += registers.len() * 4 + 64;
+            self.new_bytes += registers.len() * 4 + 64;
             self.registers.push(registers);
         }
         number
@@ -208,18 +211,18 @@ impl Model for Transactions {
     fn step(&mut self, state: State, class: Class) -> Option<State> {
         let steps = self.classes[class as usize].clone();
         let before = self.registers[state as usize].clone();
-        // Most calls of a busy register only read.
+        // The registers are copied only on a write, because most calls only read.
         let mut changed: Option<Vec<u32>> = None;
         for step in steps.iter() {
             let now = |key: u32| changed.as_deref().unwrap_or(&before)[key as usize];
-            let (key, left) = match *step {
+            let (key, new) = match *step {
                 Step::Read(key, value) if now(key) == value => continue,
                 Step::Cas(key, old, new) if now(key) == old => (key, new),
                 Step::Read(..) | Step::Cas(..) => return None,
                 Step::Write(key, value) => (key, value),
                 Step::Append(key, value) => (key, self.contents.appended(now(key), value)),
             };
-            changed.get_or_insert_with(|| before.to_vec())[key as usize] = left;
+            changed.get_or_insert_with(|| before.to_vec())[key as usize] = new;
         }
         Some(changed.map_or(state, |changed| self.state(changed.into())))
     }
@@ -229,21 +232,21 @@ impl Model for Transactions {
     }
 
     fn grown(&mut self) -> usize {
-        std::mem::take(&mut self.grown)
+        std::mem::take(&mut self.new_bytes)
     }
 }
 
-/// Parts of the operations that share no key, so that each can be judged alone.
+/// Splits the operations into parts that share no key, so that each can be checked independently.
 pub fn components(operations: &Operations) -> Vec<Vec<u32>> {
-    let mut keys: Numbers<Value> = Numbers::default();
+    let mut keys: Interner<Value> = Interner::default();
     let mut parent: Vec<u32> = Vec::new();
-    let mut of: Vec<u32> = Vec::with_capacity(operations.all.len());
+    let mut key_of: Vec<u32> = Vec::with_capacity(operations.all.len());
     for operation in &operations.all {
         let mut first = NEVER;
-        // Where a harness tells the steps only with the answer, the keys are there.
-        let told =
+        // The completion is scanned too, because some harnesses give the steps only there.
+        let step_lists =
             [&operation.asked, &operation.answered].map(|steps| steps.elements().unwrap_or(&[]));
-        for step in told.into_iter().flatten() {
+        for step in step_lists.into_iter().flatten() {
             let Some([_, key, ..]) = step.elements() else {
                 continue;
             };
@@ -257,11 +260,11 @@ pub fn components(operations: &Operations) -> Vec<Vec<u32>> {
                 earlier => parent[root as usize] = root_of(&mut parent, earlier),
             }
         }
-        of.push(first);
+        key_of.push(first);
     }
     let mut parts: Vec<Vec<u32>> = Vec::new();
     let mut by_root: FxHashMap<u32, usize> = FxHashMap::default();
-    for (index, key) in of.into_iter().enumerate() {
+    for (index, key) in key_of.into_iter().enumerate() {
         let root = if key == NEVER {
             NEVER
         } else {

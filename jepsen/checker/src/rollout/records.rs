@@ -1,45 +1,47 @@
-//! What a history tells of a distribution: updates that were asked for, the committed log, and what subscribers wrote down.
+//! Parses the values of a distribution's history: requested updates, the committed log, and the subscribers' notes. A
+//! *note* records a state that a subscriber passed to its application, or that the application accepted or refused. A
+//! subscriber's *scope* is the set of key prefixes that it mirrors.
 
 use crate::history::{InputError, Operation, Value};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Of a record: its epoch, and its place in the log.
+/// A record's log position: its epoch and its index in the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Version(i64, i64);
 
-/// New values by key; `None`: the key is deleted.
+/// New values by key, where `None` deletes the key.
 pub type Changes<'a> = BTreeMap<&'a str, Option<i64>>;
 
-/// The values of all keys that there are.
+/// The values of all existing keys.
 pub type State<'a> = BTreeMap<&'a str, i64>;
 
-/// The committed records of clients, and each key's values in their order.
+/// The clients' committed records, and the history of each key's values.
 #[derive(Default)]
 pub struct Log<'a> {
     pub records: Vec<(Version, Changes<'a>)>,
     keys: BTreeMap<&'a str, Vec<(Version, Option<i64>)>>,
 }
 
-/// What a subscriber wrote down, in its order.
+/// A subscriber's notes, in order.
 pub struct Subscriber<'a> {
     pub name: &'a Value,
     pub scope: Vec<&'a str>,
-    pub told: Vec<Notification<'a>>,
+    pub notifications: Vec<Notification<'a>>,
 }
 
 pub struct Notification<'a> {
-    pub what: What,
-    /// Of the newest committed state that the subscriber had then.
+    pub kind: NotificationKind,
+    /// The version of the subscriber's newest committed state at that time.
     pub version: Version,
     pub state: State<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum What {
-    /// The application has this state.
+pub enum NotificationKind {
+    /// The state was shown to the application.
     Shows,
-    /// The application was asked about it, and can use it.
+    /// The application checked the state and can use it.
     Accepts,
     Refuses,
 }
@@ -50,7 +52,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// A map of keys to numbers, or to nil.
+/// Parses a map from keys to integers or nil.
 pub fn changes<'a>(value: &'a Value, operation: &Operation) -> Result<Changes<'a>, InputError> {
     let unusable = || unusable(value, "a map of keys to whole numbers", operation);
     let Value::Map(pairs) = value else {
@@ -67,7 +69,7 @@ pub fn changes<'a>(value: &'a Value, operation: &Operation) -> Result<Changes<'a
 }
 
 impl<'a> Log<'a> {
-    /// `[[version changes] ...]`
+    /// Parses `[[version changes] ...]`.
     pub fn of(operation: &'a Operation) -> Result<Log<'a>, InputError> {
         let mut log = Log::default();
         for record in elements(&operation.answered, operation)? {
@@ -89,9 +91,9 @@ impl<'a> Log<'a> {
         Ok(log)
     }
 
-    /// What the log up to a version makes of the keys in a scope.
+    /// Returns the state of the keys in `scope` after the log up to `version`.
     pub fn state(&self, scope: &[&str], version: Version) -> State<'a> {
-        let within = self.keys.iter().filter(|(key, _)| holds(scope, key));
+        let within = self.keys.iter().filter(|(key, _)| in_scope(scope, key));
         let values = within.filter_map(|(key, values)| {
             let upto = values.partition_point(|(at, _)| *at <= version);
             let (_, value) = values[..upto].last()?;
@@ -102,7 +104,7 @@ impl<'a> Log<'a> {
 }
 
 impl<'a> Subscriber<'a> {
-    /// `{:scope [prefix ...] :told [[what version state] ...]}`
+    /// Parses `{:scope [prefix ...] :told [[what version state] ...]}`.
     pub fn of(operation: &'a Operation) -> Result<Subscriber<'a>, InputError> {
         let answered = &operation.answered;
         let field = |name| {
@@ -113,46 +115,46 @@ impl<'a> Subscriber<'a> {
             let name = prefix.name();
             name.ok_or_else(|| unusable(prefix, "a prefix", operation))
         };
-        let told = field("told")?
+        let notifications = field("told")?
             .iter()
-            .map(|told| Notification::of(told, operation));
+            .map(|note| Notification::parse(note, operation));
         Ok(Subscriber {
             name: operation.key.as_ref().unwrap_or(&operation.asked),
             scope: field("scope")?
                 .iter()
                 .map(prefix)
                 .collect::<Result<_, _>>()?,
-            told: told.collect::<Result<_, _>>()?,
+            notifications: notifications.collect::<Result<_, _>>()?,
         })
     }
 
-    /// Whether any of the keys is in its scope.
-    pub fn is_concerned(&self, changes: &Changes<'_>) -> bool {
-        changes.keys().any(|key| holds(&self.scope, key))
+    /// Returns whether any of the keys is in the subscriber's scope.
+    pub fn is_affected(&self, changes: &Changes<'_>) -> bool {
+        changes.keys().any(|key| in_scope(&self.scope, key))
     }
 }
 
 impl<'a> Notification<'a> {
-    fn of(told: &'a Value, operation: &Operation) -> Result<Notification<'a>, InputError> {
+    fn parse(note: &'a Value, operation: &Operation) -> Result<Notification<'a>, InputError> {
         let unusable = || {
             unusable(
-                told,
+                note,
                 "[shows, accepts or refuses, version, state]",
                 operation,
             )
         };
-        let Some([what, at, state]) = told.elements() else {
+        let Some([what, at, state]) = note.elements() else {
             return Err(unusable());
         };
-        let what = match what.name() {
-            Some("shows") => What::Shows,
-            Some("accepts") => What::Accepts,
-            Some("refuses") => What::Refuses,
+        let kind = match what.name() {
+            Some("shows") => NotificationKind::Shows,
+            Some("accepts") => NotificationKind::Accepts,
+            Some("refuses") => NotificationKind::Refuses,
             _ => return Err(unusable()),
         };
         let values = changes(state, operation)?.into_iter();
         Ok(Notification {
-            what,
+            kind,
             version: version(at, operation)?,
             state: values
                 .filter_map(|(key, value)| Some((key, value?)))
@@ -161,7 +163,7 @@ impl<'a> Notification<'a> {
     }
 }
 
-fn holds(scope: &[&str], key: &str) -> bool {
+fn in_scope(scope: &[&str], key: &str) -> bool {
     scope.iter().any(|prefix| key.starts_with(prefix))
 }
 
@@ -177,8 +179,8 @@ fn elements<'a>(value: &'a Value, operation: &Operation) -> Result<&'a [Value], 
     elements.ok_or_else(|| unusable(value, "a list", operation))
 }
 
-fn unusable(value: &Value, wanted: &str, operation: &Operation) -> InputError {
-    let shown: String = value.to_string().chars().take(200).collect();
+fn unusable(value: &Value, expected: &str, operation: &Operation) -> InputError {
+    let text: String = value.to_string().chars().take(200).collect();
     let line = operation.end_line.max(operation.line);
-    InputError::at(line, format!("'{shown}' is not {wanted}"))
+    InputError::at(line, format!("'{text}' is not {expected}"))
 }

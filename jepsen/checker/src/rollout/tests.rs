@@ -1,10 +1,11 @@
-//! A history of a distribution that is well, and what is found when a part of it is another one.
+//! Tests a valid history of a distribution, and the finding for each way of corrupting it.
 
 use super::*;
 use crate::Verdict;
 use crate::report::testing::{figure, names, operations_of};
 
-/// An update at each one's pace, one that both accept, one that the second subscriber refuses, and one that only the first accepts.
+/// Four updates: one without consent, one that both subscribers accept, one that the second refuses, and one that only
+/// the first accepts.
 const GOOD: &str = r#"
     0 invoke publish {"all/x" 1}
     0 ok publish {"all/x" 1}
@@ -26,18 +27,18 @@ const GOOD: &str = r#"
 "#;
 
 fn check(text: &str) -> CheckResult {
-    // An event is one line there.
+    // `operations_of` needs each event on one line.
     let lines = text.replace("\n        ", " ");
     rollout(&operations_of(&lines)).unwrap()
 }
 
-fn spoilt(good: &str, bad: &str) -> Vec<&'static str> {
+fn corrupted(good: &str, bad: &str) -> Vec<&'static str> {
     assert!(GOOD.contains(good), "{good}");
     names(&check(&GOOD.replacen(good, bad, 1)))
 }
 
 #[test]
-fn subscribers_that_show_the_log_and_were_asked_are_well() {
+fn a_valid_rollout_has_no_findings() {
     let checked = check(GOOD);
     assert_eq!(names(&checked), [""; 0]);
     assert_eq!(figure(&checked, "with_consent"), 2);
@@ -45,9 +46,9 @@ fn subscribers_that_show_the_log_and_were_asked_are_well() {
 }
 
 #[test]
-fn each_thing_that_must_not_be_is_found() {
+fn each_anomaly_is_found() {
     let cases = [
-        // What is shown is older, of no version, open, declined, or refused.
+        // The shown state is stale, matches no version, is undecided, was declined, or was refused.
         (
             r#":shows [2 9] {"all/y" 3 "all/z" 5}"#,
             r#":shows [1 4] {"all/x" 1}"#,
@@ -73,7 +74,8 @@ fn each_thing_that_must_not_be_is_found() {
             r#":shows [2 9] {"all/y" 3 "all/z" 5}"#,
             "refused",
         ),
-        // One was asked only when it had taken effect, or about something else; nobody was willing.
+        // A subscriber accepted only after the update took effect, or accepted another state, or no subscriber was
+        // willing.
         (
             r#":accepts [1 4] {"all/x" 2"#,
             r#":accepts [1 5] {"all/x" 2"#,
@@ -89,7 +91,7 @@ fn each_thing_that_must_not_be_is_found() {
             r#":refuses [1 7] {"all/y" 3}"#,
             "passed-over",
         ),
-        // The log lacks an update, has a part of one, one twice, or one that was declined.
+        // The log lacks an update, has part of one, has one twice, or has one that was declined.
         (r#"[[1 2] {"all/x" 1}] [[1 5]"#, "[[1 5]", "lost"),
         (
             r#""all/x" nil "all/z" 5}]]"#,
@@ -113,13 +115,13 @@ fn each_thing_that_must_not_be_is_found() {
         ),
     ];
     for (good, bad, name) in cases {
-        let found = spoilt(good, bad);
+        let found = corrupted(good, bad);
         assert!(found.contains(&name), "{bad}: {found:?}");
     }
 }
 
 #[test]
-fn what_tells_nothing_is_no_proof_and_what_is_no_rollout_is_refused() {
+fn an_incomplete_history_is_unknown_and_a_malformed_one_is_rejected() {
     let open = |text: &str| matches!(check(text).verdict, Verdict::Unknown(_));
     assert!(open("0 invoke publish {\"x\" 1}\n0 ok publish {\"x\" 1}"));
     assert!(open("0 invoke log nil\n0 ok log []"));

@@ -1,5 +1,5 @@
-//! The order into which sessions put the values of a key, where versions do not tell it: a graph of what must be newer than
-//! what, in which there must be no cycle. [`sessions`](super::sessions) says which finding a cycle is.
+//! Checks a key whose values do not all have versions. Builds a graph with an edge from each value to those that must
+//! be newer, and reports cycles. [`sessions`](super::sessions) defines which finding a cycle is.
 
 use super::{
     Key, MONOTONIC_READS, MONOTONIC_WRITES, READ_YOUR_WRITES, SESSION_ORDER, WRITES_FOLLOW_READS,
@@ -9,7 +9,7 @@ use crate::history::{Operations, Value};
 use crate::report::Report;
 use rustc_hash::FxHashMap;
 
-/// Why one value is newer than another, as kinds of edges.
+/// The edge kinds: reasons why one value must be newer than another.
 const BY_START: Mask = 1;
 const BY_VERSION: Mask = 1 << 1;
 const BY_WRITES: Mask = 1 << 2;
@@ -19,8 +19,8 @@ const BY_READS: Mask = 1 << 5;
 
 const BY_ALL_WRITES: Mask = BY_START | BY_VERSION | BY_WRITES | BY_READ_AND_WRITE;
 
-/// What is found when edges of these kinds contradict each other, and those above it do not.
-const BLAMED: [(Mask, &str); 5] = [
+/// The finding for a cycle of edges of these kinds. The first matching entry wins.
+const FINDING_BY_EDGE_KINDS: [(Mask, &str); 5] = [
     (BY_START | BY_VERSION | BY_WRITES, MONOTONIC_WRITES),
     (BY_ALL_WRITES, WRITES_FOLLOW_READS),
     (BY_ALL_WRITES | BY_WRITE_AND_READ, READ_YOUR_WRITES),
@@ -28,31 +28,33 @@ const BLAMED: [(Mask, &str); 5] = [
     (Mask::MAX, SESSION_ORDER),
 ];
 
-pub(super) fn judge(name: &Value, key: &Key, operations: &Operations, report: &mut Report) {
-    let edges = newer(key);
+pub(super) fn check(name: &Value, key: &Key, operations: &Operations, report: &mut Report) {
+    let edges = ordering_edges(key);
     let graph = Graph::new(key.values.len(), &edges);
     let mut paths = Paths::default();
-    let mut told = vec![false; key.values.len()];
-    for (mask, blamed) in BLAMED {
+    let mut reported = vec![false; key.values.len()];
+    for (mask, finding) in FINDING_BY_EDGE_KINDS {
         for cycle in paths.cycles(&graph, mask) {
-            if cycle.iter().any(|edge| told[edge.from as usize]) {
+            if cycle.iter().any(|edge| reported[edge.from as usize]) {
                 continue;
             }
             let with_sessions = cycle.iter().filter(|edge| edge.about != u32::MAX);
-            let by: Vec<u32> = with_sessions.map(|edge| edge.about).collect();
-            report.found(blamed, &by, || sentence(name, key, &cycle, operations));
+            let involved: Vec<u32> = with_sessions.map(|edge| edge.about).collect();
+            report.found(finding, &involved, || {
+                describe_cycle(name, key, &cycle, operations)
+            });
         }
-        // What contradicts itself for one reason does so for more reasons, too, and is told once.
+        // A cycle under this mask is also a cycle under the wider masks. Report it only once.
         for nodes in graph.components(mask).cyclic() {
             for node in nodes {
-                told[node as usize] = true;
+                reported[node as usize] = true;
             }
         }
     }
 }
 
-/// From each value to one that must be newer, with the operation that shows it.
-fn newer(key: &Key) -> Vec<Edge> {
+/// Returns the edges from each value to those that must be newer, each with the operation that implies it.
+fn ordering_edges(key: &Key) -> Vec<Edge> {
     let mut edges = Vec::new();
     let mut edge = |from: usize, to: usize, kind, about| {
         edges.push(Edge {
@@ -72,27 +74,27 @@ fn newer(key: &Key) -> Vec<Edge> {
         edge(two[0], two[1], BY_VERSION, u32::MAX);
     }
     let mut last: FxHashMap<i64, (Option<usize>, Option<usize>)> = FxHashMap::default();
-    for met in &key.observations {
-        let (written, seen) = last.entry(met.process).or_default();
-        let (after_write, after_read) = match met.writes {
+    for observed in &key.observations {
+        let (written, seen) = last.entry(observed.process).or_default();
+        let (after_write, after_read) = match observed.is_write {
             true => (BY_WRITES, BY_READ_AND_WRITE),
             false => (BY_WRITE_AND_READ, BY_READS),
         };
         if let Some(written) = *written {
-            edge(written, met.value, after_write, met.index);
+            edge(written, observed.value, after_write, observed.index);
         }
         if let Some(seen) = *seen {
-            edge(seen, met.value, after_read, met.index);
+            edge(seen, observed.value, after_read, observed.index);
         }
-        match met.writes {
-            true => *written = Some(met.value),
-            false => *seen = Some(met.value),
+        match observed.is_write {
+            true => *written = Some(observed.value),
+            false => *seen = Some(observed.value),
         }
     }
     edges
 }
 
-fn sentence(name: &Value, key: &Key, cycle: &[Edge], operations: &Operations) -> String {
+fn describe_cycle(name: &Value, key: &Key, cycle: &[Edge], operations: &Operations) -> String {
     let reasons = cycle.iter().map(|edge| {
         let (from, to) = (
             &key.values[edge.from as usize],

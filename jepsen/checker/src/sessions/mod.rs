@@ -1,27 +1,27 @@
-//! What a session (a process) may count on, on registers by key: `write` and `read`, with a key and a value, whatever other
-//! sessions see. What is written to a key is unique; nil is what was there before all writes.
+//! Checks the four session guarantees on keyed registers. A session is one process, and its operations are `write` and
+//! `read`, each with a key and a value. Values written to a key are unique, and nil is the initial value.
 //!
-//! - *read your writes*: a read sees the session's last write to the key, or something newer;
-//! - *monotonic reads*: and nothing older than the session saw there before;
+//! - *read your writes*: a read sees the session's last write to the key, or a newer value;
+//! - *monotonic reads*: a read sees nothing older than the session's earlier reads of the key;
 //! - *monotonic writes*: a later write of the session is newer than an earlier one;
-//! - *writes follow reads*: and newer than what the session saw there before.
+//! - *writes follow reads*: a write is newer than the session's earlier reads of the key.
 //!
-//! Each key is judged by itself. Which of two values is newer can be told in two ways:
+//! Each key is checked independently. There are two ways to determine which of two values is newer:
 //!
-//! **With versions**, where answers are pairs `[value version]` and versions can be compared (numbers, or lists such as
-//! `[epoch version]`): each answer is judged by the greatest version that its session had met in that key. Two values
-//! under one version are a finding, too. This is done for keys of which every value that somebody met has a version
-//! somewhere.
+//! **With versions.** Responses are pairs `[value version]`, and versions are comparable (numbers, or lists such as
+//! `[epoch version]`). Each response is compared with the greatest version that its session has observed for the key.
+//! Two values with the same version are a finding too. This method applies if every observed value of the key has a
+//! version somewhere in the history.
 //!
-//! **Without versions**, a session that keeps all four puts what it meets into an order, and the sessions must agree on
-//! one: where values must each be newer than the other, some session was let down. Versions that some values have count
-//! first, then writes: a finding is `monotonic-writes` when the writes of sessions contradict versions,
-//! `writes-follow-reads` when writes alone contradict each other, otherwise `read-your-writes` or `monotonic-reads` when
-//! reads of the one kind contradict them, and `session-order` when it takes both. A contradiction is told once, however
-//! many operations take part.
+//! **Without versions.** The four guarantees imply an order of the values that a session observes, and all sessions
+//! must agree on one order. A cycle means that some session's guarantee was violated. Constraints from known versions
+//! take precedence, then those from writes. The finding is `monotonic-writes` if the sessions' writes contradict
+//! versions, `writes-follow-reads` if writes alone contradict each other, otherwise `read-your-writes` or
+//! `monotonic-reads` if reads of that one kind contradict them, and `session-order` if the cycle needs both kinds. Each
+//! contradiction is reported once, however many operations it involves.
 //!
-//! A value that nobody wrote is a value like others: it may have been there at first. What a write of unknown outcome did
-//! is not known to its session, so the session may not count on it.
+//! A value that no operation wrote is allowed, because it may be the initial state. A write with an unknown outcome
+//! gives its session no guarantee.
 //!
 //! Source: Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (PDIS 1994).
 
@@ -50,47 +50,47 @@ const FINDINGS: &[&str] = &[
     SESSION_ORDER,
 ];
 
-/// An operation that told its session something.
+/// An operation from which its session learned a value.
 struct Observation {
     index: u32,
     process: i64,
-    writes: bool,
-    /// By number within its key; 0 is nil.
+    is_write: bool,
+    /// Index into `Key::values`; 0 is nil.
     value: usize,
 }
 
-/// What was met in one key, by invocation: the order that each session saw, since it does one thing at a time.
+/// The observations of one key, in invocation order. That is also each session's order, since sessions are sequential.
 #[derive(Default)]
 struct Key {
     observations: Vec<Observation>,
-    numbers: FxHashMap<Value, usize>,
+    value_indexes: FxHashMap<Value, usize>,
     values: Vec<Value>,
-    /// Of each value; nil has none.
+    /// The version of each value, if known. Nil has none.
     versions: Vec<Option<Value>>,
-    /// Lines of the writes, by value.
-    written: FxHashMap<usize, u64>,
+    /// The history line of each write, by value index.
+    write_lines: FxHashMap<usize, u64>,
 }
 
 pub fn sessions(operations: &Operations) -> Result<CheckResult, InputError> {
     let mut report = Report::new(FINDINGS);
     let mut keys: BTreeMap<Value, Key> = BTreeMap::new();
     for (index, operation) in operations.all.iter().enumerate() {
-        let writes = match operations.name(operation) {
+        let is_write = match operations.name(operation) {
             "write" => true,
             "read" => false,
             other => return Err(unknown_function(other, operation, "write, read")),
         };
-        let (key, asked, answered) = keyed(operation)?;
+        let (key, argument, response) = keyed(operation)?;
         let key = keys.entry(key).or_default();
         if operation.outcome == Outcome::Failed {
             continue;
         }
-        if writes {
+        if is_write {
             report.count(operation);
-            key.on_write(index as u32, operation, asked, answered, &mut report)?;
+            key.on_write(index as u32, operation, argument, response, &mut report)?;
         } else if operation.outcome == Outcome::Ok {
             report.count(operation);
-            key.on_read(index as u32, operation, answered, &mut report);
+            key.on_read(index as u32, operation, response, &mut report);
         }
     }
     let mut by_version = 0;
@@ -98,9 +98,9 @@ pub fn sessions(operations: &Operations) -> Result<CheckResult, InputError> {
         find_shared_versions(name, key, &mut report);
         if key.has_versions() {
             by_version += 1;
-            judge_by_version(name, key, operations, &mut report);
+            check_by_version(name, key, operations, &mut report);
         } else {
-            by_order::judge(name, key, operations, &mut report);
+            by_order::check(name, key, operations, &mut report);
         }
     }
     report.figure("keys", keys.len() as u64);
@@ -113,42 +113,43 @@ impl Key {
         &mut self,
         index: u32,
         operation: &Operation,
-        asked: Value,
-        answered: Value,
+        argument: Value,
+        response: Value,
         report: &mut Report,
     ) -> Result<(), InputError> {
-        let (_, version) = with_version(answered);
-        let value = self.number(with_version(asked).0);
-        if let Some(before) = self.written.insert(value, operation.line) {
-            let what = format!(
-                "{} was written in line {before} before: what is written must be unique",
+        let (_, version) = with_version(response);
+        let value = self.intern(with_version(argument).0);
+        if let Some(before) = self.write_lines.insert(value, operation.line) {
+            let message = format!(
+                "{} was already written in line {before}: written values must be unique",
                 self.values[value]
             );
-            return Err(InputError::at(operation.line, what));
+            return Err(InputError::at(operation.line, message));
         }
         if operation.outcome == Outcome::Ok {
-            self.note(index, operation, true, value, version, report);
+            self.observe(index, operation, true, value, version, report);
         }
         Ok(())
     }
 
-    fn on_read(&mut self, index: u32, operation: &Operation, answered: Value, report: &mut Report) {
-        let (value, version) = with_version(answered);
-        let value = self.number(value);
-        self.note(index, operation, false, value, version, report);
+    fn on_read(&mut self, index: u32, operation: &Operation, response: Value, report: &mut Report) {
+        let (value, version) = with_version(response);
+        let value = self.intern(value);
+        self.observe(index, operation, false, value, version, report);
     }
 
-    /// What nobody met needs none: a write whose answer was lost tells no version.
+    /// Whether every observed value has a version. Unobserved values need none: a write whose response was lost has no
+    /// version.
     fn has_versions(&self) -> bool {
-        let mut met = self.observations.iter();
-        met.all(|met| met.value == 0 || self.versions[met.value].is_some())
+        let mut observations = self.observations.iter();
+        observations.all(|observed| observed.value == 0 || self.versions[observed.value].is_some())
     }
 
-    fn number(&mut self, value: Value) -> usize {
+    fn intern(&mut self, value: Value) -> usize {
         if self.values.is_empty() {
             self.add(Value::Nil);
         }
-        match self.numbers.get(&value) {
+        match self.value_indexes.get(&value) {
             Some(number) => *number,
             None => self.add(value),
         }
@@ -156,17 +157,17 @@ impl Key {
 
     fn add(&mut self, value: Value) -> usize {
         let number = self.values.len();
-        self.numbers.insert(value.clone(), number);
+        self.value_indexes.insert(value.clone(), number);
         self.values.push(value);
         self.versions.push(None);
         number
     }
 
-    fn note(
+    fn observe(
         &mut self,
         index: u32,
         operation: &Operation,
-        writes: bool,
+        is_write: bool,
         value: usize,
         version: Option<Value>,
         report: &mut Report,
@@ -174,10 +175,10 @@ impl Key {
         self.observations.push(Observation {
             index,
             process: operation.process,
-            writes,
+            is_write,
             value,
         });
-        // That nothing is there has no version that says more.
+        // The version of a missing value (nil) carries no information.
         let Some(version) = version.filter(|_| value != 0) else {
             return;
         };
@@ -194,36 +195,36 @@ impl Key {
     }
 }
 
-/// A pair whose second part is a number, or a list of numbers, tells a version.
-fn with_version(told: Value) -> (Value, Option<Value>) {
+/// Splits `[value version]`. The second element counts as a version if it is a number or a list of numbers.
+fn with_version(response: Value) -> (Value, Option<Value>) {
     let is_version = |version: &Value| match version {
         Value::Int(_) => true,
         Value::List(parts) => parts.iter().all(|part| part.as_int().is_some()),
         _ => false,
     };
-    match told {
+    match response {
         Value::List(parts) if parts.len() == 2 && is_version(&parts[1]) => {
             let mut parts = parts.into_iter();
             (parts.next().unwrap_or_default(), parts.next())
         }
-        told => (told, None),
+        response => (response, None),
     }
 }
 
-/// The newest that a session met in a key, and by which operation.
+/// The newest versions of a key that a session has written and read, each with the index of the operation.
 #[derive(Clone, Copy, Default)]
 struct Newest<'a> {
     written: Option<(&'a Value, u32)>,
     seen: Option<(&'a Value, u32)>,
 }
 
-fn judge_by_version(name: &Value, key: &Key, operations: &Operations, report: &mut Report) {
+fn check_by_version(name: &Value, key: &Key, operations: &Operations, report: &mut Report) {
     let mut newest: FxHashMap<i64, Newest> = FxHashMap::default();
-    for met in &key.observations {
-        let newest = newest.entry(met.process).or_default();
+    for observed in &key.observations {
+        let newest = newest.entry(observed.process).or_default();
         // Nil is older than all versions.
-        let version = key.versions[met.value].as_ref();
-        let guarantees = match met.writes {
+        let version = key.versions[observed.value].as_ref();
+        let guarantees = match observed.is_write {
             true => [
                 (MONOTONIC_WRITES, newest.written, "had written"),
                 (WRITES_FOLLOW_READS, newest.seen, "had seen"),
@@ -233,51 +234,52 @@ fn judge_by_version(name: &Value, key: &Key, operations: &Operations, report: &m
                 (MONOTONIC_READS, newest.seen, "had seen"),
             ],
         };
-        for (guarantee, before, did) in guarantees {
-            let Some((older, by)) = before else {
+        for (guarantee, earlier, did) in guarantees {
+            let Some((older, by)) = earlier else {
                 continue;
             };
-            // A read may see the same again; what is written is new.
-            let keeps = match met.writes {
+            // A read may return the same version again, but a write must produce a newer one.
+            let holds = match observed.is_write {
                 true => version > Some(older),
                 false => version >= Some(older),
             };
-            if !keeps {
-                report.found(guarantee, &[by, met.index], || {
+            if !holds {
+                report.found(guarantee, &[by, observed.index], || {
                     let line = |index: u32| operations.all[index as usize].line;
-                    let verb = if met.writes { "wrote" } else { "saw" };
+                    let verb = if observed.is_write { "wrote" } else { "saw" };
                     let version = version.unwrap_or(&Value::Nil);
                     format!(
                         "process {} {did} version {older} of key {name} (line {}) and then {verb} {} of version {version} \
                          (line {})",
-                        met.process,
+                        observed.process,
                         line(by),
-                        key.values[met.value],
-                        line(met.index)
+                        key.values[observed.value],
+                        line(observed.index)
                     )
                 });
             }
         }
-        let slot = match met.writes {
+        let slot = match observed.is_write {
             true => &mut newest.written,
             false => &mut newest.seen,
         };
         if version > slot.map(|(version, _)| version) {
-            *slot = version.map(|version| (version, met.index));
+            *slot = version.map(|version| (version, observed.index));
         }
     }
 }
 
 fn find_shared_versions(name: &Value, key: &Key, report: &mut Report) {
-    let mut of: FxHashMap<&Value, usize> = FxHashMap::default();
+    let mut value_by_version: FxHashMap<&Value, usize> = FxHashMap::default();
     for (number, version) in key.versions.iter().enumerate() {
         let Some(version) = version else { continue };
-        let first = *of.entry(version).or_insert(number);
+        let first = *value_by_version.entry(version).or_insert(number);
         if first != number {
-            let met = key.observations.iter();
-            let by = met.filter(|met| met.value == first || met.value == number);
-            let by: Vec<u32> = by.map(|met| met.index).take(4).collect();
-            report.found(ONE_VERSION_TWICE, &by, || {
+            let observed = key.observations.iter();
+            let involved =
+                observed.filter(|observed| observed.value == first || observed.value == number);
+            let involved: Vec<u32> = involved.map(|observed| observed.index).take(4).collect();
+            report.found(ONE_VERSION_TWICE, &involved, || {
                 let (one, other) = (&key.values[first], &key.values[number]);
                 format!("{one} and {other} of key {name} both have version {version}")
             });
@@ -291,21 +293,23 @@ mod tests {
     use crate::report::testing::{figure, names, operations_of};
     use crate::{CheckResult, Verdict};
 
-    /// Operations one after the other, `process f key asked answered` each.
+    /// Checks sequential operations, one per line: `process f key argument response`.
     fn check(text: &str) -> CheckResult {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let events = lines.map(|line| {
             let words: Vec<&str> = line.splitn(5, ' ').collect();
-            let [process, f, key, asked, answered] = words[..] else {
+            let [process, f, key, argument, response] = words[..] else {
                 panic!("{line}")
             };
-            format!("{process} invoke {f} [{key} {asked}]\n{process} ok {f} [{key} {answered}]\n")
+            format!(
+                "{process} invoke {f} [{key} {argument}]\n{process} ok {f} [{key} {response}]\n"
+            )
         });
         sessions(&operations_of(&events.collect::<String>())).unwrap()
     }
 
     #[test]
-    fn sessions_that_see_other_delays_are_fine() {
+    fn sessions_may_see_different_lag() {
         let checked = check(
             "0 write x 1 1
              1 read x nil nil
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn with_versions_each_answer_is_judged() {
+    fn with_versions_each_response_is_checked() {
         for (text, expected) in [
             ("0 write x 1 [1 5]\n0 read x nil [2 4]", "read-your-writes"),
             ("0 write x 1 [1 5]\n0 read x nil nil", "read-your-writes"),
@@ -353,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_whose_answer_was_lost_takes_no_versions_away() {
+    fn lost_write_response_does_not_disable_version_checks() {
         let text = "0 invoke write [x 1]
                     0 info write [x 1]
                     1 invoke read [x nil]
@@ -366,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_a_reader_tells_counts_for_the_writer() {
+    fn version_seen_by_a_reader_applies_to_the_writer() {
         let text = "0 write x 1 1
                     0 read x nil [2 4]
                     1 read x nil [1 5]";
@@ -403,8 +407,8 @@ mod tests {
     }
 
     #[test]
-    fn versions_of_some_values_count_first() {
-        // Nobody tells the version of 3.
+    fn known_versions_take_precedence() {
+        // No response contains the version of 3.
         let text = "1 read x nil 3
                     0 write x 1 [1 5]
                     0 write x 2 [2 4]";
@@ -412,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reasons_are_told() {
+    fn finding_explains_the_cycle() {
         let checked = check("0 write x 1 1\n0 write x 2 2\n1 read x nil 2\n1 read x nil 1");
         let Verdict::Violated(findings) = &checked.verdict else {
             unreachable!("it has a finding")
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_unknown_outcome_binds_nothing() {
+    fn write_with_unknown_outcome_guarantees_nothing() {
         let text = "0 invoke write [x 1]
                     0 info write [x 1]
                     0 invoke read [x nil]
@@ -440,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_told_apart_is_refused_with_its_line() {
+    fn invalid_history_is_rejected_with_its_line() {
         let line = |text| sessions(&operations_of(text)).unwrap_err().line;
         let twice = "0 invoke write [x 1]\n0 ok write [x 1]\n1 invoke write [x 1]";
         assert_eq!(line(twice), 3);

@@ -11,8 +11,8 @@ use anyhow::{Context, ensure};
 use std::time::Instant;
 use tokio::time::timeout;
 use understudy_client::v1::NodeInfo;
+use understudy_devcluster::measure::metrics::scrape;
 use understudy_jepsen::note;
-use understudy_tools::measure::metrics::scrape;
 
 const CPU_AIM_S: f64 = 13.0;
 /// The CPU target applies only to this number of objects.
@@ -54,16 +54,16 @@ pub async fn round(
         aim_max: (objects == CPU_AIM_OBJECTS).then_some(CPU_AIM_S),
         ..Sample::new("CPU meanwhile", cpu, "s")
     };
-    let mut found = vec![
+    let mut samples = vec![
         Sample::new("until the node has all copies", took.as_secs_f64(), "s"),
         cpu,
         Sample::new("changes of primaries meanwhile", changes as f64, "changes").aim(0.0),
         Sample::new("CPU at rest before", idle, "% of a processor"),
     ];
     for (((what, _), after), before) in METHODS.into_iter().zip(sent).zip(sent_before) {
-        found.push(Sample::new(what, (after - before) / 1e6, "MB"));
+        samples.push(Sample::new(what, (after - before) / 1e6, "MB"));
     }
-    Ok(found)
+    Ok(samples)
 }
 
 async fn check_down(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
@@ -90,8 +90,8 @@ async fn check_rebuilt(
 
 async fn node(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
     let nodes = understudy.cluster().nodes().await?.nodes;
-    let found = nodes.into_iter().find(|node| node.name == name);
-    found.with_context(|| format!("the managers do not know {name}"))
+    let node = nodes.into_iter().find(|node| node.name == name);
+    node.with_context(|| format!("the managers do not know {name}"))
 }
 
 /// Returns each shard's epoch, in shard order.
@@ -104,12 +104,15 @@ async fn epochs(understudy: &Understudy) -> anyhow::Result<Vec<u64>> {
 async fn changes_since(understudy: &Understudy, before: &[u64]) -> anyhow::Result<u64> {
     let now: u64 = epochs(understudy).await?.iter().sum();
     let list = understudy.cluster().failovers(Some(NAMESPACE), 0).await?;
-    for one in list.failovers.iter().rev() {
-        let (shard, from, to) = (one.index as usize, one.from, one.to);
-        if before.get(shard).is_some_and(|epoch| one.epoch > *epoch) {
+    for failover in list.failovers.iter().rev() {
+        let (shard, from, to) = (failover.index as usize, failover.from, failover.to);
+        if before
+            .get(shard)
+            .is_some_and(|epoch| failover.epoch > *epoch)
+        {
             note!(
                 "the primary of shard {shard} moved from node {from} to {to}: {}",
-                one.reason
+                failover.reason
             );
         }
     }
@@ -128,15 +131,15 @@ async fn sent(understudy: &Understudy) -> anyhow::Result<[f64; METHODS.len()]> {
 /// Checks that every replica has every object and matches its primary.
 async fn verify(understudy: &Understudy, objects: u64) -> anyhow::Result<()> {
     let namespace = namespace(understudy).await?;
-    let mut found = 0;
+    let mut total = 0;
     for shard in 0..namespace.route().await?.shard_count() {
         let verified = namespace.verify(shard).await?;
         ensure!(
             verified.is_whole() && verified.copies.len() == NODES - 1,
             "the copies of shard {shard} are incomplete or differ: {verified:?}"
         );
-        found += verified.objects;
+        total += verified.objects;
     }
-    ensure!(found == objects, "only {found} of {objects} objects exist");
+    ensure!(total == objects, "only {total} of {objects} objects exist");
     Ok(())
 }

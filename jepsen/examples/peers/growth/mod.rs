@@ -20,8 +20,8 @@ use clap::ValueEnum;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use understudy_client::{Namespace, Settings, Write, Written};
+use understudy_devcluster::measure::procfs;
 use understudy_jepsen::{note, say};
-use understudy_tools::measure::procfs;
 
 /// A lazy namespace with three replicas and the default number of shards.
 const NAMESPACE: &str = "growth";
@@ -76,6 +76,7 @@ impl Sample {
         }
     }
 
+    /// Sets the target: the value should not exceed `at_most`.
     fn aim(mut self, at_most: f64) -> Sample {
         self.aim_max = Some(at_most);
         self

@@ -8,7 +8,7 @@ use crate::understudy::{NODES, Understudy};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use understudy_client::{Namespace, Object, Write};
-use understudy_tools::measure::load::random_value;
+use understudy_devcluster::measure::load::random_value;
 
 /// Enough writes to outweigh the 10 ms resolution of CPU times.
 const WRITES: usize = 1_000;
@@ -102,8 +102,8 @@ async fn cpu_ms_per_write(
 }
 
 async fn read(namespace: &Namespace, key: String) -> anyhow::Result<Object> {
-    let found = namespace.get(key.clone()).send().await?;
-    found.with_context(|| format!("{key} does not exist"))
+    let object = namespace.get(key.clone()).send().await?;
+    object.with_context(|| format!("{key} does not exist"))
 }
 
 fn random_values(count: usize, bytes: usize) -> Vec<Bytes> {

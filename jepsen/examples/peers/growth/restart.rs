@@ -13,7 +13,7 @@ use anyhow::{Context, bail, ensure};
 use std::time::Instant;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use understudy_tools::measure::metrics::{get, scrape};
+use understudy_devcluster::measure::metrics::{get, scrape};
 
 const START_AIM_S: f64 = 3.0;
 

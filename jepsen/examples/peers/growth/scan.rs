@@ -25,14 +25,14 @@ pub async fn round(
     let (writer, reader) = (namespace(understudy).await?, namespace(understudy).await?);
     let data = loaded::data(objects);
     p99_ms_during(&writer, &data, sleep(timing.warm_up)).await?;
-    let (alone, ()) = p99_ms_during(&writer, &data, sleep(timing.measured)).await?;
+    let (baseline, ()) = p99_ms_during(&writer, &data, sleep(timing.measured)).await?;
     // The scan has its own task, so that decoding a page does not delay a put.
     let scans = tokio::spawn(scan_for(reader, objects, timing.measured));
     let (during, scanned) = p99_ms_during(&writer, &data, scans).await?;
     Ok(vec![
-        Sample::new("p99 of 200 puts a second", alone, "ms"),
+        Sample::new("p99 of 200 puts a second", baseline, "ms"),
         Sample::new("p99 of them beside a scan", during, "ms"),
-        Sample::new("ratio", during / alone, "times"),
+        Sample::new("ratio", during / baseline, "times"),
         Sample::new("one scan takes", scanned??.as_secs_f64(), "s"),
     ])
 }
@@ -45,7 +45,7 @@ async fn p99_ms_during<T>(
 ) -> anyhow::Result<(f64, T)> {
     let (mut work, mut due, mut rng) = (pin!(work), interval(PUT_EVERY), worker_rng(0));
     let mut puts = JoinSet::new();
-    let ended = loop {
+    let output = loop {
         let (key, value) = data.draw(&mut rng);
         let (put, started) = (namespace.put(key.clone(), value.clone()), Instant::now());
         puts.spawn(async move { apply(put).await.map(|_| started.elapsed()) });
@@ -57,7 +57,7 @@ async fn p99_ms_during<T>(
     let times: anyhow::Result<Vec<Duration>> = puts.join_all().await.into_iter().collect();
     let mut times = times?;
     times.sort_unstable();
-    Ok((times[times.len() * 99 / 100].as_secs_f64() * 1e3, ended))
+    Ok((times[times.len() * 99 / 100].as_secs_f64() * 1e3, output))
 }
 
 /// Repeats full scans for at least `time`, and returns the mean duration of one.

@@ -23,7 +23,7 @@ type Watches = JoinSet<anyhow::Result<()>>;
 
 pub async fn round(understudy: &Understudy, timing: Timing) -> anyhow::Result<Vec<Sample>> {
     let idle = cpu_percent(understudy, timing.measured).await?;
-    let alone = put_ms(understudy, timing).await?;
+    let baseline = put_ms(understudy, timing).await?;
     let namespace = namespace(understudy).await?;
     let watches = timeout(DEADLINE, open(&namespace)).await;
     let watches = watches.context("opening the watches timed out")??;
@@ -32,9 +32,9 @@ pub async fn round(understudy: &Understudy, timing: Timing) -> anyhow::Result<Ve
     let with_watches = put_ms(understudy, timing).await?;
     fire(&namespace, watches).await?;
     Ok(vec![
-        Sample::new("CPU of a put without watches", alone, "ms"),
+        Sample::new("CPU of a put without watches", baseline, "ms"),
         Sample::new("CPU of a put beside 1,000 watches", with_watches, "ms"),
-        Sample::new("ratio", with_watches / alone, "times").aim(RATIO_AIM),
+        Sample::new("ratio", with_watches / baseline, "times").aim(RATIO_AIM),
         Sample::new("CPU at rest without watches", idle, "% of a processor"),
         Sample::new("CPU at rest with them", watching, "% of a processor"),
     ])

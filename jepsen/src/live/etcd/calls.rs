@@ -1,4 +1,5 @@
-//! The parts of requests, and what it means if one gets no answer: what may have happened is `info`, what certainly did not is `fail`.
+//! Builds requests and classifies failed calls: `info` if the call may have taken effect, `fail` if it certainly did
+//! not.
 
 use crate::live::system::{Completion, Op};
 use std::time::Duration;
@@ -8,84 +9,84 @@ use understudy_etcd::messages::etcdserverpb::compare::{CompareTarget, TargetUnio
 use understudy_etcd::messages::etcdserverpb::request_op::Request;
 use understudy_etcd::messages::etcdserverpb::{Compare, PutRequest, RangeRequest};
 
-/// A few elections, so that one is waited for, and a client is not idle for a whole fault.
-pub const OPERATION_LIMIT: Duration = Duration::from_secs(3);
+/// Long enough to wait out an election, and short enough that a client is not idle for a whole fault.
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub enum NoAnswer {
-    Silent,
+pub enum CallError {
+    Timeout,
     Status(Status),
 }
 
-pub async fn in_time<T>(
+pub async fn with_timeout<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, NoAnswer> {
-    match timeout(OPERATION_LIMIT, call).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(NoAnswer::Status),
-        Err(_) => Err(NoAnswer::Silent),
+) -> Result<T, CallError> {
+    match timeout(OPERATION_TIMEOUT, call).await {
+        Ok(answer) => answer.map(Response::into_inner).map_err(CallError::Status),
+        Err(_) => Err(CallError::Timeout),
     }
 }
 
-impl NoAnswer {
-    /// It changes nothing, so without an answer it failed.
-    pub fn of_a_read(&self, op: &Op) -> Completion {
-        Completion::fail(op, self.why())
+impl CallError {
+    /// A read has no effect, so any error is a definite failure.
+    pub fn for_read(&self, op: &Op) -> Completion {
+        Completion::fail(op, self.reason())
     }
 
-    /// Only these say that nothing was done and nothing will be: whatever else a server says, it may say it after it handed the write
-    /// to its log.
-    pub fn of_a_write(&self, op: &Op) -> Completion {
-        let certain = match self {
-            NoAnswer::Silent => false,
-            NoAnswer::Status(status) => {
+    /// Only a few errors prove that the write never takes effect. A server may return any other error after it has
+    /// proposed the write to its log.
+    pub fn for_write(&self, op: &Op) -> Completion {
+        let has_no_effect = match self {
+            CallError::Timeout => false,
+            CallError::Status(status) => {
                 let never_in_the_log = status.message() == "raft proposal dropped";
                 let refused = [
                     Code::InvalidArgument,
                     Code::ResourceExhausted,
                     Code::Unimplemented,
                 ];
-                // With a cause it is no answer: tonic has codes for a connection that broke, too.
+                // A status with a source is a transport error, not a response: tonic uses the same codes for both.
                 match std::error::Error::source(status) {
-                    Some(cause) => is_of_connecting(cause),
+                    Some(cause) => is_connect_error(cause),
                     None => never_in_the_log || refused.contains(&status.code()),
                 }
             }
         };
-        match certain {
-            true => Completion::fail(op, self.why()),
-            false => Completion::info(op, self.why()),
+        match has_no_effect {
+            true => Completion::fail(op, self.reason()),
+            false => Completion::info(op, self.reason()),
         }
     }
 
-    fn why(&self) -> String {
+    fn reason(&self) -> String {
         match self {
-            NoAnswer::Silent => "no answer in time".to_string(),
-            NoAnswer::Status(status) => format!("{:?}: {}", status.code(), status.message()),
+            CallError::Timeout => "no answer in time".to_string(),
+            CallError::Status(status) => format!("{:?}: {}", status.code(), status.message()),
         }
     }
 }
 
-/// Whether it was not even sent.
-fn is_of_connecting(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.is::<ConnectError>() || error.source().is_some_and(is_of_connecting)
+/// Whether connecting failed, so that the request was never sent.
+fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    error.is::<ConnectError>() || error.source().is_some_and(is_connect_error)
 }
 
-pub fn only(key: String) -> RangeRequest {
+pub fn single_key(key: String) -> RangeRequest {
     RangeRequest {
         key: key.into(),
         ..RangeRequest::default()
     }
 }
 
-/// All keys that begin so.
+/// The range of all keys with this prefix.
 pub fn prefix(prefix: &str) -> RangeRequest {
     let mut end = prefix.as_bytes().to_vec();
-    // No text has the greatest byte.
+    // Cannot overflow: UTF-8 never contains 0xff.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
     RangeRequest {
         range_end: end.into(),
-        ..only(prefix.to_string())
+        ..single_key(prefix.to_string())
     }
 }
 
@@ -97,7 +98,7 @@ pub fn put(key: String, value: String) -> Request {
     })
 }
 
-/// If nobody wrote it since. 0: if there is no such key.
+/// The condition that the key was last modified at `mod_revision`. 0 means that the key does not exist.
 pub fn unchanged(key: String, mod_revision: i64) -> Compare {
     equal(
         key,
@@ -106,7 +107,7 @@ pub fn unchanged(key: String, mod_revision: i64) -> Compare {
     )
 }
 
-pub fn has_value(key: String, value: String) -> Compare {
+pub fn value_equals(key: String, value: String) -> Compare {
     equal(key, CompareTarget::Value, TargetUnion::Value(value.into()))
 }
 

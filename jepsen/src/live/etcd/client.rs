@@ -1,8 +1,9 @@
-//! A client of one member: each operation of a workload of keys becomes one transaction, and its answer an outcome.
+//! A client of one member. Translates each key-value operation into one etcd transaction, and the response into an
+//! outcome.
 //!
-//! Nothing is sent twice, for a write that is asked for again may happen twice.
+//! The client never retries, because a retried write may be applied twice.
 
-use super::calls::{NoAnswer, has_value, in_time, only, prefix, put, unchanged};
+use super::calls::{CallError, prefix, put, single_key, unchanged, value_equals, with_timeout};
 use super::watches::Followers;
 use crate::checker::history::Value;
 use crate::live::system::{Client, Completion, Op};
@@ -19,13 +20,13 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::messages::mvccpb::KeyValue;
 
-/// A set is read in one answer.
+/// Large enough to read a whole set in one response.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 pub struct EtcdClient {
     pub channel: Channel,
     pub interface: Interface,
-    /// Reads are answered from what the member has.
+    /// The member serves reads from its local state.
     pub serializable: bool,
     pub followers: Arc<Followers>,
 }
@@ -33,7 +34,7 @@ pub struct EtcdClient {
 impl Client for EtcdClient {
     fn invoke<'a>(&'a mut self, op: &'a Op) -> BoxFuture<'a, Completion> {
         Box::pin(async move {
-            let done = match (self.interface, op.f) {
+            let outcome = match (self.interface, op.f) {
                 (Interface::Register, "read") => self.read_register(op).await,
                 (Interface::Register, "write") => self.write_register(op).await,
                 (Interface::Register, "cas") => self.cas(op).await,
@@ -51,20 +52,20 @@ impl Client for EtcdClient {
                 (Interface::Watch, "follow") => self.follow(op).await,
                 _ => Err(Completion::fail(op, "this client has no such function")),
             };
-            done.unwrap_or_else(|done| done)
+            outcome.unwrap_or_else(|outcome| outcome)
         })
     }
 }
 
-/// Both are what came of it; the second one early.
+/// The completion of an operation. `Err` exists only to allow early returns with `?`.
 pub type Outcome = Result<Completion, Completion>;
 
 impl EtcdClient {
     async fn read_register(&self, op: &Op) -> Outcome {
-        let found = self.read(op, vec![only(key_of(op))]).await?;
-        let value = found.iter().flatten().next();
+        let kvs = self.read(op, vec![single_key(key_of(op))]).await?;
+        let value = kvs.iter().flatten().next();
         Ok(Completion::ok(
-            value.map_or(Value::Nil, |found| number(&found.value)),
+            value.map_or(Value::Nil, |kv| parse_number(&kv.value)),
         ))
     }
 
@@ -80,7 +81,7 @@ impl EtcdClient {
         };
         let if_old = match old {
             Value::Nil => unchanged(key_of(op), 0),
-            old => has_value(key_of(op), old.to_string()),
+            old => value_equals(key_of(op), old.to_string()),
         };
         let step = put(key_of(op), new.to_string());
         self.write(op, vec![if_old], vec![step]).await?;
@@ -94,27 +95,27 @@ impl EtcdClient {
     }
 
     async fn read_set(&self, op: &Op) -> Outcome {
-        let found = self.read(op, vec![prefix(ELEMENT_PREFIX)]).await?;
-        let elements = found.iter().flatten();
-        let elements = elements.map(|found| number(&found.key[ELEMENT_PREFIX.len()..]));
+        let ranges = self.read(op, vec![prefix(ELEMENT_PREFIX)]).await?;
+        let elements = ranges.iter().flatten();
+        let elements = elements.map(|kv| parse_number(&kv.key[ELEMENT_PREFIX.len()..]));
         Ok(Completion::ok(Value::List(elements.collect())))
     }
 
-    /// etcd cannot append: the lists are read, and written on condition that nobody else wrote them meanwhile.
+    /// etcd has no append, so this reads the lists and writes them back on condition that they are unchanged.
     async fn append(&self, op: &Op) -> Outcome {
         let steps = op.value.elements().unwrap_or_default();
-        let steps: Option<Vec<_>> = steps.iter().map(step_of).collect();
-        let steps = steps.ok_or_else(|| Completion::fail(op, "a strange step"))?;
+        let steps: Option<Vec<_>> = steps.iter().map(parse_step).collect();
+        let steps = steps.ok_or_else(|| Completion::fail(op, "malformed transaction step"))?;
         let mut lists: BTreeMap<String, List> = BTreeMap::new();
         for (_, list, _) in &steps {
             lists.insert(list_key(list), List::default());
         }
-        let ranges = lists.keys().cloned().map(only).collect();
+        let ranges = lists.keys().cloned().map(single_key).collect();
         let found = self.read(op, ranges).await?;
         for (list, found) in lists.values_mut().zip(&found) {
-            *list = found.first().map(List::of).unwrap_or_default();
+            *list = found.first().map(List::parse).unwrap_or_default();
         }
-        let mut done = Vec::new();
+        let mut results = Vec::new();
         for (name, number, value) in steps {
             let list = lists.entry(list_key(number)).or_default();
             let value = match name {
@@ -125,7 +126,7 @@ impl EtcdClient {
                 }
                 _ => list.value(),
             };
-            done.push(Value::List(vec![
+            results.push(Value::List(vec![
                 Value::Keyword(name.into()),
                 number.clone(),
                 value,
@@ -134,17 +135,17 @@ impl EtcdClient {
         let appended =
             |(key, list): (&String, &List)| list.appended.then(|| put(key.clone(), list.text()));
         let puts: Vec<Request> = lists.iter().filter_map(appended).collect();
-        // What only reads is done: all of it was read at one moment.
+        // A read-only transaction is complete: all lists were read atomically.
         if !puts.is_empty() {
             let read = lists
                 .iter()
                 .map(|(key, list)| unchanged(key.clone(), list.mod_revision));
             self.write(op, read.collect(), puts).await?;
         }
-        Ok(Completion::ok(Value::List(done)))
+        Ok(Completion::ok(Value::List(results)))
     }
 
-    /// What is there, range by range, at one moment. One range is a call of its own, as clients mostly ask for it.
+    /// Reads the ranges atomically. A single range uses the plain Range call, as most real clients do.
     pub(super) async fn read(
         &self,
         op: &Op,
@@ -154,12 +155,15 @@ impl EtcdClient {
             range.serializable = self.serializable;
         }
         if let [range] = &ranges[..] {
-            let found = in_time(self.kv().range(range.clone())).await;
-            return Ok(vec![found.map_err(|why| why.of_a_read(op))?.kvs]);
+            let found = with_timeout(self.kv().range(range.clone())).await;
+            return Ok(vec![found.map_err(|why| why.for_read(op))?.kvs]);
         }
         let steps = ranges.into_iter().map(Request::RequestRange);
-        let done = self.send(Vec::new(), steps.collect()).await;
-        let answers = done.map_err(|why| why.of_a_read(op))?.responses.into_iter();
+        let response = self.send(Vec::new(), steps.collect()).await;
+        let answers = response
+            .map_err(|why| why.for_read(op))?
+            .responses
+            .into_iter();
         let found = answers.map(|answer| match answer.response {
             Some(Response::ResponseRange(found)) => found.kvs,
             _ => Vec::new(),
@@ -174,9 +178,9 @@ impl EtcdClient {
         steps: Vec<Request>,
     ) -> Result<TxnResponse, Completion> {
         match self.send(compare, steps).await {
-            Ok(done) if done.succeeded => Ok(done),
+            Ok(response) if response.succeeded => Ok(response),
             Ok(_) => Err(Completion::fail(op, "the condition did not hold")),
-            Err(why) => Err(why.of_a_write(op)),
+            Err(why) => Err(why.for_write(op)),
         }
     }
 
@@ -184,16 +188,16 @@ impl EtcdClient {
         &self,
         compare: Vec<Compare>,
         steps: Vec<Request>,
-    ) -> Result<TxnResponse, NoAnswer> {
+    ) -> Result<TxnResponse, CallError> {
         let steps = steps.into_iter().map(|step| RequestOp {
             request: Some(step),
         });
-        let asked = TxnRequest {
+        let request = TxnRequest {
             compare,
             success: steps.collect(),
             failure: Vec::new(),
         };
-        in_time(self.kv().txn(asked)).await
+        with_timeout(self.kv().txn(request)).await
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -203,20 +207,20 @@ impl EtcdClient {
 
 #[derive(Default)]
 struct List {
-    /// 0: there is none yet.
+    /// 0 if the list does not exist yet.
     mod_revision: i64,
     elements: Vec<Value>,
     appended: bool,
 }
 
 impl List {
-    fn of(found: &KeyValue) -> List {
+    fn parse(kv: &KeyValue) -> List {
         List {
-            mod_revision: found.mod_revision,
-            elements: found
+            mod_revision: kv.mod_revision,
+            elements: kv
                 .value
                 .split(|byte| *byte == b' ')
-                .map(number)
+                .map(parse_number)
                 .collect(),
             appended: false,
         }
@@ -230,8 +234,8 @@ impl List {
     }
 
     fn text(&self) -> String {
-        let words: Vec<String> = self.elements.iter().map(Value::to_string).collect();
-        words.join(" ")
+        let elements: Vec<String> = self.elements.iter().map(Value::to_string).collect();
+        elements.join(" ")
     }
 }
 
@@ -239,14 +243,14 @@ fn key_of(op: &Op) -> String {
     register_key(op.key.as_ref().unwrap_or(&Value::Nil))
 }
 
-/// What is no number was written by nobody, and is for the checker to find.
-pub fn number(digits: &[u8]) -> Value {
+/// Parses a number. Anything else, which no client wrote, is passed on as text for the checker to report.
+pub fn parse_number(digits: &[u8]) -> Value {
     let text = String::from_utf8_lossy(digits);
     text.parse().map_or(Value::text(&text), Value::Int)
 }
 
-/// `[:append k v]`, `[:r k nil]`
-fn step_of(step: &Value) -> Option<(&str, &Value, &Value)> {
+/// Parses `[:append k v]` or `[:r k nil]`.
+fn parse_step(step: &Value) -> Option<(&str, &Value, &Value)> {
     match step.elements()? {
         [name, key, value] => Some((name.name()?, key, value)),
         _ => None,
@@ -274,11 +278,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_cannot_have_happened_failed() {
-        let kind = |status: Status| NoAnswer::Status(status).of_a_write(&write()).kind;
+    fn write_fails_only_if_it_cannot_have_happened() {
+        let kind = |status: Status| CallError::Status(status).for_write(&write()).kind;
         let mut broken = Status::resource_exhausted("h2 protocol error");
         broken.set_source(Arc::new(std::io::Error::other("too many resets")));
-        for perhaps in [
+        for ambiguous in [
             broken,
             Status::unavailable("etcdserver: request timed out"),
             Status::unavailable(
@@ -290,21 +294,21 @@ mod tests {
             Status::cancelled("operation was canceled"),
             Status::unknown("h2 protocol error"),
         ] {
-            assert_eq!(kind(perhaps.clone()), Type::Info, "{perhaps}");
+            assert_eq!(kind(ambiguous.clone()), Type::Info, "{ambiguous}");
         }
-        for never in [
+        for definite in [
             Status::resource_exhausted("etcdserver: too many requests"),
             Status::invalid_argument("etcdserver: request is too large"),
             Status::unknown("raft proposal dropped"),
         ] {
-            assert_eq!(kind(never.clone()), Type::Fail, "{never}");
+            assert_eq!(kind(definite.clone()), Type::Fail, "{definite}");
         }
-        assert_eq!(NoAnswer::Silent.of_a_write(&write()).kind, Type::Info);
+        assert_eq!(CallError::Timeout.for_write(&write()).kind, Type::Info);
     }
 
     #[tokio::test]
-    async fn a_write_that_reached_nobody_failed_and_so_does_every_read() {
-        // The port is ours, and nobody listens there.
+    async fn write_and_read_fail_if_the_connection_is_refused() {
+        // The port is bound but not listening.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let client = || client_of(socket.local_addr().unwrap());
@@ -315,8 +319,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_that_was_sent_and_not_answered_is_unknown() {
-        // Whoever connects is listened to and then left alone.
+    async fn sent_write_without_response_is_unknown() {
+        // The server reads from the connection and closes it without a response.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = client_of(listener.local_addr().unwrap());
         tokio::spawn(async move {
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_come_back_as_they_were_written() {
+    fn lists_round_trip() {
         let list = List {
             elements: vec![Value::Int(3), Value::Int(12)],
             ..List::default()
@@ -339,7 +343,7 @@ mod tests {
             mod_revision: 5,
             ..KeyValue::default()
         };
-        let again = List::of(&found);
+        let again = List::parse(&found);
         assert_eq!((again.value(), again.mod_revision), (list.value(), 5));
         assert_eq!(List::default().value(), Value::Nil);
         assert_eq!(prefix("e/").range_end, "e0");

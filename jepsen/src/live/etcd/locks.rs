@@ -1,7 +1,8 @@
-//! A lock is a key with a lease, made if there is none. Its value and the holder's number are the lease's id, its token is the revision.
+//! The lock workload on etcd. A lock is a key with a lease, created if absent. The lease id is both the key's value and
+//! the holder's id. The fencing token is the revision.
 
-use super::calls::{NoAnswer, in_time, only, unchanged};
-use super::client::{EtcdClient, Outcome, number};
+use super::calls::{CallError, single_key, unchanged, with_timeout};
+use super::client::{EtcdClient, Outcome, parse_number};
 use crate::checker::history::Value;
 use crate::live::system::{Completion, Op};
 use crate::live::workload::{LEASE_SECONDS, lock_key};
@@ -14,53 +15,53 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 
 impl EtcdClient {
-    /// The lease of whoever does not get the lock is left to end.
+    /// If the lock is taken, the new lease is left to expire.
     pub(super) async fn acquire(&self, op: &Op) -> Outcome {
-        let asked = LeaseGrantRequest {
+        let request = LeaseGrantRequest {
             ttl: LEASE_SECONDS,
             id: 0,
         };
-        let lease = in_time(self.leases().lease_grant(asked)).await;
-        let lease = lease.map_err(|why| why.of_a_read(op))?;
+        let lease = with_timeout(self.leases().lease_grant(request)).await;
+        let lease = lease.map_err(|why| why.for_read(op))?;
         let put = Request::RequestPut(PutRequest {
             key: key_of(op).into(),
             value: lease.id.to_string().into(),
             lease: lease.id,
             ..PutRequest::default()
         });
-        let done = self.write(op, vec![unchanged(key_of(op), 0)], vec![put]);
-        let token = done.await?.header.map_or(0, |header| header.revision);
+        let txn = self.write(op, vec![unchanged(key_of(op), 0)], vec![put]);
+        let token = txn.await?.header.map_or(0, |header| header.revision);
         let answer = [lease.id, token, lease.ttl * 1_000].map(Value::Int);
         Ok(Completion::ok(Value::List(answer.to_vec())))
     }
 
     pub(super) async fn renew(&self, op: &Op) -> Outcome {
-        let asked = stream::iter([LeaseKeepAliveRequest { id: holder(op)? }]);
-        let renewed = in_time(async {
-            let mut answers = self.leases().lease_keep_alive(asked).await?;
+        let request = stream::iter([LeaseKeepAliveRequest { id: holder(op)? }]);
+        let renewed = with_timeout(async {
+            let mut answers = self.leases().lease_keep_alive(request).await?;
             let answer = answers.get_mut().message().await?;
             let answer = answer.ok_or_else(|| Status::unavailable("the stream ended"));
             answer.map(Response::new)
         });
-        let renewed = renewed.await.map_err(|why| why.of_a_write(op))?;
+        let renewed = renewed.await.map_err(|why| why.for_write(op))?;
         Ok(Completion::ok(Value::Bool(renewed.ttl > 0)))
     }
 
     pub(super) async fn release(&self, op: &Op) -> Outcome {
-        let asked = LeaseRevokeRequest { id: holder(op)? };
-        let was_held = match in_time(self.leases().lease_revoke(asked)).await {
+        let request = LeaseRevokeRequest { id: holder(op)? };
+        let was_held = match with_timeout(self.leases().lease_revoke(request)).await {
             Ok(_) => true,
-            Err(NoAnswer::Status(status)) if status.code() == Code::NotFound => false,
-            Err(why) => return Err(why.of_a_write(op)),
+            Err(CallError::Status(status)) if status.code() == Code::NotFound => false,
+            Err(why) => return Err(why.for_write(op)),
         };
         Ok(Completion::ok(Value::Bool(was_held)))
     }
 
     pub(super) async fn read_lock(&self, op: &Op) -> Outcome {
-        let found = self.read(op, vec![only(key_of(op))]).await?;
-        let found = found.iter().flatten().next();
+        let ranges = self.read(op, vec![single_key(key_of(op))]).await?;
+        let stored = ranges.iter().flatten().next();
         Ok(Completion::ok(
-            found.map_or(Value::Nil, |found| number(&found.value)),
+            stored.map_or(Value::Nil, |kv| parse_number(&kv.value)),
         ))
     }
 

@@ -1,7 +1,7 @@
-//! Clients that speak etcd v3, for whichever system answers it: Understudy's nodes, or the members of an etcd (`jepsen/examples/etcd`).
+//! etcd v3 clients, for Understudy's nodes or the members of an etcd cluster (`jepsen/examples/etcd`).
 //!
-//! Each client speaks to one member for the whole run and follows nobody to another one: so an old primary has clients, too. `client` has
-//! the workloads of keys, `locks` and `watches` those that only this protocol has; `calls` says what a call without an answer means.
+//! Each client uses one member for the whole run and never fails over, so an old primary keeps its clients. `client`
+//! has the key-value workloads, `locks` and `watches` the etcd-only workloads, and `calls` classifies failed calls.
 
 mod calls;
 mod client;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use watches::Followers;
 
-/// Of the workloads that these clients understand.
+/// The workloads that these clients support.
 pub const INTERFACES: &[Interface] = &[
     Interface::Register,
     Interface::Set,
@@ -25,21 +25,21 @@ pub const INTERFACES: &[Interface] = &[
     Interface::Watch,
 ];
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The members of a system, as its clients reach them.
+/// Client connections to the members of a system.
 pub struct Members {
     channels: Vec<Channel>,
     followers: Arc<Followers>,
 }
 
 impl Members {
-    /// Each answers at its first port.
+    /// Connects lazily to the first port of each host.
     pub fn at(hosts: &[Host]) -> anyhow::Result<Members> {
         let mut channels = Vec::new();
         for host in hosts {
             let endpoint = Endpoint::from_shared(format!("http://{}:{}", host.address, host.port))?;
-            channels.push(endpoint.connect_timeout(CONNECT_LIMIT).connect_lazy());
+            channels.push(endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy());
         }
         Ok(Members {
             followers: Arc::new(Followers::new(channels.clone())),
@@ -51,7 +51,7 @@ impl Members {
         &self.channels
     }
 
-    /// `serializable`: its reads are answered from what its member has.
+    /// Creates a client. With `serializable`, its member serves reads from local state.
     pub fn client(
         &self,
         number: usize,

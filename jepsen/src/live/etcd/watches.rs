@@ -1,8 +1,9 @@
-//! Watches as etcd's own clients keep them: one that breaks is opened again behind the last change that it told, or behind the revision at
-//! which it was made. What comes is noted as it comes, and nothing is sorted or left out.
+//! The watch workload on etcd. As in etcd's own clients, a broken watch is reopened after the last change that it
+//! delivered, or after the revision at which it was created. Events are recorded as they arrive, unsorted and
+//! unfiltered.
 
-use super::calls::{OPERATION_LIMIT, prefix, put};
-use super::client::{EtcdClient, Outcome, number};
+use super::calls::{OPERATION_TIMEOUT, prefix, put};
+use super::client::{EtcdClient, Outcome, parse_number};
 use crate::checker::history::Value;
 use crate::live::system::{Completion, Op};
 use crate::live::workload::WATCHED_PREFIX;
@@ -24,29 +25,29 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::messages::mvccpb::event::EventType;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
-/// The watches that last through a run, by their numbers. Each stays with one member.
+/// The followers, keyed by number. A follower is a watch that lasts for the whole run and stays with one member.
 pub struct Followers {
     channels: Vec<Channel>,
-    running: Mutex<BTreeMap<usize, Watching>>,
+    running: Mutex<BTreeMap<usize, WatchTask>>,
 }
 
-struct Watching {
-    told: watch::Receiver<WatchProgress>,
-    /// It ends with this.
+struct WatchTask {
+    progress: watch::Receiver<WatchProgress>,
+    /// Dropping this aborts the task.
     _task: JoinSet<()>,
 }
 
 #[derive(Default)]
 struct WatchProgress {
-    /// The first revision that it is for; 0: it is not made yet, and the server says.
+    /// The first revision of the watch. 0 until the server has created the watch and chosen the revision.
     from: i64,
-    /// At which it is opened again.
+    /// The revision at which to reopen the watch.
     next: i64,
     changes: Vec<Value>,
-    /// Why it broke last.
-    trouble: String,
+    /// The reason why the watch last broke.
+    last_error: String,
 }
 
 impl Followers {
@@ -57,24 +58,28 @@ impl Followers {
         }
     }
 
-    fn running(&self) -> MutexGuard<'_, BTreeMap<usize, Watching>> {
+    fn running(&self) -> MutexGuard<'_, BTreeMap<usize, WatchTask>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts it, if it does not run yet.
-    fn told_to(&self, op: &Op) -> watch::Receiver<WatchProgress> {
+    /// Returns the progress of the operation's follower, and starts the follower if necessary.
+    fn progress_of(&self, op: &Op) -> watch::Receiver<WatchProgress> {
         let follower = op.key.as_ref().and_then(Value::as_int).unwrap_or(0) as usize;
-        let start = || Watching::start(self.channels[follower % self.channels.len()].clone(), 0);
+        let start = || WatchTask::start(self.channels[follower % self.channels.len()].clone(), 0);
         let mut running = self.running();
-        running.entry(follower).or_insert_with(start).told.clone()
+        running
+            .entry(follower)
+            .or_insert_with(start)
+            .progress
+            .clone()
     }
 }
 
 impl EtcdClient {
     pub(super) async fn write_watched(&self, op: &Op) -> Outcome {
         let step = put(key_of(op), op.value.to_string());
-        let done = self.write(op, Vec::new(), vec![step]).await?;
-        let revision = done.header.map_or(0, |header| header.revision);
+        let response = self.write(op, Vec::new(), vec![step]).await?;
+        let revision = response.header.map_or(0, |header| header.revision);
         Ok(Completion::ok(Value::Int(revision)))
     }
 
@@ -83,59 +88,63 @@ impl EtcdClient {
             key: key_of(op).into(),
             ..DeleteRangeRequest::default()
         });
-        let done = self.write(op, Vec::new(), vec![step]).await?;
-        let revision = done.header.map_or(0, |header| header.revision);
-        let answer = done.responses.into_iter().find_map(|it| it.response);
+        let response = self.write(op, Vec::new(), vec![step]).await?;
+        let revision = response.header.map_or(0, |header| header.revision);
+        let answer = response.responses.into_iter().find_map(|it| it.response);
         Ok(Completion::ok(match answer {
             Some(Response::ResponseDeleteRange(it)) if it.deleted > 0 => Value::Int(revision),
             _ => Value::Nil,
         }))
     }
 
-    /// A new watch for the revisions `[from to]`, of which the last one is that of a change.
+    /// Opens a new watch for the revisions `[from to]`. `to` must be the revision of a change.
     pub(super) async fn watch(&self, op: &Op) -> Outcome {
         let Some((Value::Int(from), Value::Int(to))) = op.value.pair() else {
-            return Err(Completion::fail(op, "a stretch is two revisions"));
+            return Err(Completion::fail(op, "a watch range must be two revisions"));
         };
-        let watching = Watching::start(self.channel.clone(), *from);
-        told_up_to(op, watching.told.clone(), *to).await
+        let watching = WatchTask::start(self.channel.clone(), *from);
+        changes_up_to(op, watching.progress.clone(), *to).await
     }
 
-    /// Done when the follower's watch is made.
+    /// Completes when the follower's watch has been created.
     pub(super) async fn begin(&self, op: &Op) -> Outcome {
-        told_up_to(op, self.followers.told_to(op), 0).await
+        changes_up_to(op, self.followers.progress_of(op), 0).await
     }
 
-    /// All that a follower was told, once it has the newest write.
+    /// Waits until the follower has received the newest write, then returns all its changes.
     pub(super) async fn follow(&self, op: &Op) -> Outcome {
-        let found = self.read(op, vec![prefix(WATCHED_PREFIX)]).await?;
-        let newest = found.iter().flatten().map(|found| found.mod_revision).max();
-        told_up_to(op, self.followers.told_to(op), newest.unwrap_or(0)).await
+        let ranges = self.read(op, vec![prefix(WATCHED_PREFIX)]).await?;
+        let newest = ranges.iter().flatten().map(|kv| kv.mod_revision).max();
+        changes_up_to(op, self.followers.progress_of(op), newest.unwrap_or(0)).await
     }
 }
 
-async fn told_up_to(op: &Op, mut told: watch::Receiver<WatchProgress>, to: i64) -> Outcome {
-    let _ = timeout(OPERATION_LIMIT, told.wait_for(|told| told.next > to)).await;
-    let told = told.borrow();
-    if told.next <= to {
+async fn changes_up_to(op: &Op, mut progress: watch::Receiver<WatchProgress>, to: i64) -> Outcome {
+    let _ = timeout(
+        OPERATION_TIMEOUT,
+        progress.wait_for(|progress| progress.next > to),
+    )
+    .await;
+    let progress = progress.borrow();
+    if progress.next <= to {
         let why = format!(
             "the watch waits for revision {}: {}",
-            told.next, told.trouble
+            progress.next, progress.last_error
         );
         return Err(Completion::fail(op, why));
     }
-    let changes = Value::List(told.changes.clone());
+    let changes = Value::List(progress.changes.clone());
     Ok(Completion::ok(Value::List(vec![
-        Value::Int(told.from),
+        Value::Int(progress.from),
         Value::Int(to),
         changes,
     ])))
 }
 
-impl Watching {
-    /// `from` 0: for what comes from now on.
-    fn start(channel: Channel, from: i64) -> Watching {
-        let (tell, told) = watch::channel(WatchProgress {
+impl WatchTask {
+    /// Starts a watch at revision `from`, or at the next revision if `from` is 0.
+    fn start(channel: Channel, from: i64) -> WatchTask {
+        let (sender, progress) = watch::channel(WatchProgress {
             from,
             next: from,
             ..WatchProgress::default()
@@ -143,41 +152,44 @@ impl Watching {
         let mut task = JoinSet::new();
         task.spawn(async move {
             loop {
-                let ended = watch_once(&channel, &tell).await;
-                let why = ended.unwrap_or_else(|status| status.message().to_string());
-                tell.send_modify(|told| told.trouble = why);
-                sleep(PAUSE).await;
+                let result = watch_once(&channel, &sender).await;
+                let why = result.unwrap_or_else(|status| status.message().to_string());
+                sender.send_modify(|progress| progress.last_error = why);
+                sleep(REOPEN_DELAY).await;
             }
         });
-        Watching { told, _task: task }
+        WatchTask {
+            progress,
+            _task: task,
+        }
     }
 }
 
-/// Tells why it ended.
+/// Runs one watch stream and returns the reason why it ended.
 async fn watch_once(
     channel: &Channel,
-    tell: &watch::Sender<WatchProgress>,
+    sender: &watch::Sender<WatchProgress>,
 ) -> Result<String, Status> {
     let keys = prefix(WATCHED_PREFIX);
     let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
         key: keys.key,
         range_end: keys.range_end,
-        start_revision: tell.borrow().next,
+        start_revision: sender.borrow().next,
         ..WatchCreateRequest::default()
     }));
-    let asked = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
-    let mut answers = WatchClient::new(channel.clone()).watch(asked).await?;
+    let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
+    let mut answers = WatchClient::new(channel.clone()).watch(requests).await?;
     while let Some(answer) = answers.get_mut().message().await? {
         if answer.canceled {
-            return Ok(format!("it was canceled: {}", answer.cancel_reason));
+            return Ok(format!("the watch was canceled: {}", answer.cancel_reason));
         }
-        tell.send_modify(|told| told.note(answer));
+        sender.send_modify(|progress| progress.on_response(answer));
     }
     Ok("the stream ended".to_string())
 }
 
 impl WatchProgress {
-    fn note(&mut self, answer: WatchResponse) {
+    fn on_response(&mut self, answer: WatchResponse) {
         if answer.created && self.from == 0 {
             self.from = answer.header.map_or(0, |header| header.revision) + 1;
             self.next = self.from;
@@ -189,9 +201,9 @@ impl WatchProgress {
             self.next = changed.mod_revision + 1;
             self.changes.push(Value::List(vec![
                 Value::Int(changed.mod_revision),
-                number(key.unwrap_or_default()),
+                parse_number(key.unwrap_or_default()),
                 if is_put {
-                    number(&changed.value)
+                    parse_number(&changed.value)
                 } else {
                     Value::Nil
                 },

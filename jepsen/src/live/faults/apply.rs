@@ -1,15 +1,15 @@
-//! Applies planned faults to a run, and takes them back.
+//! Injects the planned faults of a run, and heals them.
 //!
-//! A fault counts as installed when it was seen to hold: the process is gone or stands still, packets met the rule, the system
-//! says that it did what was asked. Everything is taken back when its time is over or the run's is.
+//! A fault counts as *installed* (it took effect) only with evidence: the process is gone or stopped, packets matched
+//! the network rule, or the system confirmed the change. Every fault is healed when its duration or the run ends.
 
 use super::links;
-use super::plan::LENGTH_LEAST_MS;
+use super::plan::LENGTH_MIN_MS;
 use super::{
     AppliedFault, FaultKind, FaultOutcome, FaultSelection, PacketFault, Partition, PlannedFault,
     Target,
 };
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::live::disk::{DiskLock, FrozenDisk};
 use crate::live::machines::Machines;
 use crate::live::network::Rule;
@@ -23,72 +23,72 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Between two transfers while they come again and again.
-const TRANSFER_EVERY: Duration = Duration::from_millis(1_200);
-const LENGTH_LEAST: Duration = Duration::from_millis(LENGTH_LEAST_MS);
-/// How long a node may take to hand over what it serves.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
-/// How long the system is asked again for what it refuses.
-const INSIST_LIMIT: Duration = Duration::from_secs(60);
-pub(super) const OVER: &str = "the run was over";
-pub(super) const TAKEN: &str = "another fault was there first";
+/// The interval between transfers during the `transfer` fault.
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(1_200);
+const LENGTH_MIN: Duration = Duration::from_millis(LENGTH_MIN_MS);
+/// The timeout for a drained node to hand over its shards.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for retrying a change that the system refuses.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RUN_OVER: &str = "the run was over";
+pub(super) const TARGET_BUSY: &str = "another fault already affects the target";
 
-/// All faults of a run, each in a task of its own.
+/// Runs all faults of a run, each in its own task.
 pub struct Nemesis {
     tasks: JoinSet<anyhow::Result<AppliedFault>>,
     stop: watch::Sender<bool>,
 }
 
-/// Applies one fault, and takes it back.
+/// Injects one fault and heals it.
 #[derive(Clone)]
 pub(super) struct FaultInjector {
     pub(super) machines: Arc<Machines>,
     pub(super) system: Arc<dyn System>,
     recorder: Recorder,
     stop: watch::Receiver<bool>,
-    /// Held while somebody is replaced, or is without data that others have to have.
-    pub(super) losing: Arc<Mutex<DataLoss>>,
+    /// Locked while a member is being replaced or has lost data, so that only one member loses data at a time.
+    pub(super) data_loss: Arc<Mutex<DataLoss>>,
 }
 
 #[derive(Default)]
 pub(super) struct DataLoss {
-    /// Whose disk may hold damage that nobody has met yet.
+    /// The member whose disk may have corruption that has not been detected yet.
     pub(super) damaged: Option<usize>,
 }
 
-/// What has to be done to take a fault back.
+/// One step of healing a fault.
 pub(super) enum Undo {
-    Heal(u64),
+    RemoveRule(u64),
     CorrectAddresses,
     Resume(usize),
     Restart(usize),
-    UseAgain(usize),
-    /// Room again, and whether the process is started again.
-    MakeRoom(usize, bool),
+    Undrain(usize),
+    /// Frees the member's disk space, and restarts the process if the flag is set.
+    FreeSpace(usize, bool),
     Unfreeze(FrozenDisk),
     ResetClock(usize),
-    /// Another one in the place of a manager that left.
+    /// Adds a new manager to replace one that left.
     Join(usize),
-    /// Somebody else may be replaced, or lose data.
+    /// Releases the data-loss lock, so that another member may be replaced or lose data.
     AllowLoss(OwnedMutexGuard<DataLoss>),
-    /// The disk may have another fault.
+    /// Allows other faults on the disk.
     UnlockDisk(DiskLock),
 }
 
-/// A fault that was begun, or was to be.
+/// The result of starting a fault, which may have been skipped.
 pub(super) struct StartedFault {
-    pub(super) what: String,
-    /// From here on it holds.
-    pub(super) begun: Instant,
+    pub(super) description: String,
+    /// The time at which the fault took effect.
+    pub(super) started_at: Instant,
     pub(super) outcome: FaultOutcome,
     pub(super) undo: Vec<Undo>,
 }
 
 impl StartedFault {
-    pub(super) fn installed(what: impl Into<String>, undo: Vec<Undo>) -> StartedFault {
+    pub(super) fn installed(description: impl Into<String>, undo: Vec<Undo>) -> StartedFault {
         StartedFault {
-            what: what.into(),
-            begun: Instant::now(),
+            description: description.into(),
+            started_at: Instant::now(),
             outcome: FaultOutcome::Installed,
             undo,
         }
@@ -96,8 +96,8 @@ impl StartedFault {
 
     pub(super) fn skipped(why: impl Into<String>) -> StartedFault {
         StartedFault {
-            what: String::new(),
-            begun: Instant::now(),
+            description: String::new(),
+            started_at: Instant::now(),
             outcome: FaultOutcome::Skipped(why.into()),
             undo: Vec::new(),
         }
@@ -105,10 +105,10 @@ impl StartedFault {
 }
 
 impl Nemesis {
-    /// Times of the plan count from now.
+    /// Starts the faults. The plan's times are relative to now.
     pub fn start(
         planned: Vec<PlannedFault>,
-        wanted: &[FaultSelection],
+        selections: &[FaultSelection],
         machines: Arc<Machines>,
         system: Arc<dyn System>,
         recorder: Recorder,
@@ -119,31 +119,31 @@ impl Nemesis {
             system,
             recorder,
             stop: stopped,
-            losing: Arc::default(),
+            data_loss: Arc::default(),
         };
         let began = Instant::now();
         let mut tasks = JoinSet::new();
         for fault in planned {
-            let name = wanted[fault.wanted].name.clone();
+            let name = selections[fault.selection].name.clone();
             tasks.spawn(injector.clone().run(fault, name, began));
         }
         Nemesis { tasks, stop }
     }
 
-    /// Takes back what holds, and tells what was, and what went wrong with those that are missing.
+    /// Heals all active faults. Returns the records of the faults, and the errors of those whose task failed.
     pub async fn end(mut self) -> (Vec<AppliedFault>, Vec<anyhow::Error>) {
-        // Everybody may have gone already.
+        // All tasks may have finished already.
         let _ = self.stop.send(true);
-        let (mut all, mut troubles) = (Vec::new(), Vec::new());
+        let (mut all, mut errors) = (Vec::new(), Vec::new());
         while let Some(applied) = self.tasks.join_next().await {
             match applied {
                 Ok(Ok(applied)) => all.push(applied),
-                Ok(Err(trouble)) => troubles.push(trouble.context("a fault")),
-                Err(panicked) => troubles.push(panicked.into()),
+                Ok(Err(error)) => errors.push(error.context("a fault failed")),
+                Err(panicked) => errors.push(panicked.into()),
             }
         }
         all.sort_by_key(|applied: &AppliedFault| applied.began_ns);
-        (all, troubles)
+        (all, errors)
     }
 }
 
@@ -151,54 +151,55 @@ impl FaultInjector {
     async fn run(
         mut self,
         fault: PlannedFault,
-        wanted: String,
+        selection: String,
         began: Instant,
     ) -> anyhow::Result<AppliedFault> {
         self.sleep_until(began + fault.at).await;
         let began_ns = self.recorder.now_ns();
         let name = fault.kind.name();
-        // Finding out whom it hits, or doing it again and again, takes its time.
+        // Record the beginning now: choosing targets, or a fault that repeats an action, can take a while.
         self.recorder.nemesis(&format!("begin {name}"), "")?;
-        let over = *self.stop.borrow();
-        let mut begun = match over {
-            true => StartedFault::skipped(OVER),
+        let is_over = *self.stop.borrow();
+        let mut started = match is_over {
+            true => StartedFault::skipped(RUN_OVER),
             false => self.begin(&fault).await?,
         };
-        let mut held = begun.begun.elapsed();
-        if begun.outcome.name() == "skipped" {
-            let what = format!("skipped: {}", begun.outcome.why());
-            self.recorder.nemesis(name, &what)?;
+        let mut held = started.started_at.elapsed();
+        if started.outcome.name() == "skipped" {
+            let description = format!("skipped: {}", started.outcome.why());
+            self.recorder.nemesis(name, &description)?;
         } else {
-            let what = format!(
+            let description = format!(
                 "{} {}: {}",
-                begun.outcome.name(),
-                begun.what,
-                begun.outcome.why()
+                started.outcome.name(),
+                started.description,
+                started.outcome.why()
             );
             self.recorder
-                .nemesis(name, what.trim_end_matches([':', ' ']))?;
-            // Counted from when it began to hold, for finding out whom it hits may take as long as the fault.
-            self.sleep_until(begun.begun + fault.length).await;
-            held = begun.begun.elapsed();
-            if held < LENGTH_LEAST && begun.outcome == FaultOutcome::Installed {
-                let why = format!("it held for only {} ms", held.as_millis());
-                begun.outcome = FaultOutcome::Indeterminate(why);
+                .nemesis(name, description.trim_end_matches([':', ' ']))?;
+            // Count from when the fault took effect, because choosing targets may take as long as the fault itself.
+            self.sleep_until(started.started_at + fault.length).await;
+            held = started.started_at.elapsed();
+            if held < LENGTH_MIN && started.outcome == FaultOutcome::Installed {
+                let why = format!("the fault lasted only {} ms", held.as_millis());
+                started.outcome = FaultOutcome::Indeterminate(why);
             }
-            self.take_back(&mut begun).await?;
-            self.recorder.nemesis(&format!("end {name}"), &begun.what)?;
+            self.heal(&mut started).await?;
+            self.recorder
+                .nemesis(&format!("end {name}"), &started.description)?;
         }
         Ok(AppliedFault {
-            wanted,
+            selection,
             kind: fault.kind,
             began_ns,
             ended_ns: self.recorder.now_ns(),
             held,
-            what: begun.what,
-            outcome: begun.outcome,
+            description: started.description,
+            outcome: started.outcome,
         })
     }
 
-    /// Or until the run's time is over.
+    /// Sleeps until `until` or the end of the run.
     pub(super) async fn sleep_until(&mut self, until: Instant) {
         tokio::select! {
             () = sleep_until(until) => {}
@@ -211,27 +212,27 @@ impl FaultInjector {
     }
 
     async fn begin(&mut self, fault: &PlannedFault) -> anyhow::Result<StartedFault> {
-        let mut dice = Dice::new(fault.seed, Purpose::LiveFaults, 1);
+        let mut rng = SeededRng::new(fault.seed, Purpose::LiveFaults, 1);
         match fault.kind {
-            FaultKind::Partition(partition) => self.partition(partition, &mut dice).await,
-            FaultKind::Packets(fault) => Ok(self.packets(fault, &mut dice)),
-            FaultKind::Kill(target) => self.processes(target, &mut dice, true).await,
-            FaultKind::Pause(target) => self.processes(target, &mut dice, false).await,
-            FaultKind::Transfer => Ok(self.transfers(&mut dice, fault.length).await),
-            FaultKind::Drain => self.drain(&mut dice).await,
-            FaultKind::Disk(disk_fault) => self.disk(disk_fault, &mut dice, fault.length).await,
-            FaultKind::Clock => self.clock(&mut dice),
-            FaultKind::Replace(whom) => self.replace(whom, &mut dice).await,
+            FaultKind::Partition(partition) => self.partition(partition, &mut rng).await,
+            FaultKind::Packets(fault) => Ok(self.packets(fault, &mut rng)),
+            FaultKind::Kill(target) => self.kill_or_pause(target, &mut rng, true).await,
+            FaultKind::Pause(target) => self.kill_or_pause(target, &mut rng, false).await,
+            FaultKind::Transfer => Ok(self.transfers(&mut rng, fault.length).await),
+            FaultKind::Drain => self.drain(&mut rng).await,
+            FaultKind::Disk(disk_fault) => self.disk(disk_fault, &mut rng, fault.length).await,
+            FaultKind::Clock => self.clock(&mut rng),
+            FaultKind::Replace(replaced) => self.replace(replaced, &mut rng).await,
             FaultKind::Upgrade => self.upgrade().await,
-            FaultKind::Bandwidth => Ok(self.bandwidth(&mut dice, fault.length).await),
-            FaultKind::Swap(swap) => self.swap(swap, &mut dice).await,
+            FaultKind::Bandwidth => Ok(self.bandwidth(&mut rng, fault.length).await),
+            FaultKind::Swap(swap) => self.swap(swap, &mut rng).await,
         }
     }
 
     async fn partition(
         &self,
         partition: Partition,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> anyhow::Result<StartedFault> {
         let Some(network) = self.machines.network() else {
             return Ok(StartedFault::skipped(
@@ -241,99 +242,104 @@ impl FaultInjector {
         let primaries = match partition {
             Partition::Primary => match self.system.holders(Role::Primary).await {
                 Ok(primaries) => primaries,
-                Err(error) => return Ok(StartedFault::skipped(format!("who serves? {error:#}"))),
+                Err(error) => {
+                    return Ok(StartedFault::skipped(format!(
+                        "cannot find the primaries: {error:#}"
+                    )));
+                }
             },
             _ => Vec::new(),
         };
         if self.is_over() {
-            return Ok(StartedFault::skipped(OVER));
+            return Ok(StartedFault::skipped(RUN_OVER));
         }
         let groups = self.machines.groups().into_iter();
         let groups: Vec<Vec<usize>> = groups.map(|group| self.machines.in_group(group)).collect();
-        let (links, named) = match links::partition(partition, &groups, &primaries, dice) {
+        let (links, named) = match links::partition(partition, &groups, &primaries, rng) {
             Ok(cut) => cut,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
-        let what = format!("{} ({} links)", self.machines.names(&named), links.len());
+        let description = format!("{} ({} links)", self.machines.names(&named), links.len());
         let rule = Rule {
             cut: true,
             ..Rule::default()
         };
         let id = network.install(links, rule);
         Ok(StartedFault {
-            what,
-            begun: Instant::now(),
+            description,
+            started_at: Instant::now(),
             outcome: FaultOutcome::Installed,
-            undo: vec![Undo::Heal(id)],
+            undo: vec![Undo::RemoveRule(id)],
         })
     }
 
-    /// Between all members, or all links of one; clients are members of the network like others.
-    fn packets(&self, fault: PacketFault, dice: &mut Dice) -> StartedFault {
+    /// Installs a packet fault on all links, or on all links of one member. Links to the clients are included.
+    fn packets(&self, fault: PacketFault, rng: &mut SeededRng) -> StartedFault {
         let Some(network) = self.machines.network() else {
             return StartedFault::skipped("the processes share the machine's network");
         };
         let count = self.machines.members().len();
         let ends = 0..=count;
-        let one = dice.permille(400).then(|| dice.index(count));
-        let hit =
-            |from: usize, to: usize| from != to && one.is_none_or(|one| from == one || to == one);
+        let target = rng.permille(400).then(|| rng.index(count));
+        let affects = |from: usize, to: usize| {
+            from != to && target.is_none_or(|one| from == one || to == one)
+        };
         let links = ends.clone().flat_map(|from| {
-            let to = ends.clone().filter(move |to| hit(from, *to));
+            let to = ends.clone().filter(move |to| affects(from, *to));
             to.map(move |to| (from, to))
         });
-        let (rule, how) = links::packet_rule(fault, dice);
-        let whom = one.map_or("everywhere".to_string(), |one| self.machines.names(&[one]));
+        let (rule, how) = links::packet_rule(fault, rng);
+        let targets = target.map_or("everywhere".to_string(), |one| self.machines.names(&[one]));
         let id = network.install(links.collect(), rule);
         StartedFault {
-            what: format!("{whom}, {how}"),
-            begun: Instant::now(),
+            description: format!("{targets}, {how}"),
+            started_at: Instant::now(),
             outcome: FaultOutcome::Installed,
-            undo: vec![Undo::Heal(id)],
+            undo: vec![Undo::RemoveRule(id)],
         }
     }
 
-    async fn processes(
+    async fn kill_or_pause(
         &self,
         target: Target,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
         kill: bool,
     ) -> anyhow::Result<StartedFault> {
-        let hit = match self.targets(target, dice).await {
-            Ok(hit) => hit,
+        let targets = match self.targets(target, rng).await {
+            Ok(targets) => targets,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
         if self.is_over() {
-            return Ok(StartedFault::skipped(OVER));
+            return Ok(StartedFault::skipped(RUN_OVER));
         }
-        let (mut done, mut undo) = (Vec::new(), Vec::new());
-        for member in hit.iter().copied() {
+        let (mut affected, mut undo) = (Vec::new(), Vec::new());
+        for member in targets.iter().copied() {
             let process = self.machines.process(member);
-            let yes = match kill {
+            let applied = match kill {
                 true => process.kill().await?,
                 false => process.pause().await?,
             };
-            if yes {
-                done.push(member);
+            if applied {
+                affected.push(member);
                 undo.push(match kill {
                     true => Undo::Restart(member),
                     false => Undo::Resume(member),
                 });
             }
         }
-        if done.is_empty() {
-            let names = self.machines.names(&hit);
-            return Ok(StartedFault::skipped(format!("{names}: {TAKEN}")));
+        if affected.is_empty() {
+            let names = self.machines.names(&targets);
+            return Ok(StartedFault::skipped(format!("{names}: {TARGET_BUSY}")));
         }
-        let outcome = match done.len() == hit.len() {
+        let outcome = match affected.len() == targets.len() {
             true => FaultOutcome::Installed,
-            false => {
-                FaultOutcome::Indeterminate("another fault was at some of them first".to_string())
-            }
+            false => FaultOutcome::Indeterminate(
+                "another fault already affected some targets".to_string(),
+            ),
         };
         Ok(StartedFault {
-            what: self.machines.names(&done),
-            begun: Instant::now(),
+            description: self.machines.names(&affected),
+            started_at: Instant::now(),
             outcome,
             undo,
         })
@@ -342,98 +348,99 @@ impl FaultInjector {
     pub(super) async fn targets(
         &self,
         target: Target,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> Result<Vec<usize>, String> {
         let count = self.machines.members().len();
         Ok(match target {
-            Target::One => vec![dice.index(count)],
+            Target::One => vec![rng.index(count)],
             Target::All => (0..count).collect(),
             Target::Majority => {
                 let groups = self.machines.groups();
-                let mut group = self.machines.in_group(groups[dice.index(groups.len())]);
-                links::shuffle(&mut group, dice);
+                let mut group = self.machines.in_group(groups[rng.index(groups.len())]);
+                links::shuffle(&mut group, rng);
                 group.truncate(group.len() / 2 + 1);
                 group
             }
             Target::Holder(role) => {
                 let holders = self.system.holders(role).await;
-                let holders = holders.map_err(|error| format!("who is it? {error:#}"))?;
-                // Each once, in an order that the managers' answer does not decide.
+                let holders =
+                    holders.map_err(|error| format!("cannot find the target: {error:#}"))?;
+                // Deduplicate and sort, so that the choice does not depend on the order of the managers' response.
                 let holders: BTreeSet<usize> = holders.into_iter().collect();
                 let holders: Vec<usize> = holders.into_iter().collect();
                 match holders.is_empty() {
-                    true => return Err("nobody".to_string()),
-                    false => vec![*dice.pick(&holders)],
+                    true => return Err("no member has this role".to_string()),
+                    false => vec![*rng.pick(&holders)],
                 }
             }
         })
     }
 
-    async fn transfers(&mut self, dice: &mut Dice, length: Duration) -> StartedFault {
-        let begun = Instant::now();
-        let until = begun + length;
-        let (mut done, mut perhaps, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    async fn transfers(&mut self, rng: &mut SeededRng, length: Duration) -> StartedFault {
+        let started_at = Instant::now();
+        let until = started_at + length;
+        let (mut done, mut unknown, mut refused) = (Vec::new(), Vec::new(), Vec::new());
         while Instant::now() < until && !self.is_over() {
-            let pick = dice.word();
+            let pick = rng.next_u64();
             match self.system.change(Change::Transfer { pick }).await {
-                Ok(what) => done.push(what),
-                Err(ChangeError::Unknown(why)) => perhaps.push(why),
+                Ok(description) => done.push(description),
+                Err(ChangeError::Unknown(why)) => unknown.push(why),
                 Err(ChangeError::Refused(why)) => refused.push(why),
             }
-            self.sleep_until(Instant::now() + TRANSFER_EVERY).await;
+            self.sleep_until(Instant::now() + TRANSFER_INTERVAL).await;
         }
-        let what = format!(
-            "{} done, {} perhaps, {} refused",
+        let description = format!(
+            "{} done, {} unknown, {} refused",
             done.len(),
-            perhaps.len(),
+            unknown.len(),
             refused.len()
         );
-        let outcome = match (done.first(), perhaps.pop()) {
+        let outcome = match (done.first(), unknown.pop()) {
             (Some(_), _) => FaultOutcome::Installed,
             (None, Some(why)) => FaultOutcome::Indeterminate(why),
             (None, None) => FaultOutcome::Skipped(refused.pop().unwrap_or_default()),
         };
         StartedFault {
-            what,
-            begun,
+            description,
+            started_at,
             outcome,
             undo: Vec::new(),
         }
     }
 
-    async fn drain(&self, dice: &mut Dice) -> anyhow::Result<StartedFault> {
-        let member = match self.targets(Target::Holder(Role::Primary), dice).await {
+    async fn drain(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
+        let member = match self.targets(Target::Holder(Role::Primary), rng).await {
             Ok(members) => members[0],
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
         if self.is_over() {
-            return Ok(StartedFault::skipped(OVER));
+            return Ok(StartedFault::skipped(RUN_OVER));
         }
         let change = Change::Drain {
             member,
             undo: false,
         };
-        let (what, outcome) = match self.system.change(change).await {
-            Ok(what) => (what, self.left_empty(member).await),
+        let (description, outcome) = match self.system.change(change).await {
+            Ok(description) => (description, self.wait_until_drained(member).await),
             Err(ChangeError::Unknown(why)) => (String::new(), FaultOutcome::Indeterminate(why)),
             Err(ChangeError::Refused(why)) => return Ok(StartedFault::skipped(why)),
         };
         Ok(StartedFault {
-            what: format!("{} {what}", self.machines.names(&[member])),
-            begun: Instant::now(),
+            description: format!("{} {description}", self.machines.names(&[member])),
+            started_at: Instant::now(),
             outcome,
-            undo: vec![Undo::UseAgain(member)],
+            undo: vec![Undo::Undrain(member)],
         })
     }
 
-    /// The managers only begin when they say yes: it is a fault once nothing is served there any more.
-    async fn left_empty(&self, member: usize) -> FaultOutcome {
-        let until = Instant::now() + DRAIN_LIMIT;
+    /// Waits until the member is primary of no shard. The managers' response means only that the drain has begun.
+    async fn wait_until_drained(&self, member: usize) -> FaultOutcome {
+        let until = Instant::now() + DRAIN_TIMEOUT;
         loop {
             let why = match self.system.holders(Role::Primary).await {
                 Ok(holders) if !holders.contains(&member) => return FaultOutcome::Installed,
-                Ok(_) => "it still serves".to_string(),
-                Err(error) => format!("who serves? {error:#}"),
+                Ok(_) => "the node is still a primary".to_string(),
+                Err(error) => format!("cannot find the primaries: {error:#}"),
             };
             if Instant::now() >= until || self.is_over() {
                 return FaultOutcome::Indeterminate(why);
@@ -442,59 +449,64 @@ impl FaultInjector {
         }
     }
 
-    async fn take_back(&self, begun: &mut StartedFault) -> anyhow::Result<()> {
-        for undo in std::mem::take(&mut begun.undo) {
+    async fn heal(&self, started: &mut StartedFault) -> anyhow::Result<()> {
+        for undo in std::mem::take(&mut started.undo) {
             match undo {
-                Undo::Heal(id) => {
-                    let met = self
+                Undo::RemoveRule(id) => {
+                    let matched = self
                         .machines
                         .network()
                         .map_or(0, |network| network.remove(id));
-                    begun.what = format!("{}, met by {met} packets", begun.what);
-                    if met == 0 {
-                        let why = "no packet met it".to_string();
-                        begun.outcome = FaultOutcome::Indeterminate(why);
+                    started.description =
+                        format!("{}, affected {matched} packets", started.description);
+                    if matched == 0 {
+                        let why = "the fault affected no packet".to_string();
+                        started.outcome = FaultOutcome::Indeterminate(why);
                     }
                 }
                 Undo::CorrectAddresses => {
                     let network = self.machines.network();
                     let redirected = network.map_or(0, |network| network.end_redirects());
-                    begun.what = format!("{}, {redirected} connections redirected", begun.what);
+                    started.description = format!(
+                        "{}, {redirected} connections redirected",
+                        started.description
+                    );
                     if redirected == 0 {
                         let why = "no connection was redirected".to_string();
-                        begun.outcome = FaultOutcome::Indeterminate(why);
+                        started.outcome = FaultOutcome::Indeterminate(why);
                     }
                 }
                 Undo::Resume(member) => {
-                    // Killed meanwhile when there is nothing to resume.
+                    // If the process was killed meanwhile, there is nothing to resume.
                     self.machines.process(member).resume().await?;
                 }
                 Undo::Restart(member) => {
                     let process = self.machines.process(member);
-                    if !process.runs() {
+                    if !process.is_running() {
                         process.start().await?;
                     }
                 }
-                Undo::UseAgain(member) => self.use_again(member).await?,
-                Undo::MakeRoom(member, restart) => self.clear(member, restart).await?,
-                Undo::Unfreeze(hanging) => tokio::task::spawn_blocking(|| hanging.wait()).await??,
+                Undo::Undrain(member) => self.undrain(member).await?,
+                Undo::FreeSpace(member, restart) => self.free_space(member, restart).await?,
+                Undo::Unfreeze(frozen) => tokio::task::spawn_blocking(|| frozen.wait()).await??,
                 Undo::ResetClock(member) => self.reset_clock(member)?,
                 Undo::Join(member) => self.join(member).await?,
-                Undo::AllowLoss(losing) => drop(losing),
-                Undo::UnlockDisk(alone) => drop(alone),
+                Undo::AllowLoss(data_loss) => drop(data_loss),
+                Undo::UnlockDisk(disk_lock) => drop(disk_lock),
             }
         }
         Ok(())
     }
 
-    async fn use_again(&self, member: usize) -> anyhow::Result<()> {
+    async fn undrain(&self, member: usize) -> anyhow::Result<()> {
         let change = Change::Drain { member, undo: true };
-        self.insist(change).await.context("taking a drain back")
+        self.retry_change(change).await.context("undoing a drain")
     }
 
-    /// Managers may be away just now; what stays half undone would be no fault of the system's.
-    pub(super) async fn insist(&self, change: Change) -> anyhow::Result<()> {
-        let until = Instant::now() + INSIST_LIMIT;
+    /// Retries a change until it succeeds. The managers may be down, and a half-healed fault would be blamed on the
+    /// system.
+    pub(super) async fn retry_change(&self, change: Change) -> anyhow::Result<()> {
+        let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.system.change(change).await {
                 Ok(_) => return Ok(()),

@@ -5,7 +5,7 @@
 
 use super::FaultOutcome;
 use super::apply::{FaultInjector, StartedFault, Undo};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::network::Rule;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,26 +16,30 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl FaultInjector {
     /// Lasts until the transfer that is in progress at the planned end has finished.
-    pub(super) async fn bandwidth(&mut self, dice: &mut Dice, length: Duration) -> StartedFault {
+    pub(super) async fn bandwidth(
+        &mut self,
+        rng: &mut SeededRng,
+        length: Duration,
+    ) -> StartedFault {
         let Some(network) = self.machines.network() else {
             return StartedFault::skipped("the processes share the machine's network");
         };
-        let mbit = *dice.pick(&RATES_MBIT);
+        let mbit = *rng.pick(&RATES_MBIT);
         let rule = Rule {
             bytes_per_second: mbit * 1_000_000 / 8,
             shared_uplink: true,
             ..Rule::default()
         };
-        // The last end is the harness with its clients.
+        // The last endpoint is the harness with its clients.
         let ends = 0..=self.machines.members().len();
         let links = ends
             .clone()
             .flat_map(|from| ends.clone().map(move |to| (from, to)));
         let id = network.install(links.collect(), rule);
 
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let (mut transferred, mut error) = (0, None);
-        while begun.elapsed() < length && !self.is_over() {
+        while started_at.elapsed() < length && !self.is_over() {
             match self.system.transfer_large_value(VALUE_BYTES).await {
                 Ok(()) => transferred += 1,
                 Err(why) => {
@@ -45,13 +49,13 @@ impl FaultInjector {
             }
         }
         StartedFault {
-            what: format!("{mbit} Mbit/s, {transferred} large values"),
-            begun,
+            description: format!("{mbit} Mbit/s, {transferred} large values"),
+            started_at,
             outcome: match error.filter(|_| transferred == 0) {
                 Some(why) => FaultOutcome::Indeterminate(why),
                 None => FaultOutcome::Installed,
             },
-            undo: vec![Undo::Heal(id)],
+            undo: vec![Undo::RemoveRule(id)],
         }
     }
 }

@@ -1,32 +1,32 @@
-//! Disks and clocks that are ill, one process's at a time.
+//! Disk and clock faults. Each affects one process.
 
-use super::apply::{FaultInjector, OVER, StartedFault, TAKEN, Undo};
+use super::apply::{FaultInjector, RUN_OVER, StartedFault, TARGET_BUSY, Undo};
 use super::{DiskFault, Target};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::disk::damage;
 use crate::live::system::Role;
 use std::time::Duration;
 
-/// Half of what Understudy keeps for itself of a small disk, an eighth.
-const LEFT: u64 = 16;
-const JUMP_SECONDS: u64 = 3_600;
+/// A nearly full disk has 1/16 free. That is half of Understudy's reserve on a small disk, which is 1/8.
+const FREE_DIVISOR: u64 = 16;
+const JUMP_SECONDS_MAX: u64 = 3_600;
 
 impl FaultInjector {
     pub(super) async fn disk(
         &self,
         fault: DiskFault,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
         length: Duration,
     ) -> anyhow::Result<StartedFault> {
         if fault == DiskFault::Damaged {
-            return self.damaged(dice).await;
+            return self.corrupt_disk(rng).await;
         }
-        // Half of them where it matters most.
-        let target = match dice.permille(500) {
+        // Half of the disk faults target a primary, where they matter most.
+        let target = match rng.permille(500) {
             true => Target::Holder(Role::Primary),
             false => Target::One,
         };
-        let member = match self.targets(target, dice).await {
+        let member = match self.targets(target, rng).await {
             Ok(members) => members[0],
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
@@ -35,81 +35,77 @@ impl FaultInjector {
             Err(why) => return Ok(StartedFault::skipped(format!("no disk of its own: {why}"))),
         };
         if self.is_over() {
-            return Ok(StartedFault::skipped(OVER));
+            return Ok(StartedFault::skipped(RUN_OVER));
         }
-        let Some(alone) = disk.lock() else {
-            return Ok(StartedFault::skipped(TAKEN));
+        let Some(disk_lock) = disk.lock() else {
+            return Ok(StartedFault::skipped(TARGET_BUSY));
         };
         let name = self.machines.names(&[member]);
         let process = self.machines.process(member);
         Ok(match fault {
             DiskFault::Full => {
-                let free = disk.fill(Some(LEFT))?;
-                let undo = vec![Undo::MakeRoom(member, false), Undo::UnlockDisk(alone)];
+                let free = disk.fill(Some(FREE_DIVISOR))?;
+                let undo = vec![Undo::FreeSpace(member, false), Undo::UnlockDisk(disk_lock)];
                 StartedFault::installed(format!("{name}, {free}"), undo)
             }
             DiskFault::Out => {
-                process.allow_end();
+                process.allow_exit();
                 let free = disk.fill(None)?;
-                let undo = vec![Undo::MakeRoom(member, true), Undo::UnlockDisk(alone)];
+                let undo = vec![Undo::FreeSpace(member, true), Undo::UnlockDisk(disk_lock)];
                 StartedFault::installed(format!("{name}, {free}"), undo)
             }
             DiskFault::Hangs | DiskFault::Damaged => {
-                let hanging = disk.hang(length)?;
+                let frozen = disk.hang(length)?;
                 StartedFault::installed(
                     name,
-                    vec![Undo::Unfreeze(hanging), Undo::UnlockDisk(alone)],
+                    vec![Undo::Unfreeze(frozen), Undo::UnlockDisk(disk_lock)],
                 )
             }
         })
     }
 
-    pub(super) async fn clear(&self, member: usize, restart: bool) -> anyhow::Result<()> {
+    pub(super) async fn free_space(&self, member: usize, restart: bool) -> anyhow::Result<()> {
         let disk = self.machines.disk(member).map_err(anyhow::Error::msg)?;
         disk.clear()?;
         if restart {
-            // As who makes room would: after a write that failed a process cannot know what its disk holds.
+            // Restart, as an operator would: after a failed write, a process cannot know what is on its disk.
             let process = self.machines.process(member);
             process.restart_with(|| Ok(())).await?;
-            process.forbid_end();
+            process.forbid_exit();
         }
         Ok(())
     }
 
-    async fn damaged(&self, dice: &mut Dice) -> anyhow::Result<StartedFault> {
-        let (member, mut losing) = match self.data_loss_target(dice, true).await {
+    async fn corrupt_disk(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
+        let (member, mut data_loss) = match self.data_loss_target(rng, true).await {
             Ok(data_loss_target) => data_loss_target,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
-        // While it hangs nobody can write to it.
-        let alone = self.machines.disk(member).map(|disk| disk.lock());
-        if matches!(alone, Ok(None)) || !self.machines.process(member).kill().await? {
-            return Ok(StartedFault::skipped(TAKEN));
+        // A frozen disk would block the corrupting writes, so take the disk's lock.
+        let disk_lock = self.machines.disk(member).map(|disk| disk.lock());
+        if matches!(disk_lock, Ok(None)) || !self.machines.process(member).kill().await? {
+            return Ok(StartedFault::skipped(TARGET_BUSY));
         }
-        let folder = &self.machines.hosts()[member].folder;
-        self.system.clear_away(folder)?;
-        let what = damage(folder, dice)?;
-        losing.damaged = Some(member);
+        let dir = &self.machines.hosts()[member].folder;
+        self.system.clear_away(dir)?;
+        let what = damage(dir, rng)?;
+        data_loss.damaged = Some(member);
         let name = self.machines.names(&[member]);
-        let mut undo = vec![Undo::Restart(member), Undo::AllowLoss(losing)];
-        undo.extend(alone.ok().flatten().map(Undo::UnlockDisk));
+        let mut undo = vec![Undo::Restart(member), Undo::AllowLoss(data_loss)];
+        undo.extend(disk_lock.ok().flatten().map(Undo::UnlockDisk));
         Ok(StartedFault::installed(format!("{name}: {what}"), undo))
     }
 
-    pub(super) fn clock(&self, dice: &mut Dice) -> anyhow::Result<StartedFault> {
-        let member = dice.index(self.machines.members().len());
+    pub(super) fn clock(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
+        let member = rng.index(self.machines.members().len());
         let clock = match self.machines.clock(member) {
             Ok(clock) => clock,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
-        // Small ones too: what is counted in seconds is hit by those.
-        let most = [5, 90, JUMP_SECONDS][dice.index(3)];
-        let seconds = dice.between(1, most) as i64;
-        let seconds = if dice.permille(500) {
-            seconds
-        } else {
-            -seconds
-        };
+        // Include small jumps, which affect timers of a few seconds.
+        let jump_max = [5, 90, JUMP_SECONDS_MAX][rng.index(3)];
+        let seconds = rng.between(1, jump_max) as i64;
+        let seconds = if rng.permille(500) { seconds } else { -seconds };
         clock.shift(seconds)?;
         let name = self.machines.names(&[member]);
         Ok(StartedFault::installed(

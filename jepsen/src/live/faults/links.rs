@@ -1,28 +1,28 @@
-//! Which links a partition cuts, from a number that was drawn and who serves at the time.
+//! Chooses the links that a partition cuts, and the parameters of packet faults.
 
 use super::{PacketFault, Partition};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::network::{Link, Rule};
 use std::time::Duration;
 
-/// The links to cut, and a description. `groups`: the members by group; `primaries`: those that serve.
+/// Returns the links to cut, and the members to name in the report. `groups` lists the members by group.
 pub fn partition(
     partition: Partition,
     groups: &[Vec<usize>],
     primaries: &[usize],
-    dice: &mut Dice,
+    rng: &mut SeededRng,
 ) -> Result<(Vec<Link>, Vec<usize>), String> {
     let mut all: Vec<usize> = groups.concat();
-    shuffle(&mut all, dice);
+    shuffle(&mut all, rng);
     let half = all.len() / 2;
     let (one, other) = all.split_at(half);
     Ok(match partition {
-        Partition::One => alone(all[0], &all),
+        Partition::One => isolate(all[0], &all),
         Partition::Primary => {
             if primaries.is_empty() {
-                return Err("nobody serves".to_string());
+                return Err("there is no primary".to_string());
             }
-            alone(*dice.pick(primaries), &all)
+            isolate(*rng.pick(primaries), &all)
         }
         Partition::Halves => (both_ways(one, other), one.to_vec()),
         Partition::OneWay => (one_way(one, other), one.to_vec()),
@@ -34,28 +34,28 @@ pub fn partition(
         }
         Partition::Bridge => {
             if all.len() < 3 {
-                return Err("a bridge takes three".to_string());
+                return Err("a bridge needs three processes".to_string());
             }
             let (one, rest) = all.split_at((all.len() - 1) / 2);
             let [bridge, other @ ..] = rest else {
-                return Err("a bridge takes three".to_string());
+                return Err("a bridge needs three processes".to_string());
             };
             (both_ways(one, other), vec![*bridge])
         }
         Partition::Ring => {
             let mut links = Vec::new();
             for group in groups {
-                links.extend(ring(group, dice));
+                links.extend(ring(group, rng));
             }
             if links.is_empty() {
-                return Err("a ring takes three of a group".to_string());
+                return Err("a ring needs a group of three processes".to_string());
             }
             (links, Vec::new())
         }
     })
 }
 
-fn alone(one: usize, all: &[usize]) -> (Vec<Link>, Vec<usize>) {
+fn isolate(one: usize, all: &[usize]) -> (Vec<Link>, Vec<usize>) {
     let others: Vec<usize> = all.iter().copied().filter(|other| *other != one).collect();
     (both_ways(&[one], &others), vec![one])
 }
@@ -73,11 +73,12 @@ fn both_ways(one: &[usize], other: &[usize]) -> Vec<Link> {
     links
 }
 
-/// On a ring in a drawn order each sees its nearest neighbours, as many as make a majority with itself. Of three that would be
-/// all, so there two do not see each other, and both see the third.
-fn ring(group: &[usize], dice: &mut Dice) -> Vec<Link> {
+/// Returns the links to cut so that each member of a randomly ordered ring reaches only its nearest neighbours, enough
+/// for a majority with itself. With three members that would cut nothing, so two are separated and both reach the
+/// third.
+fn ring(group: &[usize], rng: &mut SeededRng) -> Vec<Link> {
     let mut order = group.to_vec();
-    shuffle(&mut order, dice);
+    shuffle(&mut order, rng);
     let count = order.len();
     if count == 3 {
         return both_ways(&order[..1], &order[1..2]);
@@ -88,10 +89,10 @@ fn ring(group: &[usize], dice: &mut Dice) -> Vec<Link> {
     let neighbours = count / 2;
     let mut links = Vec::new();
     for (at, from) in order.iter().enumerate() {
-        for (there, to) in order.iter().enumerate() {
-            let apart = at.abs_diff(there);
-            let apart = apart.min(count - apart);
-            if apart > neighbours.div_ceil(2) {
+        for (to_at, to) in order.iter().enumerate() {
+            let distance = at.abs_diff(to_at);
+            let distance = distance.min(count - distance);
+            if distance > neighbours.div_ceil(2) {
                 links.push((*from, *to));
             }
         }
@@ -99,36 +100,36 @@ fn ring(group: &[usize], dice: &mut Dice) -> Vec<Link> {
     links
 }
 
-pub fn shuffle(list: &mut [usize], dice: &mut Dice) {
+pub fn shuffle(list: &mut [usize], rng: &mut SeededRng) {
     for last in (1..list.len()).rev() {
-        list.swap(last, dice.index(last + 1));
+        list.swap(last, rng.index(last + 1));
     }
 }
 
-/// How bad it is, and a description.
-pub fn packet_rule(fault: PacketFault, dice: &mut Dice) -> (Rule, String) {
+/// Returns a rule of random severity, and its description.
+pub fn packet_rule(fault: PacketFault, rng: &mut SeededRng) -> (Rule, String) {
     let mut rule = Rule::default();
     let what = match fault {
         PacketFault::Delay => {
-            let ms = dice.between(20, 250);
+            let ms = rng.between(20, 250);
             rule.delay = Duration::from_millis(ms);
             rule.jitter = Duration::from_millis(ms / 2);
             format!("{ms} to {} ms", ms + ms / 2)
         }
         PacketFault::Loss => {
-            rule.loss_permille = dice.between(20, 150) as u32;
+            rule.loss_permille = rng.between(20, 150) as u32;
             format!("{} of 1,000 packets", rule.loss_permille)
         }
         PacketFault::Duplicate => {
-            rule.duplicate_permille = dice.between(50, 300) as u32;
+            rule.duplicate_permille = rng.between(50, 300) as u32;
             format!("{} of 1,000 packets", rule.duplicate_permille)
         }
         PacketFault::Reorder => {
-            rule.reorder_permille = dice.between(50, 300) as u32;
+            rule.reorder_permille = rng.between(50, 300) as u32;
             format!("{} of 1,000 packets", rule.reorder_permille)
         }
         PacketFault::Rate => {
-            rule.bytes_per_second = dice.between(20_000, 200_000);
+            rule.bytes_per_second = rng.between(20_000, 200_000);
             format!("{} bytes a second", rule.bytes_per_second)
         }
     };
@@ -142,12 +143,12 @@ mod tests {
 
     fn links(interface: Partition) -> Vec<Link> {
         let groups = [vec![0, 1, 2], vec![3, 4, 5, 6, 7]];
-        let mut dice = Dice::new(9, Purpose::LiveFaults, 0);
-        partition(interface, &groups, &[4], &mut dice).unwrap().0
+        let mut rng = SeededRng::new(9, Purpose::LiveFaults, 0);
+        partition(interface, &groups, &[4], &mut rng).unwrap().0
     }
 
     #[test]
-    fn partitions_cut_what_they_say() {
+    fn partitions_cut_the_expected_links() {
         assert_eq!(links(Partition::One).len(), 14);
         assert!(
             links(Partition::Primary)
@@ -158,7 +159,7 @@ mod tests {
         assert_eq!(links(Partition::OneWay).len(), 16);
         assert_eq!(links(Partition::Groups).len(), 30);
         assert_eq!(links(Partition::Bridge).len(), 24);
-        // Of five each sees two others.
+        // In the group of five, each member reaches two others.
         let ring = links(Partition::Ring);
         for node in 3..8 {
             assert_eq!(ring.iter().filter(|(from, _)| *from == node).count(), 2);

@@ -1,8 +1,8 @@
-//! Members that go for good, and others that come in their place.
+//! Faults that permanently remove a member and replace it with an empty one.
 
-use super::apply::{DataLoss, FaultInjector, OVER, StartedFault, TAKEN, Undo};
+use super::apply::{DataLoss, FaultInjector, RUN_OVER, StartedFault, TARGET_BUSY, Undo};
 use super::{Replaced, Target};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Change, ChangeError, Role};
 use anyhow::Context;
 use std::path::Path;
@@ -11,90 +11,91 @@ use tokio::sync::OwnedMutexGuard;
 impl FaultInjector {
     pub(super) async fn replace(
         &self,
-        whom: Replaced,
-        dice: &mut Dice,
+        replaced: Replaced,
+        rng: &mut SeededRng,
     ) -> anyhow::Result<StartedFault> {
-        match whom {
-            Replaced::Node => self.replace_node(dice).await,
-            Replaced::Manager => self.replace_manager(dice).await,
+        match replaced {
+            Replaced::Node => self.replace_node(rng).await,
+            Replaced::Manager => self.replace_manager(rng).await,
         }
     }
 
-    async fn replace_node(&self, dice: &mut Dice) -> anyhow::Result<StartedFault> {
-        let (member, mut losing) = match self.data_loss_target(dice, false).await {
+    async fn replace_node(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
+        let (member, mut data_loss) = match self.data_loss_target(rng, false).await {
             Ok(data_loss_target) => data_loss_target,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
         if !self.machines.process(member).kill().await? {
-            return Ok(StartedFault::skipped(TAKEN));
+            return Ok(StartedFault::skipped(TARGET_BUSY));
         }
-        let folder = self.machines.hosts()[member].folder.clone();
-        // A disk that hangs holds who empties it.
-        tokio::task::spawn_blocking(move || empty(&folder)).await??;
-        if losing.damaged == Some(member) {
-            losing.damaged = None;
+        let dir = self.machines.hosts()[member].folder.clone();
+        // Deleting the files blocks while the disk is frozen.
+        tokio::task::spawn_blocking(move || empty_dir(&dir)).await??;
+        if data_loss.damaged == Some(member) {
+            data_loss.damaged = None;
         }
-        let undo = vec![Undo::Restart(member), Undo::AllowLoss(losing)];
+        let undo = vec![Undo::Restart(member), Undo::AllowLoss(data_loss)];
         Ok(StartedFault::installed(
             self.machines.names(&[member]),
             undo,
         ))
     }
 
-    /// Who serves and may lose all that it has, or a part; and what keeps everybody else from losing something meanwhile. The next one
-    /// is asked about only when all is whole again. Blocks that are damaged may be read only hours later, so nobody else's are until
-    /// that disk was emptied: else all copies of an object could be gone at last.
+    /// Chooses a data node that may lose all or part of its data, and takes the data-loss lock. The system must confirm
+    /// that the loss is safe, which it does only when it has recovered from the previous one. Corrupt blocks may stay
+    /// unread for hours, so partial losses keep targeting the same node until its disk is emptied. Otherwise all
+    /// replicas of an object could be lost.
     pub(super) async fn data_loss_target(
         &self,
-        dice: &mut Dice,
-        a_part: bool,
+        rng: &mut SeededRng,
+        partial: bool,
     ) -> Result<(usize, OwnedMutexGuard<DataLoss>), String> {
-        let losing = self.lock_data_loss()?;
-        let member = match losing.damaged.filter(|_| a_part) {
+        let data_loss = self.lock_data_loss()?;
+        let member = match data_loss.damaged.filter(|_| partial) {
             Some(damaged) => damaged,
-            None => self.targets(Target::Holder(Role::Primary), dice).await?[0],
+            None => self.targets(Target::Holder(Role::Primary), rng).await?[0],
         };
         self.system.may_lose(member).await?;
         match self.is_over() {
-            true => Err(OVER.to_string()),
-            false => Ok((member, losing)),
+            true => Err(RUN_OVER.to_string()),
+            false => Ok((member, data_loss)),
         }
     }
 
     pub(super) fn lock_data_loss(&self) -> Result<OwnedMutexGuard<DataLoss>, String> {
-        let losing = self.losing.clone().try_lock_owned();
-        losing.map_err(|_| "somebody else is just being replaced".to_string())
+        let data_loss = self.data_loss.clone().try_lock_owned();
+        data_loss.map_err(|_| "another member is being replaced".to_string())
     }
 
-    /// Any of the leader's group. The leader too: it hands over first.
-    async fn replace_manager(&self, dice: &mut Dice) -> anyhow::Result<StartedFault> {
-        let leader = match self.targets(Target::Holder(Role::Leader), dice).await {
+    /// Removes a random manager. If that is the leader, it hands over first.
+    async fn replace_manager(&self, rng: &mut SeededRng) -> anyhow::Result<StartedFault> {
+        let leader = match self.targets(Target::Holder(Role::Leader), rng).await {
             Ok(members) => members[0],
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
         let group = self.machines.members()[leader].group;
-        let member = *dice.pick(&self.machines.in_group(group));
-        let losing = match self.lock_data_loss() {
-            Ok(losing) => losing,
+        let member = *rng.pick(&self.machines.in_group(group));
+        let data_loss = match self.lock_data_loss() {
+            Ok(data_loss) => data_loss,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
         if self.is_over() {
-            return Ok(StartedFault::skipped(OVER));
+            return Ok(StartedFault::skipped(RUN_OVER));
         }
         let process = self.machines.process(member);
-        // Who is removed may end by itself.
-        process.allow_end();
+        // A removed manager may exit by itself.
+        process.allow_exit();
         match self.system.change(Change::Leave { member }).await {
             Ok(_) => {}
             Err(ChangeError::Refused(why)) => {
-                process.forbid_end();
+                process.forbid_exit();
                 return Ok(StartedFault::skipped(why));
             }
-            // It may be under way, and one that is removed without being replaced would be missing.
-            Err(ChangeError::Unknown(_)) => self.insist(Change::Leave { member }).await?,
+            // The removal may be in progress. Complete it, or the manager could be removed without being replaced.
+            Err(ChangeError::Unknown(_)) => self.retry_change(Change::Leave { member }).await?,
         }
         process.kill().await?;
-        let undo = vec![Undo::Join(member), Undo::AllowLoss(losing)];
+        let undo = vec![Undo::Join(member), Undo::AllowLoss(data_loss)];
         Ok(StartedFault::installed(
             self.machines.names(&[member]),
             undo,
@@ -104,16 +105,16 @@ impl FaultInjector {
     pub(super) async fn join(&self, member: usize) -> anyhow::Result<()> {
         let process = self.machines.process(member);
         process.set_start(self.machines.start_of(&*self.system, member));
-        let folder = self.machines.hosts()[member].folder.clone();
-        // The one that left may have been started again.
-        process.restart_with(move || empty(&folder)).await?;
-        process.forbid_end();
-        self.insist(Change::Join { member }).await
+        let dir = self.machines.hosts()[member].folder.clone();
+        // Another fault may have restarted the removed manager.
+        process.restart_with(move || empty_dir(&dir)).await?;
+        process.forbid_exit();
+        self.retry_change(Change::Join { member }).await
     }
 }
 
-fn empty(folder: &Path) -> anyhow::Result<()> {
-    std::fs::remove_dir_all(folder)
-        .and_then(|()| std::fs::create_dir(folder))
-        .with_context(|| format!("emptying {}", folder.display()))
+fn empty_dir(dir: &Path) -> anyhow::Result<()> {
+    std::fs::remove_dir_all(dir)
+        .and_then(|()| std::fs::create_dir(dir))
+        .with_context(|| format!("emptying {}", dir.display()))
 }

@@ -1,7 +1,7 @@
-//! Faults as data: what there is, which of it is wanted, and what came of each application.
+//! The faults of live runs: their kinds, the user's selection, and the outcome of each injection.
 //!
-//! `plan` draws from a seed what happens when; `apply` does it and takes it back. Whom a fault hits is found out when it
-//! begins: who is primary then is nothing that a seed knows.
+//! `plan` derives the schedule from a seed, and `apply` injects and heals each fault. A fault's targets are chosen when
+//! it begins, because the seed cannot determine which process is primary at that time.
 //!
 //! Some faults need programs: `clock` needs libfaketime (Debian's `faketime`), `disk` needs `mkfs.ext4`, and `upgrade` an older binary
 //! (`--upgrade-from`). Without root, or with `--plain`, all processes are on loopback, and faults that need root are skipped.
@@ -16,42 +16,43 @@ mod plan;
 mod upgrade;
 
 pub use apply::Nemesis;
-pub use plan::{PlannedFault, TOO_SHORT_MS, plan};
+pub use plan::{CYCLE_MIN_MS, PlannedFault, plan};
 
 use crate::live::system::Role;
 use std::time::Duration;
 
-/// Whom a kill or a pause hits.
+/// The processes that a kill or a pause affects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// Any one.
+    /// One random process.
     One,
     /// A majority of one group.
     Majority,
     All,
+    /// One process that has this role at the time.
     Holder(Role),
 }
 
-/// Which links of a partition are cut. Clients reach everybody.
+/// The shape of a network partition. Clients still reach every member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Partition {
-    /// Any one from all others.
+    /// Isolates one random member.
     One,
-    /// Two halves of all members from each other.
+    /// Splits the members into two halves.
     Halves,
-    /// Each sees a majority of its group, and no two the same.
+    /// Each member reaches a majority of its group, and no two reach the same majority.
     Ring,
-    /// Two halves that only one member sees both of.
+    /// Two halves, and one member that reaches both.
     Bridge,
-    /// One half does not hear the other, which hears it.
+    /// Drops the packets from one half to the other, but not in the reverse direction.
     OneWay,
-    /// Somebody who serves, from all others.
+    /// Isolates a primary.
     Primary,
-    /// The groups from each other.
+    /// Separates the first group (the managers) from the others.
     Groups,
 }
 
-/// What is done to the packets between some members, and between them and the clients.
+/// A fault of the packets between members, and between members and clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PacketFault {
     Delay,
@@ -67,10 +68,11 @@ pub enum FaultKind {
     Packets(PacketFault),
     Kill(Target),
     Pause(Target),
+    /// The primary role of a shard is handed to another node, repeatedly.
     Transfer,
     Drain,
     Disk(DiskFault),
-    /// The time of day of one process jumps.
+    /// The wall clock of one process jumps.
     Clock,
     Replace(Replaced),
     Upgrade,
@@ -87,29 +89,29 @@ pub enum Swap {
     All,
 }
 
-/// What is wrong with the disk of one process.
+/// A fault of one process's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFault {
-    /// There is room for nothing but what a system reserves.
+    /// The only free space is within the reserve that the system keeps.
     Full,
-    /// There is none at all; the process is started again when there is.
+    /// The disk has no free space at all. The process is restarted once space is freed.
     Out,
-    /// Nothing is written for a while.
+    /// Writes block for a while.
     Hangs,
-    /// Some blocks are other ones when the process is started again.
+    /// The process is killed, and some blocks are corrupted before it restarts.
     Damaged,
 }
 
-/// Who goes for good, and is followed by another one with an empty disk.
+/// The kind of member that is permanently replaced by one with an empty disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replaced {
     /// A member of the group that holds the data.
     Node,
-    /// A member of the group that decides who serves.
+    /// A member of the group that chooses the primaries.
     Manager,
 }
 
-/// Every fault: its name, and what it does.
+/// Every fault with its name and description.
 pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Partition(Partition::One),
@@ -134,7 +136,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Partition(Partition::OneWay),
         "partition-one-way",
-        "one half of the processes does not hear the other",
+        "one half of the processes receives no packets from the other",
     ),
     (
         FaultKind::Partition(Partition::Primary),
@@ -149,7 +151,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Packets(PacketFault::Delay),
         "delay",
-        "packets take 20 to 250 ms longer, more or less",
+        "packets take 20 to 250 ms longer, with jitter",
     ),
     (
         FaultKind::Packets(PacketFault::Loss),
@@ -159,7 +161,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Packets(PacketFault::Duplicate),
         "duplicate",
-        "5 to 30 % of the packets come twice",
+        "5 to 30 % of the packets arrive twice",
     ),
     (
         FaultKind::Packets(PacketFault::Reorder),
@@ -199,37 +201,37 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Pause(Target::One),
         "pause-one",
-        "one process stands still for longer than a lease",
+        "one process is paused for longer than a lease",
     ),
     (
         FaultKind::Pause(Target::Majority),
         "pause-majority",
-        "a majority of the managers or of the nodes stands still",
+        "a majority of the managers or of the nodes is paused",
     ),
     (
         FaultKind::Pause(Target::All),
         "pause-all",
-        "all processes stand still",
+        "all processes are paused",
     ),
     (
         FaultKind::Pause(Target::Holder(Role::Primary)),
         "pause-primary",
-        "a primary stands still",
+        "a primary is paused",
     ),
     (
         FaultKind::Pause(Target::Holder(Role::Leader)),
         "pause-leader",
-        "the manager leader stands still",
+        "the manager leader is paused",
     ),
     (
         FaultKind::Transfer,
         "transfer",
-        "a shard is handed over to another node, again and again",
+        "a shard is handed over to another node, repeatedly",
     ),
     (
         FaultKind::Drain,
         "drain",
-        "a node is emptied of what it serves, and used again",
+        "a node is drained, and then used again",
     ),
     (
         FaultKind::Disk(DiskFault::Full),
@@ -239,17 +241,17 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Disk(DiskFault::Out),
         "disk-out",
-        "one process has a disk without any room, and is started again when there is some",
+        "one process has a disk without free space, and is restarted once space is freed",
     ),
     (
         FaultKind::Disk(DiskFault::Hangs),
         "disk-hangs",
-        "one process has a disk that takes nothing",
+        "one process has a disk that blocks all writes",
     ),
     (
         FaultKind::Disk(DiskFault::Damaged),
         "disk-damaged",
-        "a node is killed, and some blocks of its files are other ones when it comes back",
+        "a node is killed, and some blocks of its files are corrupted before it restarts",
     ),
     (
         FaultKind::Clock,
@@ -269,7 +271,7 @@ pub const KINDS: &[(FaultKind, &str, &str)] = &[
     (
         FaultKind::Upgrade,
         "upgrade",
-        "the processes, which began with an older version, are started with this one, one after the other",
+        "a rolling upgrade from an older version to this one",
     ),
     (
         FaultKind::Bandwidth,
@@ -299,7 +301,7 @@ impl FaultKind {
         known.map_or("fault", |(_, name, _)| name)
     }
 
-    /// It takes a network of its own, or a disk of its own, for each process.
+    /// Whether the fault needs a separate network or disk for each process.
     pub fn needs_root(self) -> bool {
         matches!(
             self,
@@ -314,28 +316,28 @@ impl FaultKind {
         matches!(self, FaultKind::Disk(fault) if fault != DiskFault::Damaged)
     }
 
-    /// It may last shorter than it was planned, never longer.
-    pub fn at_most(self) -> Duration {
+    /// The upper limit for the planned duration of the fault.
+    pub fn max_duration(self) -> Duration {
         match self {
-            // While all are away nothing is learned.
+            // While all processes are down, the run tests nothing.
             FaultKind::Kill(Target::All) | FaultKind::Pause(Target::All) => Duration::from_secs(3),
-            // What hangs can be neither killed nor healed before.
+            // A process that is blocked on a frozen disk cannot be killed or healed until the freeze ends.
             FaultKind::Disk(DiskFault::Hangs) => Duration::from_secs(5),
             _ => Duration::from_secs(12),
         }
     }
 }
 
-/// A name that somebody asked for: a fault, or a family of faults of which each time another one comes.
+/// One name from `--nemesis`: a fault, or a family of faults that take turns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultSelection {
     pub name: String,
     pub kinds: Vec<FaultKind>,
-    /// The run shows something without it, too.
+    /// The run is valid even if this fault is never installed.
     pub optional: bool,
 }
 
-/// `kill,partition-primary`, `none`; `all`: whatever can come.
+/// Parses `--nemesis`: a list such as `kill,partition-primary`, or `none`, or `all` for every possible fault.
 pub fn parse(list: &str) -> Result<Vec<FaultSelection>, String> {
     let families = [
         "partition",
@@ -360,9 +362,9 @@ pub fn parse(list: &str) -> Result<Vec<FaultSelection>, String> {
         "all" => families.to_vec(),
         list => list.split(',').map(str::trim).collect(),
     };
-    let mut wanted: Vec<FaultSelection> = Vec::new();
+    let mut selections: Vec<FaultSelection> = Vec::new();
     for name in names {
-        let of_family = |known: &str| {
+        let is_selected = |known: &str| {
             known == name
                 || known
                     .strip_prefix(name)
@@ -370,30 +372,30 @@ pub fn parse(list: &str) -> Result<Vec<FaultSelection>, String> {
         };
         let kinds: Vec<FaultKind> = KINDS
             .iter()
-            .filter(|(_, known, _)| of_family(known))
+            .filter(|(_, known, _)| is_selected(known))
             .map(|(kind, ..)| *kind)
             .collect();
         if kinds.is_empty() {
             return Err(format!("there is no nemesis '{name}'; --list names them"));
         }
-        if wanted.iter().all(|other| other.name != name) {
-            wanted.push(FaultSelection {
+        if selections.iter().all(|other| other.name != name) {
+            selections.push(FaultSelection {
                 name: name.to_string(),
                 kinds,
                 optional: list == "all",
             });
         }
     }
-    Ok(wanted)
+    Ok(selections)
 }
 
-/// What came of the application of a fault.
+/// The outcome of injecting a fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FaultOutcome {
     Installed,
-    /// It certainly was not.
+    /// The fault was certainly not injected.
     Skipped(String),
-    /// Perhaps, or in part, or nobody met it.
+    /// The fault may have been injected, was injected in part, or affected nothing.
     Indeterminate(String),
 }
 
@@ -414,18 +416,18 @@ impl FaultOutcome {
     }
 }
 
-/// A fault that was applied, or was to be. Times are of the history.
+/// The record of one planned fault. Times are on the history's clock.
 #[derive(Clone, Debug)]
 pub struct AppliedFault {
-    /// The name that was asked for.
-    pub wanted: String,
+    /// The name from `--nemesis` that selected the fault.
+    pub selection: String,
     pub kind: FaultKind,
     pub began_ns: i64,
     pub ended_ns: i64,
-    /// Without finding out whom it hits and taking it back.
+    /// How long the fault was in effect, excluding target selection and healing.
     pub held: Duration,
-    /// Whom it hit and how, for people.
-    pub what: String,
+    /// The fault's targets and parameters, for the report.
+    pub description: String,
     pub outcome: FaultOutcome,
 }
 
@@ -436,17 +438,17 @@ mod tests {
     #[test]
     fn names_are_faults_or_families() {
         assert_eq!(parse("none"), Ok(Vec::new()));
-        let wanted = parse("kill, partition-primary,kill").unwrap();
-        let counts: Vec<(&str, usize)> = wanted
+        let selections = parse("kill, partition-primary,kill").unwrap();
+        let counts: Vec<(&str, usize)> = selections
             .iter()
-            .map(|wanted| (wanted.name.as_str(), wanted.kinds.len()))
+            .map(|selection| (selection.name.as_str(), selection.kinds.len()))
             .collect();
         assert_eq!(counts, [("kill", 5), ("partition-primary", 1)]);
         assert!(parse("partition-").is_err() && parse("kil").is_err() && parse("kill,,").is_err());
         let all: usize = parse("all")
             .unwrap()
             .iter()
-            .map(|wanted| wanted.kinds.len())
+            .map(|selection| selection.kinds.len())
             .sum();
         assert_eq!(all, KINDS.len());
     }

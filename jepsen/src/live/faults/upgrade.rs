@@ -1,27 +1,27 @@
-//! A new version comes: each process ends, and starts again with it, while the others go on.
+//! A rolling upgrade: each process in turn stops and restarts with the new version.
 
 use super::FaultOutcome;
-use super::apply::{FaultInjector, OVER, StartedFault};
+use super::apply::{FaultInjector, RUN_OVER, StartedFault};
 use crate::live::system::{Change, ChangeError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the next process waits until all is whole again. Other faults may see to it that nothing is.
-const WHOLE_LIMIT: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The longest wait for a healthy cluster before the next restart. Other faults may keep the cluster unhealthy.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl FaultInjector {
     pub(super) async fn upgrade(&mut self) -> anyhow::Result<StartedFault> {
-        let _alone = match self.lock_data_loss() {
-            Ok(alone) => alone,
+        let _guard = match self.lock_data_loss() {
+            Ok(guard) => guard,
             Err(why) => return Ok(StartedFault::skipped(why)),
         };
-        let (begun, mut done) = (Instant::now(), Vec::new());
+        let (started_at, mut upgraded) = (Instant::now(), Vec::new());
         let mut outcome = FaultOutcome::Installed;
         for member in 0..self.machines.members().len() {
-            self.wait_until_whole().await;
+            self.wait_until_healthy().await;
             if self.is_over() {
-                outcome = FaultOutcome::Indeterminate(OVER.to_string());
+                outcome = FaultOutcome::Indeterminate(RUN_OVER.to_string());
                 break;
             }
             match self.system.change(Change::Upgrade { member }).await {
@@ -33,15 +33,15 @@ impl FaultInjector {
             process.stop().await?;
             // Another fault may have started it meanwhile.
             process.restart_with(|| Ok(())).await?;
-            done.push(member);
+            upgraded.push(member);
             self.keep_versions_mixed(member).await;
         }
-        if done.is_empty() && outcome == FaultOutcome::Installed {
+        if upgraded.is_empty() && outcome == FaultOutcome::Installed {
             return Ok(StartedFault::skipped("all run the version under test"));
         }
         Ok(StartedFault {
-            what: self.machines.names(&done),
-            begun,
+            description: self.machines.names(&upgraded),
+            started_at,
             outcome,
             undo: Vec::new(),
         })
@@ -58,10 +58,10 @@ impl FaultInjector {
         }
     }
 
-    async fn wait_until_whole(&mut self) {
-        let until = Instant::now() + WHOLE_LIMIT;
+    async fn wait_until_healthy(&mut self) {
+        let until = Instant::now() + HEALTHY_TIMEOUT;
         while Instant::now() < until && !self.is_over() && self.system.healthy().await.is_err() {
-            self.sleep_until(Instant::now() + LOOK_EVERY).await;
+            self.sleep_until(Instant::now() + POLL_INTERVAL).await;
         }
     }
 }

@@ -1,34 +1,36 @@
-//! Costs for this machine with the harness on it: forecasts with them take as much processor time as a measured load did.
+//! Fits the cost model to this machine, so that a forecast uses as much CPU time as a measured load did.
 //!
-//! `understudy bench costs` measures over loopback. Here each packet also passes the harness's network, which takes more than the
-//! message itself may: that belongs to both ends of its way.
+//! `understudy bench costs` measures over loopback. Here each packet also passes through the harness's network, which
+//! can cost more than the message itself. That cost is charged to both endpoints.
 
 use super::compare::Conditions;
 use super::load::Sample;
 use understudy_forecast::scenario::Costs;
 
-/// How often a thread wakes, and so what goes together, depends a little on the costs themselves.
+/// The number of fitting rounds. Thread wake-ups, and therefore batching, depend slightly on the costs themselves.
 const ROUNDS: usize = 5;
-/// What a message takes is not less.
-const LEAST_US: f64 = 1.0;
+/// The lower bound of a fitted cost.
+const COST_MIN_US: f64 = 1.0;
 
-/// `conditions`: those under which the sample was measured.
+/// Returns the costs that reproduce `sample`, which was measured under `conditions`.
 pub fn calibrated(conditions: &Conditions, sample: &Sample) -> anyhow::Result<Costs> {
     let mut conditions = conditions.clone();
     for _ in 0..ROUNDS {
         let forecast = conditions.forecast()?;
-        let told = forecast.traffic.between_servers.messages_per_s;
-        let told = told / forecast.transactions_per_s;
-        // A request and its answer, and what servers tell each other.
-        let passage_us = sample.network_us / (2.0 + told);
-        let of = |part: &str| forecast.cpu_us[part];
-        let servers = sample.server_us + sample.network_us - passage_us;
-        let others = of("threads") + of("transactions") + of("store") + of("replication");
-        let factor = (servers - others) / of("transport");
-        let clients = sample.client_us + passage_us - of("clients");
+        let server_messages = forecast.traffic.between_servers.messages_per_s;
+        let server_messages = server_messages / forecast.transactions_per_s;
+        // The network's cost per message. A transaction has two client messages (request and response), plus the
+        // messages between servers.
+        let hop_us = sample.network_us / (2.0 + server_messages);
+        let cpu_us = |part: &str| forecast.cpu_us[part];
+        let servers = sample.server_us + sample.network_us - hop_us;
+        let other_us =
+            cpu_us("threads") + cpu_us("transactions") + cpu_us("store") + cpu_us("replication");
+        let factor = (servers - other_us) / cpu_us("transport");
+        let clients = sample.client_us + hop_us - cpu_us("clients");
         let costs = &mut conditions.costs;
-        costs.message_us = (costs.message_us * factor).max(LEAST_US);
-        costs.client_us = (costs.client_us + clients).max(LEAST_US);
+        costs.message_us = (costs.message_us * factor).max(COST_MIN_US);
+        costs.client_us = (costs.client_us + clients).max(COST_MIN_US);
     }
     let costs = conditions.costs;
     Ok(Costs {
@@ -42,9 +44,9 @@ pub fn calibrated(conditions: &Conditions, sample: &Sample) -> anyhow::Result<Co
 mod tests {
     use super::*;
 
-    /// A forecast is taken for the measurement, so the costs come out with which it was made.
+    /// Uses a forecast as the measurement, so calibration must find the costs of that forecast.
     #[test]
-    fn the_costs_of_a_known_load_are_found_again() {
+    fn calibration_recovers_known_costs() {
         let known = "[costs]\nmessage_us = 50\nclient_us = 70\n";
         let mut conditions = Conditions::closed("lazy", 0, 16, costs(known));
         let forecast = conditions.forecast().unwrap();

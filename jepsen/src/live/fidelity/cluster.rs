@@ -1,4 +1,5 @@
-//! Three nodes at three places, which packets take a while to reach; managers near all of them, and the clients at the first place.
+//! The measured cluster: three nodes at three sites with delay between them. The managers have no delay to any site,
+//! and the clients are at the first site.
 
 use crate::live::machines::{HarnessDevice, Isolation, Machines};
 use crate::live::network::{Link, Rule};
@@ -18,8 +19,8 @@ use understudy_client::{Client, ReadLevel, Settings};
 const MANAGERS: usize = 3;
 pub const SITES: [&str; 3] = ["a", "b", "c"];
 pub const SHARDS: u32 = 16;
-const PATIENCE: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Cluster {
     machines: Machines,
@@ -29,10 +30,10 @@ pub struct Cluster {
 impl Cluster {
     pub async fn start(
         binary: &Path,
-        folder: &Path,
+        dir: &Path,
         device: HarnessDevice,
     ) -> anyhow::Result<Cluster> {
-        let system = Arc::new(Placed(Arc::new(Understudy::new(ClusterPlan {
+        let system = Arc::new(WithSites(Arc::new(Understudy::new(ClusterPlan {
             binary: binary.to_path_buf(),
             managers: MANAGERS,
             nodes: SITES.len(),
@@ -49,7 +50,7 @@ impl Cluster {
             etcd: false,
         }))));
         let isolation = Isolation::default();
-        let machines = Machines::new(&*system, folder, Some(device), isolation, 1)?;
+        let machines = Machines::new(&*system, dir, Some(device), isolation, 1)?;
         machines.start_all().await?;
         system.prepare(machines.hosts().to_vec()).await?;
         let client = connect(&machines).await?;
@@ -60,13 +61,13 @@ impl Cluster {
         &self.client
     }
 
-    /// Of all nodes and managers.
+    /// The process ids of all nodes and managers.
     pub fn pids(&self) -> Vec<u32> {
         let processes = self.machines.processes().iter();
         processes.filter_map(|process| process.pid()).collect()
     }
 
-    /// With connections of its own.
+    /// Returns a client with its own connections.
     pub async fn new_client(&self) -> anyhow::Result<Client> {
         connect(&self.machines).await
     }
@@ -75,7 +76,7 @@ impl Cluster {
         endpoints(&self.machines)
     }
 
-    /// Primaries begin at the first of these sites. Comes back when all copies are there.
+    /// Creates a namespace with its primaries at the first of `sites`, and waits until all replicas exist.
     pub async fn create(&self, name: &str, mode: Mode, sites: [&str; 3]) -> anyhow::Result<()> {
         let policy = NamespacePolicy {
             mode: match mode {
@@ -89,7 +90,7 @@ impl Cluster {
         };
         let cluster = self.client.cluster();
         cluster.create_namespace(name, policy, true).await?;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let status = cluster.status().await?;
             if status.shards_without_primary == 0 && status.shards_short_of_copies == 0 {
@@ -98,29 +99,35 @@ impl Cluster {
             if Instant::now() >= until {
                 bail!("the namespace {name} does not get all its copies");
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// From now on a packet between two places takes so long. Gives what to end it by.
-    pub fn keep_back(&self, delay: Duration) -> u64 {
-        let ours = self.machines.members().len();
+    /// Delays all packets between sites by `delay`. Returns the rule's id for `remove_delay`.
+    pub fn add_delay(&self, delay: Duration) -> u64 {
+        let harness = self.machines.members().len();
         let [a, b, c] = [MANAGERS, MANAGERS + 1, MANAGERS + 2];
-        let ways: [Link; 5] = [(a, b), (a, c), (b, c), (ours, b), (ours, c)];
-        let both = ways
+        let links: [Link; 5] = [(a, b), (a, c), (b, c), (harness, b), (harness, c)];
+        let both = links
             .into_iter()
             .flat_map(|(from, to)| [(from, to), (to, from)]);
         let rule = Rule {
             delay,
             ..Rule::default()
         };
-        let network = self.machines.network().expect("each has its own");
+        let network = self
+            .machines
+            .network()
+            .expect("each process has its own network");
         network.install(both.collect(), rule)
     }
 
-    pub fn let_pass(&self, kept_back: u64) {
-        let network = self.machines.network().expect("each has its own");
-        network.remove(kept_back);
+    pub fn remove_delay(&self, rule_id: u64) {
+        let network = self
+            .machines
+            .network()
+            .expect("each process has its own network");
+        network.remove(rule_id);
     }
 
     pub async fn end(&self) {
@@ -145,10 +152,10 @@ async fn connect(machines: &Machines) -> anyhow::Result<Client> {
     client.context("connecting to the nodes")
 }
 
-/// The system under test, with a site for each node, and managers that let primaries follow their writers soon.
-struct Placed(Arc<Understudy>);
+/// Understudy with a site for each node, and with managers that move primaries to their writers quickly.
+struct WithSites(Arc<Understudy>);
 
-impl System for Placed {
+impl System for WithSites {
     fn members(&self) -> Vec<Member> {
         self.0.members()
     }

@@ -1,4 +1,4 @@
-//! A measurement as a scenario, and its forecast beside it.
+//! Forecasts the scenario of a measurement, and compares the two.
 
 use super::cluster::SHARDS;
 use super::load::{Sample, VALUE_BYTES};
@@ -7,20 +7,21 @@ use understudy_forecast::result::{Response, number};
 use understudy_forecast::scenario::Costs;
 use understudy_forecast::{Forecast, Scenario};
 
-/// So far off may a forecast be, as a part of what was measured, unless the measurements differ by more among themselves.
-const OFF_MAX: f64 = 0.25;
-/// What the thread takes for a packet that is the harness's network, when nothing else waits for it.
-const PASSAGE_MS: f64 = 0.05;
-/// Of a forecast's run.
+/// The allowed relative error of a forecast, unless the spread of the measurements is larger.
+const ERROR_MAX: f64 = 0.25;
+/// The latency of one packet through the harness's network thread when it is idle.
+const HOP_MS: f64 = 0.05;
+/// The number of transactions that a forecast simulates.
 const TRANSACTIONS: u32 = 12_000;
 
 #[derive(Clone, Debug)]
 pub struct Conditions {
     pub mode: &'static str,
-    /// Between two places, one way.
+    /// The one-way delay between two sites.
     pub delay_ms: u64,
+    /// The label of the load in the table: "peak", or a percentage of the peak.
     pub load: String,
-    /// `None`: as many as the clients manage one by one.
+    /// The request rate, or `None` for a closed loop.
     pub per_second: Option<f64>,
     pub clients: u32,
     pub costs: Costs,
@@ -33,11 +34,11 @@ pub struct Row {
     pub forecast: Forecast,
 }
 
-/// A figure as it was measured, and as it was forecast.
+/// One metric, measured and forecast.
 struct Figure {
     name: &'static str,
     measured: f64,
-    /// Between the lowest and the highest measurement.
+    /// The difference between the highest and the lowest measurement.
     spread: f64,
     /// `None`: the forecast says that the servers are overloaded.
     forecast: Option<f64>,
@@ -46,7 +47,7 @@ struct Figure {
 pub const HEADING: &str = "delay ms  mode     load    transactions/s: measured   forecast  update ms: measured   forecast  read ms: measured   forecast";
 
 impl Conditions {
-    /// As many as the clients manage one by one.
+    /// A closed loop: each client sends its next request when the previous one completes.
     pub fn closed(mode: &'static str, delay_ms: u64, clients: u32, costs: Costs) -> Conditions {
         Conditions {
             mode,
@@ -69,7 +70,7 @@ impl Conditions {
         };
         let text = format!(
             "[site.a]\nclients = {}\n[site.b]\nclients = 0\n[site.c]\nclients = 0
-            [link.lan]\nlatency_ms = {PASSAGE_MS}\nmbit = 10_000
+            [link.lan]\nlatency_ms = {HOP_MS}\nmbit = 10_000
             [link.wan]\nlatency_ms = {}\nmbit = 10_000
             [server]\ncores = {cores}\nshares_machine = \"all\"
             [load]\n{pace}\nreads = 0.5\nvalue_bytes = {VALUE_BYTES}\nshards = {SHARDS}
@@ -77,7 +78,7 @@ impl Conditions {
             [run]\ntransactions = {}
             {}",
             self.clients,
-            self.delay_ms as f64 + PASSAGE_MS,
+            self.delay_ms as f64 + HOP_MS,
             self.mode,
             (TRANSACTIONS / self.clients).max(20),
             self.costs,
@@ -94,12 +95,12 @@ impl Row {
 
     fn figures(&self) -> [Figure; 3] {
         let median = |times: &Option<Response>| times.as_ref().map(|times| times.p50_ms);
-        let shown = self.forecast.overloaded.is_none();
-        let figure = |name, of: fn(&Sample) -> f64, forecast: Option<f64>| Figure {
+        let has_forecast = self.forecast.overloaded.is_none();
+        let figure = |name, metric: fn(&Sample) -> f64, forecast: Option<f64>| Figure {
             name,
-            measured: mean(&self.measured, of),
-            spread: spread(&self.measured, of),
-            forecast: forecast.filter(|_| shown),
+            measured: mean(&self.measured, metric),
+            spread: spread(&self.measured, metric),
+            forecast: forecast.filter(|_| has_forecast),
         };
         [
             figure(
@@ -127,7 +128,7 @@ impl Row {
         format!("{mode}, {delay_ms} ms, {load}")
     }
 
-    /// What is too far off, with what limits by the forecast.
+    /// Describes the figures that do not fit, each with the forecast's bottleneck.
     pub fn misses(&self) -> Vec<String> {
         let figures = self.figures().into_iter().filter(|figure| !figure.fits());
         let busiest = self.forecast.busiest();
@@ -149,25 +150,25 @@ impl Row {
 
 impl Figure {
     fn fits(&self) -> bool {
-        let within = (OFF_MAX * self.measured).max(self.spread);
-        let off = self
+        let tolerance = (ERROR_MAX * self.measured).max(self.spread);
+        let error = self
             .forecast
             .map(|forecast| (forecast - self.measured).abs());
-        off.is_some_and(|off| off <= within)
+        error.is_some_and(|error| error <= tolerance)
     }
 }
 
-/// Where updates of one mode are clearly quicker, and the forecast prefers the other.
+/// Describes the settings in which one mode has clearly faster updates and the forecast prefers the other.
 pub fn wrong_choices(rows: &[Row]) -> Vec<String> {
     let (lazy, in_sync): (Vec<&Row>, Vec<&Row>) =
         rows.iter().partition(|row| row.conditions.mode == "lazy");
-    let pairs = lazy.into_iter().zip(in_sync);
-    let wrong = pairs.filter_map(|(lazy, in_sync)| {
+    let both_modes = lazy.into_iter().zip(in_sync);
+    let wrong = both_modes.filter_map(|(lazy, in_sync)| {
         let (one, other) = (lazy.update(), in_sync.update());
         let real = one.measured - other.measured;
         let forecast = one.forecast? - other.forecast?;
-        let clear = real.abs() > one.spread.max(other.spread);
-        let wrong = clear && real.signum() != forecast.signum();
+        let is_clear = real.abs() > one.spread.max(other.spread);
+        let wrong = is_clear && real.signum() != forecast.signum();
         wrong.then(|| {
             let better = if real < 0.0 { lazy } else { in_sync };
             format!("{}: the forecast prefers the other mode", better.name())
@@ -176,12 +177,12 @@ pub fn wrong_choices(rows: &[Row]) -> Vec<String> {
     wrong.collect()
 }
 
-fn mean(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
-    samples.iter().map(of).sum::<f64>() / samples.len().max(1) as f64
+fn mean(samples: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
+    samples.iter().map(metric).sum::<f64>() / samples.len().max(1) as f64
 }
 
-fn spread(samples: &[Sample], of: fn(&Sample) -> f64) -> f64 {
-    let values = samples.iter().map(of);
+fn spread(samples: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
+    let values = samples.iter().map(metric);
     let highest = values.clone().fold(f64::MIN, f64::max);
     let lowest = values.fold(f64::MAX, f64::min);
     (highest - lowest).max(0.0)
@@ -216,7 +217,7 @@ impl fmt::Display for Row {
 mod tests {
     use super::*;
 
-    /// `update_ms`: as it was measured; `None`: just as it was forecast.
+    /// `update_ms` is the measured update latency; `None` makes it equal to the forecast.
     fn row(mode: &'static str, update_ms: Option<f64>) -> Row {
         let scenario = &Scenario::read("usual", "[site.a]").unwrap()[0];
         let conditions = Conditions {
@@ -242,12 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_off_and_what_is_chosen_wrongly_is_told() {
+    fn misses_and_wrong_choices_are_reported() {
         let (lazy, in_sync) = (row("lazy", None), row("in_sync", None));
         assert_eq!(lazy.misses(), Vec::<String>::new());
         assert_eq!(in_sync.misses(), Vec::<String>::new());
         assert!(wrong_choices(&[lazy, in_sync]).is_empty());
-        // Nothing behaves like this.
+        // Implausible measurements.
         let (lazy, in_sync) = (row("lazy", Some(90.0)), row("in_sync", Some(2.0)));
         let misses = lazy.misses();
         assert!(

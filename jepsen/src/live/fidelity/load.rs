@@ -1,8 +1,8 @@
-//! Clients that read and write small objects, half of each, and what they saw of it.
+//! The measured load: clients that read and write small objects in equal shares, and their throughput and latencies.
 
 use super::cluster::Cluster;
-use super::processors::Used;
-use crate::dice::{Dice, Purpose};
+use super::processors::CpuTime;
+use crate::dice::{Purpose, SeededRng};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,33 +14,33 @@ use understudy_client::Namespace;
 
 pub const VALUE_BYTES: usize = 256;
 const OBJECTS: u64 = 10_000;
-/// Of a measurement, before what counts.
+/// The time before each measurement that is not counted.
 const WARM_UP: Duration = Duration::from_millis(1_000);
-/// Requests of one client on the way at once, where it does not wait for answers.
-const UNDER_WAY_MAX: usize = 500;
+/// The maximum number of in-flight requests per client in an open loop.
+const IN_FLIGHT_MAX: usize = 500;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
     /// Each client sends its next request when the last one is answered.
     Closed,
-    /// All together send so many a second at random times, whatever becomes of them.
+    /// The clients together send this many requests per second at random times, without waiting for responses.
     Open(f64),
 }
 
-/// What one measurement saw. Times are medians, but for the mean.
+/// The result of one measurement. `read_ms` and `update_ms` are medians.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Sample {
     pub per_second: f64,
     pub read_ms: f64,
     pub update_ms: f64,
     pub mean_ms: f64,
-    /// Processor time for each request: of the clients, of the network, and of the servers.
+    /// CPU time per request: in the clients, the network and the servers.
     pub client_us: f64,
     pub network_us: f64,
     pub server_us: f64,
 }
 
-/// Each with connections of its own.
+/// The load's clients, each with its own connections.
 pub struct Clients {
     namespaces: Vec<Namespace>,
     /// The process ids of the servers.
@@ -51,16 +51,17 @@ pub struct Clients {
 struct Times {
     reads: Vec<f64>,
     updates: Vec<f64>,
-    /// Answered while it counted.
+    /// The number of responses within the measurement window.
     answered: u64,
     failed: u64,
-    why: String,
+    last_error: String,
 }
 
 struct Worker {
     namespace: Namespace,
-    dice: Dice,
+    rng: SeededRng,
     times: Arc<Mutex<Times>>,
+    /// The start of the measurement window, which ends at `to`.
     from: Instant,
     to: Instant,
 }
@@ -78,7 +79,7 @@ impl Clients {
         })
     }
 
-    pub async fn work(&self, pace: Pace, length: Duration, seed: u64) -> anyhow::Result<Sample> {
+    pub async fn run(&self, pace: Pace, length: Duration, seed: u64) -> anyhow::Result<Sample> {
         let times = Arc::new(Mutex::new(Times::default()));
         let from = Instant::now() + WARM_UP;
         let to = from + length;
@@ -86,24 +87,24 @@ impl Clients {
             .zip(&self.namespaces)
             .map(|(number, namespace)| Worker {
                 namespace: namespace.clone(),
-                dice: Dice::new(seed, Purpose::LiveWorkers, number),
+                rng: SeededRng::new(seed, Purpose::LiveWorkers, number),
                 times: times.clone(),
                 from,
                 to,
             });
         let workers: Vec<Worker> = workers.collect();
         let clients = workers.len() as f64;
-        let working = tokio::task::spawn_blocking(move || match pace {
-            Pace::Closed => workers.into_iter().map(Worker::one_by_one).collect(),
-            Pace::Open(per_second) => at_random_times(workers, 1e3 * clients / per_second),
+        let tasks = tokio::task::spawn_blocking(move || match pace {
+            Pace::Closed => workers.into_iter().map(Worker::closed_loop).collect(),
+            Pace::Open(per_second) => open_loop(workers, 1e3 * clients / per_second),
         });
         sleep_until(from).await;
-        let before = Used::now(&self.servers)?;
+        let before = CpuTime::now(&self.servers)?;
         sleep_until(to).await;
-        let used = Used::now(&self.servers)?.since(before);
-        let mut working: JoinSet<()> = working.await?;
-        while let Some(ended) = working.join_next().await {
-            ended?;
+        let used = CpuTime::now(&self.servers)?.since(before);
+        let mut tasks: JoinSet<()> = tasks.await?;
+        while let Some(result) = tasks.join_next().await {
+            result?;
         }
         let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
         times.sample(length, used)
@@ -111,22 +112,22 @@ impl Clients {
 }
 
 impl Times {
-    fn sample(&mut self, length: Duration, used: Used) -> anyhow::Result<Sample> {
+    fn sample(&mut self, length: Duration, used: CpuTime) -> anyhow::Result<Sample> {
         let (answered, failed) = (self.answered, self.failed);
         anyhow::ensure!(
             answered > 0 && failed * 100 <= answered,
             "{failed} requests failed and {answered} were answered: {}",
-            self.why
+            self.last_error
         );
         let all = self.reads.iter().chain(&self.updates);
         let count = (self.reads.len() + self.updates.len()).max(1);
-        let each = |used: Duration| used.as_secs_f64() * 1e6 / answered as f64;
+        let mean_us = |used: Duration| used.as_secs_f64() * 1e6 / answered as f64;
         Ok(Sample {
             per_second: answered as f64 / length.as_secs_f64(),
             mean_ms: all.sum::<f64>() / count as f64,
-            client_us: each(used.clients),
-            network_us: each(used.network),
-            server_us: each(used.servers),
+            client_us: mean_us(used.clients),
+            network_us: mean_us(used.network),
+            server_us: mean_us(used.servers),
             read_ms: median(&mut self.reads),
             update_ms: median(&mut self.updates),
         })
@@ -139,9 +140,9 @@ fn median(times: &mut [f64]) -> f64 {
 }
 
 impl Worker {
-    async fn one_by_one(mut self) {
+    async fn closed_loop(mut self) {
         while Instant::now() < self.to {
-            let (key, writes) = self.next();
+            let (key, writes) = self.next_request();
             request(
                 &self.namespace,
                 key,
@@ -153,68 +154,68 @@ impl Worker {
         }
     }
 
-    fn next(&mut self) -> (String, bool) {
-        let key = format!("key-{}", self.dice.below(OBJECTS));
-        (key, self.dice.permille(500))
+    fn next_request(&mut self) -> (String, bool) {
+        let key = format!("key-{}", self.rng.below(OBJECTS));
+        (key, self.rng.permille(500))
     }
 }
 
-/// Each worker sends on average every so many ms. By a thread that sleeps, for the runtime's timers end with the next millisecond, and
-/// requests would come in bursts.
-fn at_random_times(mut workers: Vec<Worker>, every_ms: f64) -> JoinSet<()> {
+/// Makes each worker send on average every `every_ms`. Uses a sleeping thread, because the runtime's timers have
+/// millisecond resolution and would send requests in bursts.
+fn open_loop(mut workers: Vec<Worker>, every_ms: f64) -> JoinSet<()> {
     let pause =
-        |worker: &mut Worker| Duration::from_secs_f64(worker.dice.exponential(every_ms) / 1e3);
+        |worker: &mut Worker| Duration::from_secs_f64(worker.rng.exponential(every_ms) / 1e3);
     let began = Instant::now();
     let first = workers.iter_mut().enumerate();
     let first = first.map(|(number, worker)| Reverse((began + pause(worker), number)));
     let mut due: BinaryHeap<_> = first.collect();
-    let places = || Arc::new(Semaphore::new(UNDER_WAY_MAX));
-    let places: Vec<_> = workers.iter().map(|_| places()).collect();
-    let mut under_way = JoinSet::new();
+    let new_semaphore = || Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+    let permits: Vec<_> = workers.iter().map(|_| new_semaphore()).collect();
+    let mut in_flight = JoinSet::new();
     while let Some(Reverse((at, number))) = due.pop() {
         let worker = &mut workers[number];
         if at >= worker.to {
             break;
         }
         std::thread::sleep(at.saturating_duration_since(Instant::now()));
-        let (key, writes) = worker.next();
+        let (key, writes) = worker.next_request();
         let (namespace, times) = (worker.namespace.clone(), worker.times.clone());
-        let counts = (worker.from, worker.to);
+        let window = (worker.from, worker.to);
         due.push(Reverse((at + pause(worker), number)));
-        let Ok(place) = places[number].clone().try_acquire_owned() else {
-            // It would wait here, and no answer tell how long.
-            let why = format!("{UNDER_WAY_MAX} requests of a client were on the way");
-            failed(&times, why);
+        let Ok(permit) = permits[number].clone().try_acquire_owned() else {
+            // Waiting for a permit would add latency that no measurement shows.
+            let why = format!("{IN_FLIGHT_MAX} requests of a client were in flight");
+            record_failure(&times, why);
             continue;
         };
-        under_way.spawn(async move {
-            request(&namespace, key, writes, &times, counts).await;
-            drop(place);
+        in_flight.spawn(async move {
+            request(&namespace, key, writes, &times, window).await;
+            drop(permit);
         });
-        while under_way.try_join_next().is_some() {}
+        while in_flight.try_join_next().is_some() {}
     }
-    under_way
+    in_flight
 }
 
-/// `counts`: from when until when.
+/// Sends one request, and records it if it falls within the measurement `window`.
 async fn request(
     namespace: &Namespace,
     key: String,
     writes: bool,
     times: &Mutex<Times>,
-    counts: (Instant, Instant),
+    window: (Instant, Instant),
 ) {
     let began = Instant::now();
-    let done = match writes {
+    let result = match writes {
         true => namespace.put(key, vec![b'v'; VALUE_BYTES]).await.map(drop),
         false => namespace.get(key).await.map(drop),
     };
     let (ended, took) = (Instant::now(), began.elapsed().as_secs_f64() * 1e3);
-    if let Err(error) = done {
-        return failed(times, error.to_string());
+    if let Err(error) = result {
+        return record_failure(times, error.to_string());
     }
     let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
-    let (from, to) = counts;
+    let (from, to) = window;
     times.answered += u64::from(ended >= from && ended < to);
     if began >= from && began < to {
         match writes {
@@ -224,10 +225,10 @@ async fn request(
     }
 }
 
-fn failed(times: &Mutex<Times>, why: String) {
+fn record_failure(times: &Mutex<Times>, why: String) {
     let mut times = times.lock().unwrap_or_else(PoisonError::into_inner);
     times.failed += 1;
-    times.why = why;
+    times.last_error = why;
 }
 
 #[cfg(test)]
@@ -235,18 +236,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_that_fails_is_no_measurement() {
+    fn load_with_too_many_failures_is_rejected() {
         let mut times = Times {
             reads: vec![3.0, 1.0, 2.0],
             updates: vec![10.0],
             answered: 200,
             failed: 2,
-            why: "it broke".to_string(),
+            last_error: "it broke".to_string(),
         };
-        let used = Used {
+        let used = CpuTime {
             servers: Duration::from_millis(40),
             clients: Duration::from_millis(20),
-            ..Used::default()
+            ..CpuTime::default()
         };
         let sample = times.sample(Duration::from_secs(2), used).unwrap();
         assert_eq!((sample.per_second, sample.client_us), (100.0, 100.0));

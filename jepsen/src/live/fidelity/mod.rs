@@ -1,13 +1,13 @@
-//! The verb `fidelity`: forecasts beside what a cluster of real processes does, on a network that keeps packets back.
+//! The `fidelity` command: compares forecasts with measurements of real processes on a network with added delay.
 //!
-//! `cluster` starts three nodes at three places, `load` works with them, and `processors` tells what that takes. `calibrate` brings the
-//! costs to what the first load took, `compare` forecasts all others and judges, and `advice` lets the product's adviser find out that
-//! writers moved.
+//! `cluster` starts three nodes at three sites, `load` runs clients, and `processors` measures CPU time. `calibrate`
+//! fits the cost model to the first load, `compare` forecasts and checks all other loads, and `advice` tests that
+//! `understudy advise` detects writers that moved.
 //!
-//! The first load, lazy and without delay, tells what the servers, the clients and the harness's network take of the processors: the
-//! costs of messages and clients are brought to that, and stay for all others. For each delay and mode the peak is measured with 64
-//! clients, then 30, 60 and 90 % of it, three times each. A forecast fits when throughput and medians are within a quarter, or within the
-//! spread of the measurements where that is larger.
+//! The first load is lazy and has no delay. It measures the CPU time of the servers, the clients and the harness's
+//! network. The costs of messages and clients are fitted to it and then stay fixed. For each delay and mode, the peak
+//! is measured with 64 clients, then 30, 60 and 90 % of the peak, three times each. A forecast fits if throughput and
+//! medians are within 25 %, or within the spread of the measurements if that is larger.
 
 mod advice;
 mod calibrate;
@@ -30,18 +30,18 @@ use std::time::Duration;
 use understudy_forecast::Scenario;
 use understudy_forecast::scenario::Costs;
 
-/// Compare forecasts with a cluster of real processes, behind a network that keeps packets back.
+/// Compare forecasts with a cluster of real processes, on a network that delays packets.
 ///
 /// Needs root, and a machine on which nothing else runs. Exit status: 0 all forecasts fit, 1 some do not, 2 it cannot be run.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Fidelity {
-    /// Delays between the places of the nodes, one way, in ms
+    /// One-way delays between the nodes' sites, in ms
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "0,5,20,80", value_parser = clap::value_parser!(u64).range(0..=200))]
     delays: Vec<u64>,
     /// Loads beside the peak, in per cent of it
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "30,60,90", value_parser = clap::value_parser!(u64).range(1..=100))]
     loads: Vec<u64>,
-    /// How often each is measured
+    /// How often to repeat each measurement
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     times: u32,
     /// Seconds of each measurement
@@ -49,13 +49,14 @@ pub struct Fidelity {
     seconds: u64,
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     clients: u32,
-    /// What `understudy bench costs` printed here [default: it is run first]
+    /// The output of `understudy bench costs` on this machine [default: run it first]
     #[arg(long, value_name = "FILE")]
     costs: Option<PathBuf>,
-    /// Also let `understudy advise` find out that writers moved, run the command that it names, and measure the gain
+    /// Also check that `understudy advise` detects writers that moved: run the command that it recommends, and measure
+    /// the gain
     #[arg(long)]
     advise: bool,
-    /// The product [default: `understudy` beside this program, or in PATH]
+    /// The program under test [default: `understudy` beside this program, or in PATH]
     #[arg(long)]
     binary: Option<PathBuf>,
 }
@@ -63,22 +64,22 @@ pub struct Fidelity {
 impl Fidelity {
     pub fn run(self) -> anyhow::Result<u8> {
         if let Some(why) = why_not_isolated() {
-            bail!("the places of the nodes take networks of their own: {why}");
+            bail!("each site needs its own network: {why}");
         }
-        let binary = super::cli::binary(self.binary.as_deref())?;
+        let binary = super::cli::find_binary(self.binary.as_deref())?;
         let costs = self.costs(&binary)?;
         let scratch = tempfile::Builder::new()
             .prefix("understudy-fidelity-")
             .tempdir()?;
-        let folder = scratch.path().to_path_buf();
-        // Its network belongs to the thread that enters it and to those that this one starts.
+        let dir = scratch.path().to_path_buf();
+        // A network namespace applies to the thread that enters it and to the threads that it starts.
         let thread = std::thread::Builder::new().name("harness".to_string());
         let work = move || -> anyhow::Result<u8> {
             let device = enter_network()?;
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .enable_all()
                 .build()?;
-            let code = runtime.block_on(self.until_interrupted(&binary, costs, &folder, device));
+            let code = runtime.block_on(self.until_interrupted(&binary, costs, &dir, device));
             runtime.shutdown_timeout(Duration::from_secs(2));
             code
         };
@@ -97,8 +98,8 @@ impl Fidelity {
                 // All nodes share this machine's disk.
                 command.args(["bench", "costs", "--stores", "3"]);
                 let output = command.output().context("understudy bench costs")?;
-                let said = String::from_utf8_lossy(&output.stderr).into_owned();
-                note!("{}", said.trim_end());
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                note!("{}", stderr.trim_end());
                 anyhow::ensure!(output.status.success(), "understudy bench costs failed");
                 String::from_utf8(output.stdout)?
             }
@@ -111,11 +112,11 @@ impl Fidelity {
         self,
         binary: &Path,
         costs: Costs,
-        folder: &Path,
+        dir: &Path,
         device: HarnessDevice,
     ) -> anyhow::Result<u8> {
         tokio::select! {
-            code = self.compare(binary, costs, folder, device) => code,
+            code = self.compare(binary, costs, dir, device) => code,
             _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
         }
     }
@@ -124,36 +125,38 @@ impl Fidelity {
         &self,
         binary: &Path,
         mut costs: Costs,
-        folder: &Path,
+        dir: &Path,
         device: HarnessDevice,
     ) -> anyhow::Result<u8> {
-        let cluster = Cluster::start(binary, folder, device).await?;
+        let cluster = Cluster::start(binary, dir, device).await?;
         for mode in [Mode::Lazy, Mode::InSync] {
             cluster.create(mode.name(), mode, ["a", "b", "c"]).await?;
         }
-        // What a load takes of this machine, with the network, is measured first, where nothing is kept back.
+        // First measure the CPU time of a load on this machine, including the network, without delay.
         let lazy = Mode::Lazy.name();
         let clients = Clients::connect(&cluster, lazy, self.clients).await?;
-        let warm = clients.work(Pace::Closed, self.length(), 0).await?;
+        let baseline = clients.run(Pace::Closed, self.length(), 0).await?;
         say!(
             "a transaction takes {:.0} us of the servers' processor time, {:.0} us of the harness's clients and {:.0} us of its network; \
-             message_us and client_us are brought to that",
-            warm.server_us,
-            warm.client_us,
-            warm.network_us
+             message_us and client_us are calibrated to that",
+            baseline.server_us,
+            baseline.client_us,
+            baseline.network_us
         );
         let conditions = Conditions::closed(lazy, 0, self.clients, costs);
-        costs = calibrated(&conditions, &warm)?;
+        costs = calibrated(&conditions, &baseline)?;
         say!("costs: {}", costs.summary());
         say!("{}", compare::HEADING);
         let mut rows: Vec<Row> = Vec::new();
         for delay_ms in &self.delays {
-            let kept_back = cluster.keep_back(Duration::from_millis(*delay_ms));
+            let delay_rule = cluster.add_delay(Duration::from_millis(*delay_ms));
             for mode in [Mode::Lazy, Mode::InSync] {
-                let new = self.one_setting(&cluster, mode, *delay_ms, costs).await?;
+                let new = self
+                    .measure_setting(&cluster, mode, *delay_ms, costs)
+                    .await?;
                 rows.extend(new);
             }
-            cluster.let_pass(kept_back);
+            cluster.remove_delay(delay_rule);
         }
         let mut misses: Vec<String> = rows.iter().flat_map(Row::misses).collect();
         misses.extend(compare::wrong_choices(&rows));
@@ -163,14 +166,14 @@ impl Fidelity {
         cluster.end().await;
         match misses.is_empty() {
             true => say!("all forecasts fit"),
-            false => say!("what does not fit:"),
+            false => say!("forecasts that do not fit:"),
         }
         misses.iter().for_each(|miss| say!("  {miss}"));
         Ok(u8::from(!misses.is_empty()))
     }
 
-    /// The peak, and the loads below it.
-    async fn one_setting(
+    /// Measures the peak and the partial loads for one mode and delay.
+    async fn measure_setting(
         &self,
         cluster: &Cluster,
         mode: Mode,
@@ -195,10 +198,10 @@ impl Fidelity {
     async fn measure(&self, clients: &Clients, conditions: Conditions) -> anyhow::Result<Row> {
         let pace = conditions.per_second.map_or(Pace::Closed, Pace::Open);
         let mut measured = Vec::new();
-        for time in 0..self.times {
+        for repeat in 0..self.times {
             measured.push(
                 clients
-                    .work(pace, self.length(), u64::from(time) + 1)
+                    .run(pace, self.length(), u64::from(repeat) + 1)
                     .await?,
             );
         }

@@ -1,41 +1,41 @@
-//! Processor time as the kernel counts it: of the servers, and of this process, where the network is a thread of its own.
+//! Reads CPU time from `/proc`: for the servers, for the harness's network thread, and for the rest of this process.
 
 use anyhow::Context;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// What was used so far, or between two looks.
+/// CPU time used so far, or between two samples.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Used {
+pub struct CpuTime {
     pub servers: Duration,
     pub network: Duration,
     /// The rest of this process.
     pub clients: Duration,
 }
 
-impl Used {
-    /// `servers`: their process ids.
-    pub fn now(servers: &[u32]) -> anyhow::Result<Used> {
-        let mut used = Used::default();
+impl CpuTime {
+    /// Samples the CPU times. `servers` are process ids.
+    pub fn now(servers: &[u32]) -> anyhow::Result<CpuTime> {
+        let mut used = CpuTime::default();
         for pid in servers {
-            used.servers += of(&Path::new("/proc").join(pid.to_string()))?;
+            used.servers += read_cpu_time(&Path::new("/proc").join(pid.to_string()))?;
         }
         let threads = fs::read_dir("/proc/self/task").context("the threads of this process")?;
         for thread in threads {
             let thread = thread?.path();
-            // One that ended meanwhile is no part of the network.
+            // A thread that has exited meanwhile is not the network thread.
             let name = fs::read_to_string(thread.join("comm")).unwrap_or_default();
             if name.trim() == crate::live::network::THREAD {
-                used.network += of(&thread)?;
+                used.network += read_cpu_time(&thread)?;
             }
         }
-        used.clients = of(Path::new("/proc/self"))?.saturating_sub(used.network);
+        used.clients = read_cpu_time(Path::new("/proc/self"))?.saturating_sub(used.network);
         Ok(used)
     }
 
-    pub fn since(self, before: Used) -> Used {
-        Used {
+    pub fn since(self, before: CpuTime) -> CpuTime {
+        CpuTime {
             servers: self.servers.saturating_sub(before.servers),
             network: self.network.saturating_sub(before.network),
             clients: self.clients.saturating_sub(before.clients),
@@ -43,11 +43,11 @@ impl Used {
     }
 }
 
-/// In steps of 10 ms.
-fn of(folder: &Path) -> anyhow::Result<Duration> {
-    let path = folder.join("stat");
+/// Returns the user and system time of a process or thread, with a resolution of 10 ms.
+fn read_cpu_time(dir: &Path) -> anyhow::Result<Duration> {
+    let path = dir.join("stat");
     let stat = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    // The name in the second field may hold anything.
+    // The second field, the name, may contain spaces and parentheses.
     let fields = stat
         .rsplit_once(')')
         .map(|(_, rest)| rest.split_whitespace());
@@ -63,22 +63,22 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn the_network_is_told_apart_from_the_rest_of_this_process() {
+    fn network_thread_is_counted_separately() {
         let busy = || {
             let began = Instant::now();
             while began.elapsed() < Duration::from_millis(200) {}
         };
         let own = [std::process::id()];
-        let before = Used::now(&own).unwrap();
+        let before = CpuTime::now(&own).unwrap();
         let thread = std::thread::Builder::new().name(crate::live::network::THREAD.to_string());
         std::thread::scope(|scope| {
             let network = thread.spawn_scoped(scope, || {
                 busy();
-                Used::now(&own).unwrap().since(before)
+                CpuTime::now(&own).unwrap().since(before)
             });
             let used = network.unwrap().join().unwrap();
             assert!(used.network > Duration::ZERO, "{used:?}");
-            // It is looked at one after the other.
+            // The counters are not read atomically.
             let all = used.network + used.clients;
             assert!(
                 all.abs_diff(used.servers) < Duration::from_millis(100),

@@ -1,11 +1,11 @@
-//! The network between sandboxes: one thread that carries every packet, and may lose, keep, repeat or turn it on the way.
+//! The network between sandboxes: one thread that forwards every packet, and may drop, delay, duplicate or reorder it.
 //!
-//! A fault is a rule for some directed links. Faults add up, each says how many packets met it, and without any a packet goes
-//! straight on. Only IPv4 is carried: what else a device sends is its own chatter.
+//! A fault is a rule for a set of directed links. The effects of rules add up, and each rule counts the packets that it
+//! affected. Only IPv4 is forwarded; other packets are the devices' own control traffic.
 
 mod redirects;
 
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use anyhow::Context;
 use redirects::Redirects;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -19,31 +19,31 @@ use std::time::{Duration, Instant};
 
 /// The name of the thread that carries the packets.
 pub const THREAD: &str = "network";
-/// How long the thread sleeps at most, so that it hears that it is to end.
-const NAP: Duration = Duration::from_millis(50);
-/// Packets of one device that are taken before the next device has its turn.
-const TURN_PACKETS: usize = 64;
+/// The longest sleep of the thread, so that it notices the stop flag.
+const SLEEP_MAX: Duration = Duration::from_millis(50);
+/// The maximum number of packets read from one device before moving to the next.
+const BATCH_PACKETS: usize = 64;
 const PACKET_BYTES_MAX: usize = 1 << 16;
-/// What may be under way; beyond it packets are lost, as in a router.
+/// The limit for delayed packets. Further packets are dropped, as in a router.
 const HELD_BYTES_MAX: usize = 64 << 20;
-/// How much a link of limited rate holds back before it drops, in time.
+/// The queue of a rate-limited link, as transmission time. Further packets are dropped.
 const RATE_QUEUE: Duration = Duration::from_millis(400);
-/// By how much a packet falls behind those after it.
+/// The extra delay of a reordered packet.
 const REORDER_BY: Duration = Duration::from_millis(8);
 
-/// What happens to the packets of a link.
+/// The faults applied to the packets of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rule {
-    /// All are lost.
+    /// Drops all packets.
     pub cut: bool,
     pub delay: Duration,
-    /// Up to so much more, drawn for each packet.
+    /// The maximum random delay added to each packet.
     pub jitter: Duration,
     pub loss_permille: u32,
     pub duplicate_permille: u32,
-    /// So many fall behind the next ones.
+    /// The share of packets that are delayed behind later ones.
     pub reorder_permille: u32,
-    /// 0: no bound.
+    /// The rate limit; 0 means unlimited.
     pub bytes_per_second: u64,
     /// All links from one sender share the rate and one queue.
     pub shared_uplink: bool,
@@ -56,8 +56,8 @@ struct InstalledRule {
     id: u64,
     links: Vec<Link>,
     rule: Rule,
-    met: u64,
-    /// For a rate: when the link is free again.
+    affected: u64,
+    /// For a rate limit: the time at which each link is idle again.
     free_at: Vec<Instant>,
 }
 
@@ -67,12 +67,12 @@ struct Rules {
     next_id: u64,
 }
 
-/// What the network did.
+/// The network's counters.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Traffic {
     pub packets: u64,
     pub bytes: u64,
-    /// Lost for want of room here, by no fault.
+    /// Packets dropped by the harness itself, because its buffer was full or a device refused them.
     pub overflowed: u64,
 }
 
@@ -82,8 +82,8 @@ struct Shared {
     redirects: Mutex<Redirects>,
     traffic: Mutex<Traffic>,
     stop: AtomicBool,
-    /// Why the thread ended before it was told to.
-    broken: Mutex<Option<String>>,
+    /// The error that ended the thread, if any.
+    error: Mutex<Option<String>>,
 }
 
 pub struct Network {
@@ -92,22 +92,22 @@ pub struct Network {
 }
 
 impl Network {
-    /// Joins the devices, each with the address behind it. Its number is its place in the list.
-    pub fn start(ends: Vec<(Ipv4Addr, OwnedFd)>, dice: Dice) -> anyhow::Result<Network> {
+    /// Connects the devices, each given with its address. Links refer to them by their index in `ends`.
+    pub fn start(ends: Vec<(Ipv4Addr, OwnedFd)>, rng: SeededRng) -> anyhow::Result<Network> {
         let shared: Arc<Shared> = Arc::default();
         let (addresses, devices) = ends.into_iter().unzip();
-        let mut carrier = Carrier {
+        let mut forwarder = Forwarder {
             shared: shared.clone(),
             addresses,
             devices,
-            dice,
-            held: BinaryHeap::new(),
+            rng,
+            delayed: BinaryHeap::new(),
             held_bytes: 0,
             order: 0,
         };
         let work = move || {
-            if let Err(error) = carrier.run() {
-                *lock(&carrier.shared.broken) = Some(format!("{error:#}"));
+            if let Err(error) = forwarder.run() {
+                *lock(&forwarder.shared.error) = Some(format!("{error:#}"));
             }
         };
         let thread = std::thread::Builder::new().name(THREAD.to_string());
@@ -115,7 +115,7 @@ impl Network {
         Ok(Network { shared, thread })
     }
 
-    /// From now on the rule holds for these links; gives what to end it by.
+    /// Applies the rule to these links, and returns its id for `remove`.
     pub fn install(&self, links: Vec<Link>, rule: Rule) -> u64 {
         let mut rules = lock(&self.shared.rules);
         rules.next_id += 1;
@@ -125,26 +125,26 @@ impl Network {
             id,
             links,
             rule,
-            met: 0,
+            affected: 0,
             free_at,
         });
         id
     }
 
-    /// Ends it; tells how many packets met it.
+    /// Removes a rule, and returns the number of packets that it affected.
     pub fn remove(&self, id: u64) -> u64 {
         let mut rules = lock(&self.shared.rules);
         let Some(index) = rules.all.iter().position(|installed| installed.id == id) else {
             return 0;
         };
-        rules.all.remove(index).met
+        rules.all.remove(index).affected
     }
 
-    /// How many packets met it so far.
-    pub fn met(&self, id: u64) -> u64 {
+    /// Returns the number of packets that the rule has affected so far.
+    pub fn affected(&self, id: u64) -> u64 {
         let rules = lock(&self.shared.rules);
         let installed = rules.all.iter().find(|installed| installed.id == id);
-        installed.map_or(0, |installed| installed.met)
+        installed.map_or(0, |installed| installed.affected)
     }
 
     /// From now on, new connections to each key reach the machine whose address is the value. Returns false if other redirects
@@ -162,9 +162,9 @@ impl Network {
         *lock(&self.shared.traffic)
     }
 
-    /// Why nothing is carried any more.
+    /// Returns the error that stopped forwarding, if any.
     pub fn broken(&self) -> Option<String> {
-        lock(&self.shared.broken).clone()
+        lock(&self.shared.error).clone()
     }
 }
 
@@ -177,10 +177,10 @@ impl Drop for Network {
     }
 }
 
-/// A packet under way. The heap gives the largest first, so the order is turned round.
+/// A delayed packet. The ordering is reversed, because `BinaryHeap` is a max-heap.
 struct DelayedPacket {
     due: Instant,
-    /// Of two that are due at once the older one goes first.
+    /// A sequence number, so that packets with the same due time keep their order.
     order: u64,
     to: usize,
     packet: Vec<u8>,
@@ -206,45 +206,46 @@ impl PartialEq for DelayedPacket {
 
 impl Eq for DelayedPacket {}
 
-struct Carrier {
+struct Forwarder {
     shared: Arc<Shared>,
     addresses: Vec<Ipv4Addr>,
     devices: Vec<OwnedFd>,
-    dice: Dice,
-    held: BinaryHeap<DelayedPacket>,
+    rng: SeededRng,
+    delayed: BinaryHeap<DelayedPacket>,
     held_bytes: usize,
+    /// The sequence number of the last delayed packet.
     order: u64,
 }
 
-impl Carrier {
+impl Forwarder {
     fn run(&mut self) -> anyhow::Result<()> {
         let mut packet = vec![0; PACKET_BYTES_MAX];
         while !self.shared.stop.load(Ordering::SeqCst) {
             let ready = self.wait()?;
             for from in ready {
-                self.take_turn(from, &mut packet)?;
+                self.read_batch(from, &mut packet)?;
             }
             self.deliver_due();
         }
         Ok(())
     }
 
-    /// The devices that have packets, or none when something under way is due.
+    /// Waits until a device is readable or a delayed packet is due. Returns the readable devices.
     fn wait(&self) -> anyhow::Result<Vec<usize>> {
-        let due = self.held.peek().map(|held| held.due);
-        let nap = due.map_or(NAP, |due| {
-            NAP.min(due.saturating_duration_since(Instant::now()))
+        let due = self.delayed.peek().map(|held| held.due);
+        let timeout = due.map_or(SLEEP_MAX, |due| {
+            SLEEP_MAX.min(due.saturating_duration_since(Instant::now()))
         });
         let mut polled: Vec<PollFd<'_>> = self
             .devices
             .iter()
             .map(|device| PollFd::new(device, PollFlags::IN))
             .collect();
-        let nap = Timespec {
+        let timeout = Timespec {
             tv_sec: 0,
-            tv_nsec: nap.as_nanos() as _,
+            tv_nsec: timeout.as_nanos() as _,
         };
-        match poll(&mut polled, Some(&nap)) {
+        match poll(&mut polled, Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error).context("waiting for packets"),
         }
@@ -253,8 +254,8 @@ impl Carrier {
         Ok(ready.map(|(index, _)| index).collect())
     }
 
-    fn take_turn(&mut self, from: usize, packet: &mut [u8]) -> anyhow::Result<()> {
-        for _ in 0..TURN_PACKETS {
+    fn read_batch(&mut self, from: usize, packet: &mut [u8]) -> anyhow::Result<()> {
+        for _ in 0..BATCH_PACKETS {
             let length = match rustix::io::read(&self.devices[from], &mut *packet) {
                 Ok(length) => length,
                 Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Ok(()),
@@ -262,7 +263,7 @@ impl Carrier {
             };
             lock(&self.shared.redirects).translate(&mut packet[..length]);
             if let Some(to) = self.destination(&packet[..length]) {
-                self.carry((from, to), &packet[..length]);
+                self.forward((from, to), &packet[..length]);
             }
         }
         Ok(())
@@ -277,7 +278,7 @@ impl Carrier {
         self.addresses.iter().position(|known| *known == address)
     }
 
-    fn carry(&mut self, link: Link, packet: &[u8]) {
+    fn forward(&mut self, link: Link, packet: &[u8]) {
         {
             let mut traffic = lock(&self.shared.traffic);
             traffic.packets += 1;
@@ -286,11 +287,11 @@ impl Carrier {
         let now = Instant::now();
         let arrivals = {
             let mut rules = lock(&self.shared.rules);
-            rules.arrivals(link, packet.len(), now, &mut self.dice)
+            rules.arrivals(link, packet.len(), now, &mut self.rng)
         };
         for due in arrivals {
             match due <= now {
-                true => self.hand_over(link.1, packet),
+                true => self.deliver(link.1, packet),
                 false => self.hold(due, link.1, packet),
             }
         }
@@ -303,7 +304,7 @@ impl Carrier {
         }
         self.held_bytes += packet.len();
         self.order += 1;
-        self.held.push(DelayedPacket {
+        self.delayed.push(DelayedPacket {
             due,
             order: self.order,
             to,
@@ -313,15 +314,17 @@ impl Carrier {
 
     fn deliver_due(&mut self) {
         let now = Instant::now();
-        while self.held.peek().is_some_and(|held| held.due <= now) {
-            let Some(held) = self.held.pop() else { return };
+        while self.delayed.peek().is_some_and(|held| held.due <= now) {
+            let Some(held) = self.delayed.pop() else {
+                return;
+            };
             self.held_bytes -= held.packet.len();
-            self.hand_over(held.to, &held.packet);
+            self.deliver(held.to, &held.packet);
         }
     }
 
-    fn hand_over(&mut self, to: usize, packet: &[u8]) {
-        // The device is not up while its sandbox is being made ready; networks lose packets, and TCP knows that.
+    fn deliver(&mut self, to: usize, packet: &[u8]) {
+        // The device is down while its sandbox is being set up. TCP tolerates the loss.
         if rustix::io::write(&self.devices[to], packet).is_err() {
             lock(&self.shared.traffic).overflowed += 1;
         }
@@ -329,13 +332,13 @@ impl Carrier {
 }
 
 impl Rules {
-    /// When the packet arrives, once for each time that it does.
+    /// Applies the rules to a packet. Returns one arrival time per delivery: none if dropped, several if duplicated.
     fn arrivals(
         &mut self,
         link: Link,
         length: usize,
         now: Instant,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> smallvec::SmallVec<[Instant; 2]> {
         let mut due = now;
         let mut copies = 1;
@@ -344,48 +347,48 @@ impl Rules {
                 continue;
             };
             let rule = installed.rule;
-            let lost = rule.cut || dice.permille(rule.loss_permille);
-            let doubled = dice.permille(rule.duplicate_permille);
-            let behind = dice.permille(rule.reorder_permille);
-            let mut later = rule.delay;
+            let lost = rule.cut || rng.permille(rule.loss_permille);
+            let doubled = rng.permille(rule.duplicate_permille);
+            let reordered = rng.permille(rule.reorder_permille);
+            let mut delay = rule.delay;
             if rule.jitter > Duration::ZERO {
-                later += Duration::from_micros(dice.below(rule.jitter.as_micros() as u64 + 1));
+                delay += Duration::from_micros(rng.below(rule.jitter.as_micros() as u64 + 1));
             }
-            if behind {
-                later += REORDER_BY;
+            if reordered {
+                delay += REORDER_BY;
             }
             let mut dropped = lost;
-            if let Some(takes) = nanoseconds(length, rule.bytes_per_second) {
+            if let Some(send_time) = transmission_time(length, rule.bytes_per_second) {
                 let uplink = installed.links.iter().position(|other| other.0 == link.0);
                 let index = uplink.filter(|_| rule.shared_uplink).unwrap_or(index);
                 let begins = installed.free_at[index].max(now);
                 if begins.duration_since(now) > RATE_QUEUE {
                     dropped = true;
                 } else {
-                    installed.free_at[index] = begins + takes;
-                    later += installed.free_at[index] - now;
+                    installed.free_at[index] = begins + send_time;
+                    delay += installed.free_at[index] - now;
                 }
             }
-            if dropped || doubled || later > Duration::ZERO {
-                installed.met += 1;
+            if dropped || doubled || delay > Duration::ZERO {
+                installed.affected += 1;
             }
             if dropped {
                 return smallvec::SmallVec::new();
             }
             copies += usize::from(doubled);
-            due += later;
+            due += delay;
         }
         smallvec::SmallVec::from_elem(due, copies)
     }
 }
 
-/// What a packet takes on a link of that rate.
-fn nanoseconds(length: usize, bytes_per_second: u64) -> Option<Duration> {
-    let takes = (length as u64 * 1_000_000_000).checked_div(bytes_per_second)?;
-    Some(Duration::from_nanos(takes))
+/// The transmission time of a packet, or `None` if the rate is unlimited.
+fn transmission_time(length: usize, bytes_per_second: u64) -> Option<Duration> {
+    let nanos = (length as u64 * 1_000_000_000).checked_div(bytes_per_second)?;
+    Some(Duration::from_nanos(nanos))
 }
 
-/// Each guarded value is whole between any two calls.
+/// Ignores poisoning: each guarded value is consistent between any two calls.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -93,25 +93,28 @@ fn flow_of(packet: &[u8]) -> Option<(Flow, usize)> {
     if !complete || packet[0] >> 4 != 4 || packet[PROTOCOL_AT] != TCP {
         return None;
     }
-    let end = |address_at: usize, port_at: usize| {
-        let address = u32::from(word(packet, address_at)) << 16;
-        let address = address | u32::from(word(packet, address_at + 2));
-        SocketAddrV4::new(address.into(), word(packet, port_at))
+    let endpoint = |address_at: usize, port_at: usize| {
+        let address = u32::from(u16_at(packet, address_at)) << 16;
+        let address = address | u32::from(u16_at(packet, address_at + 2));
+        SocketAddrV4::new(address.into(), u16_at(packet, port_at))
     };
-    let flow = (end(ADDRESSES_AT, tcp_at), end(ADDRESSES_AT + 4, tcp_at + 2));
+    let flow = (
+        endpoint(ADDRESSES_AT, tcp_at),
+        endpoint(ADDRESSES_AT + 4, tcp_at + 2),
+    );
     Some((flow, tcp_at))
 }
 
 /// Both checksums cover the addresses. They are one's complement sums, so each is corrected by the difference.
 fn set_addresses(packet: &mut [u8], tcp_at: usize, source: Ipv4Addr, destination: Ipv4Addr) {
     let addresses = [source.octets(), destination.octets()].concat();
-    let words = (0..addresses.len()).step_by(2);
-    let difference: u32 = words
-        .map(|at| u32::from(!word(packet, ADDRESSES_AT + at)) + u32::from(word(&addresses, at)))
+    let offsets = (0..addresses.len()).step_by(2);
+    let difference: u32 = offsets
+        .map(|at| u32::from(!u16_at(packet, ADDRESSES_AT + at)) + u32::from(u16_at(&addresses, at)))
         .sum();
     packet[ADDRESSES_AT..][..addresses.len()].copy_from_slice(&addresses);
     for at in [IP_CHECKSUM_AT, tcp_at + TCP_CHECKSUM_AT] {
-        let mut sum = u32::from(!word(packet, at)) + difference;
+        let mut sum = u32::from(!u16_at(packet, at)) + difference;
         while sum > 0xffff {
             sum = (sum & 0xffff) + (sum >> 16);
         }
@@ -119,6 +122,6 @@ fn set_addresses(packet: &mut [u8], tcp_at: usize, source: Ipv4Addr, destination
     }
 }
 
-fn word(bytes: &[u8], at: usize) -> u16 {
+fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_be_bytes([bytes[at], bytes[at + 1]])
 }

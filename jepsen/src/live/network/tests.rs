@@ -1,4 +1,4 @@
-//! What faults do to packets: as arithmetic, and between two real sandboxes.
+//! Tests of the network's rules, both as pure calculations and between two real sandboxes.
 
 use super::*;
 use crate::dice::Purpose;
@@ -6,62 +6,61 @@ use crate::live::sandbox::{Sandbox, why_not_isolated};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-#[test]
-fn faults_add_up_and_tell_what_met_them() {
-    let mut rules = Rules::default();
-    let mut dice = Dice::new(1, Purpose::LivePackets, 0);
-    let now = Instant::now();
-    let mut add = |links: Vec<Link>, rule: Rule| {
-        let free_at = vec![now; links.len()];
-        rules.next_id += 1;
-        rules.all.push(InstalledRule {
-            id: rules.next_id,
-            links,
-            rule,
-            met: 0,
-            free_at,
-        });
-    };
-    add(
-        vec![(0, 1)],
-        Rule {
-            delay: Duration::from_millis(5),
-            duplicate_permille: 1_000,
-            ..Rule::default()
-        },
-    );
-    add(
-        vec![(0, 1), (1, 0)],
-        Rule {
-            bytes_per_second: 1_000,
-            ..Rule::default()
-        },
-    );
-    add(
-        vec![(2, 0)],
-        Rule {
-            cut: true,
-            ..Rule::default()
-        },
-    );
-    let arrivals = rules.arrivals((0, 1), 100, now, &mut dice);
-    let expected = now + Duration::from_millis(105);
-    assert_eq!(arrivals.as_slice(), [expected, expected]);
-    let arrivals = rules.arrivals((1, 0), 100, now, &mut dice);
-    assert_eq!(arrivals.as_slice(), [now + Duration::from_millis(100)]);
-    assert!(rules.arrivals((2, 0), 100, now, &mut dice).is_empty());
-    assert_eq!(
-        rules.arrivals((0, 2), 100, now, &mut dice).as_slice(),
-        [now]
-    );
-    // The queue of a slow link is bounded.
-    let lost = (0..10).filter(|_| rules.arrivals((1, 0), 100, now, &mut dice).is_empty());
-    assert_eq!(lost.count(), 6);
-    let met: Vec<u64> = rules.all.iter().map(|installed| installed.met).collect();
-    assert_eq!(met, [1, 12, 1]);
+fn add_rule(rules: &mut Rules, links: Vec<Link>, rule: Rule, now: Instant) {
+    let free_at = vec![now; links.len()];
+    rules.next_id += 1;
+    rules.all.push(InstalledRule {
+        id: rules.next_id,
+        links,
+        rule,
+        affected: 0,
+        free_at,
+    });
 }
 
-/// Two sandboxes and the network between them; `None` where nobody may make one.
+fn cut_rule() -> Rule {
+    Rule {
+        cut: true,
+        ..Rule::default()
+    }
+}
+
+#[test]
+fn rules_add_up_and_count_affected_packets() {
+    let mut rules = Rules::default();
+    let mut rng = SeededRng::new(1, Purpose::LivePackets, 0);
+    let now = Instant::now();
+    let late_twice = Rule {
+        delay: Duration::from_millis(5),
+        duplicate_permille: 1_000,
+        ..Rule::default()
+    };
+    let slow = Rule {
+        bytes_per_second: 1_000,
+        ..Rule::default()
+    };
+    add_rule(&mut rules, vec![(0, 1)], late_twice, now);
+    add_rule(&mut rules, vec![(0, 1), (1, 0)], slow, now);
+    add_rule(&mut rules, vec![(2, 0)], cut_rule(), now);
+    let arrivals = rules.arrivals((0, 1), 100, now, &mut rng);
+    let expected = now + Duration::from_millis(105);
+    assert_eq!(arrivals.as_slice(), [expected, expected]);
+    let arrivals = rules.arrivals((1, 0), 100, now, &mut rng);
+    assert_eq!(arrivals.as_slice(), [now + Duration::from_millis(100)]);
+    assert!(rules.arrivals((2, 0), 100, now, &mut rng).is_empty());
+    assert_eq!(rules.arrivals((0, 2), 100, now, &mut rng).as_slice(), [now]);
+    // The queue of a slow link is bounded.
+    let lost = (0..10).filter(|_| rules.arrivals((1, 0), 100, now, &mut rng).is_empty());
+    assert_eq!(lost.count(), 6);
+    let affected: Vec<u64> = rules
+        .all
+        .iter()
+        .map(|installed| installed.affected)
+        .collect();
+    assert_eq!(affected, [1, 12, 1]);
+}
+
+/// Returns two connected sandboxes, or `None` if network namespaces are unavailable.
 fn two_sandboxes() -> Option<(Sandbox, Sandbox, Network)> {
     if let Some(why) = why_not_isolated() {
         eprintln!("skipped: {why}");
@@ -70,7 +69,7 @@ fn two_sandboxes() -> Option<(Sandbox, Sandbox, Network)> {
     let (one, device_of_one) = Sandbox::isolated("one", ONE).unwrap();
     let (other, device_of_other) = Sandbox::isolated("other", OTHER).unwrap();
     let ends = vec![(ONE, device_of_one), (OTHER, device_of_other)];
-    let network = Network::start(ends, Dice::new(1, Purpose::LivePackets, 0)).unwrap();
+    let network = Network::start(ends, SeededRng::new(1, Purpose::LivePackets, 0)).unwrap();
     Some((one, other, network))
 }
 
@@ -78,10 +77,10 @@ const ONE: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 1);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 2);
 const PORT: u16 = 1_000;
 
-/// How long until a byte came back; `None`: it did not.
-fn ask(stream: &mut TcpStream, limit: Duration) -> Option<Duration> {
+/// Sends one byte and returns the round-trip time, or `None` on timeout.
+fn ping(stream: &mut TcpStream, timeout: Duration) -> Option<Duration> {
     let began = Instant::now();
-    stream.set_read_timeout(Some(limit)).unwrap();
+    stream.set_read_timeout(Some(timeout)).unwrap();
     stream.write_all(b"?").unwrap();
     let mut answer = [0];
     stream.read_exact(&mut answer).ok()?;
@@ -89,7 +88,7 @@ fn ask(stream: &mut TcpStream, limit: Duration) -> Option<Duration> {
 }
 
 #[tokio::test]
-async fn packets_between_places_are_carried_kept_back_and_lost_as_the_rules_say() {
+async fn packets_between_sandboxes_are_forwarded_delayed_and_dropped() {
     let Some((one, other, network)) = two_sandboxes() else {
         return;
     };
@@ -105,30 +104,26 @@ async fn packets_between_places_are_carried_kept_back_and_lost_as_the_rules_say(
     let connect = || TcpStream::connect_timeout(&(OTHER, PORT).into(), Duration::from_secs(5));
     let mut stream = one.run(move || connect().unwrap()).await.unwrap();
     let long = Duration::from_secs(10);
-    assert!(ask(&mut stream, long).is_some());
+    assert!(ping(&mut stream, long).is_some());
 
     let late = Rule {
         delay: Duration::from_millis(60),
         ..Rule::default()
     };
     let id = network.install(vec![(1, 0)], late);
-    assert!(ask(&mut stream, long).unwrap() >= late.delay);
+    assert!(ping(&mut stream, long).unwrap() >= late.delay);
     assert!(network.remove(id) > 0);
 
-    let cut = Rule {
-        cut: true,
-        ..Rule::default()
-    };
-    // One way is enough for the answer to stay away; afterwards it is sent again.
-    let id = network.install(vec![(1, 0)], cut);
-    assert_eq!(ask(&mut stream, Duration::from_millis(300)), None);
-    assert!(network.met(id) > 0);
+    // Cutting one direction blocks the response. TCP retransmits it after the cut.
+    let id = network.install(vec![(1, 0)], cut_rule());
+    assert_eq!(ping(&mut stream, Duration::from_millis(300)), None);
+    assert!(network.affected(id) > 0);
     network.remove(id);
     let mut answer = [0];
     stream.set_read_timeout(Some(long)).unwrap();
     stream.read_exact(&mut answer).unwrap();
 
-    // Repeated and turned round, they are still one stream.
+    // TCP hides duplication, reordering and loss.
     let mixed = Rule {
         duplicate_permille: 300,
         reorder_permille: 300,
@@ -137,7 +132,7 @@ async fn packets_between_places_are_carried_kept_back_and_lost_as_the_rules_say(
     };
     network.install(vec![(0, 1), (1, 0)], mixed);
     for _ in 0..30 {
-        assert!(ask(&mut stream, long).is_some());
+        assert!(ping(&mut stream, long).is_some());
     }
     assert!(network.traffic().packets > 60 && network.broken().is_none());
     drop(stream);
@@ -149,20 +144,15 @@ async fn packets_between_places_are_carried_kept_back_and_lost_as_the_rules_say(
 fn a_shared_uplink_queues_all_packets_of_one_sender() {
     let now = Instant::now();
     let mut rules = Rules::default();
-    rules.all.push(InstalledRule {
-        id: 1,
-        links: vec![(0, 1), (0, 2), (1, 2)],
-        rule: Rule {
-            bytes_per_second: 1_000,
-            shared_uplink: true,
-            ..Rule::default()
-        },
-        met: 0,
-        free_at: vec![now; 3],
-    });
-    let mut dice = Dice::new(1, Purpose::LivePackets, 0);
+    let shared = Rule {
+        bytes_per_second: 1_000,
+        shared_uplink: true,
+        ..Rule::default()
+    };
+    add_rule(&mut rules, vec![(0, 1), (0, 2), (1, 2)], shared, now);
+    let mut rng = SeededRng::new(1, Purpose::LivePackets, 0);
     let delays = [(0, 1), (0, 2), (1, 2)]
-        .map(|link| (rules.arrivals(link, 100, now, &mut dice)[0] - now).as_millis());
+        .map(|link| (rules.arrivals(link, 100, now, &mut rng)[0] - now).as_millis());
     assert_eq!(delays, [100, 200, 100]);
 }
 

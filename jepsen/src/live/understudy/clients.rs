@@ -1,7 +1,7 @@
-//! Understudy's clients for the workloads: an operation of the history becomes a call, and what it says becomes an outcome.
+//! Understudy's clients for the workloads. Each translates an operation into a call, and the result into an outcome.
 //!
-//! The three questions of its errors decide: what may have run is `info`, what certainly did not is `fail`. A read changes
-//! nothing, so one without an answer is `fail`.
+//! An error is `info` if the request may have been applied, and `fail` if it certainly was not. A read has no effect,
+//! so a read without a response is `fail`.
 
 use super::logs::Logs;
 use crate::checker::history::Value;
@@ -22,10 +22,10 @@ use understudy_client::{
 };
 
 const COUNTER_KEY: &str = "counter";
-/// How long an add of unknown outcome is asked for again: longer than most faults last.
-const INSIST: Duration = Duration::from_secs(30);
-/// A set is large, and is read over all shards.
-const SCAN_LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for retrying a write with an unknown outcome; longer than most faults.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A set is large and spans all shards.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn client(
     interface: Interface,
@@ -48,14 +48,14 @@ struct Worker {
     namespace: Namespace,
     level: ReadLevel,
     logs: Arc<Logs>,
-    /// Its connections live as long as this.
+    /// Keeps the connections open.
     _client: understudy_client::Client,
 }
 
 impl Client for Worker {
     fn invoke<'a>(&'a mut self, op: &'a Op) -> BoxFuture<'a, Completion> {
         Box::pin(async move {
-            let done = match self.interface {
+            let outcome = match self.interface {
                 Interface::Register => self.register(op).await,
                 Interface::Set => self.set(op).await,
                 Interface::Counter => self.counter(op).await,
@@ -67,12 +67,12 @@ impl Client for Worker {
                     Err(unknown_function(op))
                 }
             };
-            done.unwrap_or_else(|done| done)
+            outcome.unwrap_or_else(|outcome| outcome)
         })
     }
 }
 
-/// Both are what came of it; the second one early.
+/// The completion of an operation. `Err` exists only to allow early returns with `?`.
 type Step = Result<Completion, Completion>;
 
 impl Worker {
@@ -81,12 +81,15 @@ impl Worker {
         match op.f {
             "read" => {
                 let found = self.read(op, vec![key]).await?;
-                let value = found.objects.iter().flatten().next().and_then(number);
-                Ok(answered(value.map_or(Value::Nil, Value::Int), &found))
+                let value = found.objects.iter().flatten().next().and_then(number_in);
+                Ok(read_completion(
+                    value.map_or(Value::Nil, Value::Int),
+                    &found,
+                ))
             }
             "write" => {
                 let write = self.namespace.put(key, op.value.to_string());
-                self.written(op, write.send().await)?;
+                self.check_written(op, write.send().await)?;
                 Ok(Completion::ok(op.value.clone()))
             }
             "cas" => {
@@ -98,7 +101,7 @@ impl Worker {
                     Value::Nil => write.if_absent(key),
                     old => write.if_value(key, old.to_string()),
                 };
-                self.written(op, write.send().await)?;
+                self.check_written(op, write.send().await)?;
                 Ok(Completion::ok(op.value.clone()))
             }
             _ => Err(unknown_function(op)),
@@ -110,12 +113,12 @@ impl Worker {
         match op.f {
             "add" => {
                 let key = format!("{ELEMENT_PREFIX}{}", op.value);
-                self.written(op, self.namespace.put(key, "").send().await)?;
+                self.check_written(op, self.namespace.put(key, "").send().await)?;
                 Ok(Completion::ok(op.value.clone()))
             }
             "read" => {
                 let scan = self.namespace.scan().prefix(ELEMENT_PREFIX).keys_only();
-                let scan = scan.level(self.level).deadline(SCAN_LIMIT);
+                let scan = scan.level(self.level).deadline(SCAN_TIMEOUT);
                 let objects: Result<Vec<Object>, Error> = scan.objects().try_collect().await;
                 let objects = objects.map_err(|error| Completion::fail(op, error.to_string()))?;
                 let mut elements = Vec::with_capacity(objects.len());
@@ -123,7 +126,7 @@ impl Worker {
                     let name = String::from_utf8_lossy(&object.key).into_owned();
                     let number = name.strip_prefix(ELEMENT_PREFIX);
                     let number = number.and_then(|number| number.parse().ok());
-                    // What nobody can have added is for the checker to find.
+                    // A key that no client added is passed on as text for the checker to report.
                     elements.push(number.map_or(Value::text(&name), Value::Int));
                 }
                 Ok(Completion::ok(Value::List(elements)))
@@ -132,7 +135,7 @@ impl Worker {
         }
     }
 
-    /// An add is asked for under the same id until its outcome is known.
+    /// Retries an add with the same request id until its outcome is known.
     async fn counter(&self, op: &Op) -> Step {
         match op.f {
             "add" => {
@@ -141,31 +144,32 @@ impl Worker {
                 };
                 let id = self.namespace.session().next_request_id();
                 let add = || self.namespace.add(COUNTER_KEY, "", delta);
-                self.insist(op, id, add).await
+                self.retry_until_known(op, id, add).await
             }
             "read" => {
                 let found = self.read(op, vec![COUNTER_KEY.to_string()]).await?;
                 let object = found.objects.iter().flatten().next();
                 let count = object.and_then(|object| object.counter("")).unwrap_or(0);
-                Ok(answered(Value::Int(count), &found))
+                Ok(read_completion(Value::Int(count), &found))
             }
             _ => Err(unknown_function(op)),
         }
     }
 
-    /// Answers bear the version of what they are about.
+    /// Executes an operation of the `sessions` workload. Each result includes the object's log position as its version.
     async fn session(&self, op: &Op) -> Step {
         let key = register_key(op.key.as_ref().unwrap_or(&Value::Nil));
         match op.f {
             "read" => {
                 let found = self.read(op, vec![key]).await?;
                 let value = found.objects.iter().flatten().next();
-                let value = value.and_then(|object| Some(versioned(number(object)?, object.pair)));
-                Ok(answered(value.unwrap_or_default(), &found))
+                let value =
+                    value.and_then(|object| Some(versioned(number_in(object)?, object.pair)));
+                Ok(read_completion(value.unwrap_or_default(), &found))
             }
             "write" => {
                 let write = self.namespace.put(key, op.value.to_string());
-                let written = self.written(op, write.send().await)?;
+                let written = self.check_written(op, write.send().await)?;
                 let value = op.value.as_int().unwrap_or_default();
                 Ok(Completion::ok(versioned(value, written.pair)))
             }
@@ -180,10 +184,10 @@ impl Worker {
                     return Err(Completion::fail(op, "a request is a number"));
                 };
                 let id = self.namespace.session().next_request_id();
-                self.logs.note(id, number);
+                self.logs.register(id, number);
                 let key = object_key(number);
                 let write = || self.namespace.put(key.clone(), number.to_string());
-                self.insist(op, id, write).await
+                self.retry_until_known(op, id, write).await
             }
             "read" => Ok(self.logs.read(op, &self.namespace).await),
             _ => Err(unknown_function(op)),
@@ -200,7 +204,7 @@ impl Worker {
                 for (account, balance) in accounts {
                     write = write.put(account_key(account), balance.to_string());
                 }
-                self.written(op, write.send().await)?;
+                self.check_written(op, write.send().await)?;
                 Ok(Completion::ok(op.value.clone()))
             }
             "transfer" => self.transfer(op).await,
@@ -211,18 +215,18 @@ impl Worker {
                 let keys = accounts.iter().map(account_key).collect();
                 let found = self.read(op, keys).await?;
                 let balance = |object: &Option<Object>| {
-                    let balance = object.as_ref().and_then(number);
+                    let balance = object.as_ref().and_then(number_in);
                     balance.map_or(Value::Nil, Value::Int)
                 };
                 let balances = found.objects.iter().map(balance);
-                let pairs = accounts.iter().cloned().zip(balances).collect();
-                Ok(answered(Value::map(pairs), &found))
+                let entries = accounts.iter().cloned().zip(balances).collect();
+                Ok(read_completion(Value::map(entries), &found))
             }
             _ => Err(unknown_function(op)),
         }
     }
 
-    /// Reads both accounts, and writes both under the condition that nobody else did meanwhile.
+    /// Reads both accounts, then writes both on condition that neither has changed.
     async fn transfer(&self, op: &Op) -> Step {
         let field = |name| op.value.get(name).cloned().unwrap_or_default();
         let (from, to) = (account_key(&field("from")), account_key(&field("to")));
@@ -232,10 +236,11 @@ impl Worker {
         let [Some(from_now), Some(to_now)] = found.objects.as_slice() else {
             return Err(Completion::fail(op, "no such account"));
         };
-        let (Some(had), Some(has)) = (number(from_now), number(to_now)) else {
+        let (Some(from_balance), Some(to_balance)) = (number_in(from_now), number_in(to_now))
+        else {
             return Err(Completion::fail(op, "an account holds no number"));
         };
-        if had < amount {
+        if from_balance < amount {
             return Err(Completion::fail(op, "not enough money"));
         }
         let write = self
@@ -243,21 +248,21 @@ impl Worker {
             .transaction()
             .if_pair(from.clone(), from_now.pair)
             .if_pair(to.clone(), to_now.pair)
-            .put(from, (had - amount).to_string())
-            .put(to, (has + amount).to_string());
-        self.written(op, write.send().await)?;
+            .put(from, (from_balance - amount).to_string())
+            .put(to, (to_balance + amount).to_string());
+        self.check_written(op, write.send().await)?;
         Ok(Completion::ok(op.value.clone()))
     }
 
-    /// Steps on lists of one shard, as one request.
+    /// Executes the steps as one request. All lists are in one shard.
     async fn append(&self, op: &Op) -> Step {
         let steps = op.value.elements().unwrap_or(&[]);
         let mut write = self.namespace.transaction();
         let mut keys = Vec::new();
         let mut writes = false;
         for step in steps {
-            let (name, key, value) =
-                step_of(step).ok_or_else(|| Completion::fail(op, "a strange step"))?;
+            let (name, key, value) = parse_step(step)
+                .ok_or_else(|| Completion::fail(op, "malformed transaction step"))?;
             let key = list_key(key);
             keys.push(key.clone());
             if name == "append" {
@@ -272,88 +277,93 @@ impl Worker {
             let lists: Vec<Value> = found
                 .objects
                 .iter()
-                .map(|object| list(object.as_ref()))
+                .map(|object| parse_list(object.as_ref()))
                 .collect();
-            return Ok(answered(filled(steps, &lists), &found));
+            return Ok(read_completion(with_read_results(steps, &lists), &found));
         }
-        let written = self.written(op, write.send().await)?;
+        let written = self.check_written(op, write.send().await)?;
         let lists: Vec<Value> = written
             .results()
             .iter()
             .map(|result| match result {
-                OpResult::Object(object) => list(object.as_ref()),
+                OpResult::Object(object) => parse_list(object.as_ref()),
                 _ => Value::Nil,
             })
             .collect();
-        Ok(Completion::ok(filled(steps, &lists)))
+        Ok(Completion::ok(with_read_results(steps, &lists)))
     }
 
     async fn read(&self, op: &Op, keys: Vec<String>) -> Result<Found, Completion> {
-        // A key that is asked for twice is one object.
-        let mut once = keys.clone();
-        once.sort();
-        once.dedup();
+        // Request each key only once, even if it occurs several times.
+        let mut unique = keys.clone();
+        unique.sort();
+        unique.dedup();
         let found = self
             .namespace
-            .read(once.clone())
+            .read(unique.clone())
             .level(self.level)
             .send()
             .await;
         let mut found = found.map_err(|error| {
             if matches!(error, Error::Forked(_)) {
                 self.namespace.forget_tokens();
-                // What it saw is gone, and it was told: from here on it is another session, so another process.
+                // A failover removed state that this session saw, and the error says so. `info` makes the worker
+                // continue as a new process, and so as a new session.
                 return Completion::info(op, error.to_string());
             }
             Completion::fail(op, error.to_string())
         })?;
         let object = |key: &String| {
-            let place = once.iter().position(|known| known == key)?;
-            found.objects.get(place)?.clone()
+            let index = unique.iter().position(|known| known == key)?;
+            found.objects.get(index)?.clone()
         };
         found.objects = keys.iter().map(object).collect();
         Ok(found)
     }
 
-    /// Asks under one id until it is known what came of it.
-    async fn insist(&self, op: &Op, id: RequestId, write: impl Fn() -> Write) -> Step {
-        let until = Instant::now() + INSIST;
-        let (mut asked, mut perhaps) = (1, false);
+    /// Retries a write with the same request id until its outcome is known.
+    async fn retry_until_known(&self, op: &Op, id: RequestId, write: impl Fn() -> Write) -> Step {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        let (mut attempts, mut maybe_applied) = (1, false);
         loop {
             let error = match write().request_id(id).send().await {
                 Ok(written) => {
                     let duplicate = written.duplicate;
-                    self.written(op, Ok(written))?;
+                    self.check_written(op, Ok(written))?;
                     return Ok(Completion {
-                        note: format!("asked {asked} times, duplicate: {duplicate}"),
+                        note: format!("{attempts} attempts, duplicate: {duplicate}"),
                         ..Completion::ok(op.value.clone())
                     });
                 }
                 Err(error) => error,
             };
-            perhaps |= error.applied() == Applied::Unknown;
-            let again = matches!(error, Error::OutcomeUnknown { .. } | Error::Unavailable(_));
-            if !again || Instant::now() >= until {
+            maybe_applied |= error.applied() == Applied::Unknown;
+            let retryable = matches!(error, Error::OutcomeUnknown { .. } | Error::Unavailable(_));
+            if !retryable || Instant::now() >= until {
                 self.namespace.session().forget(id);
-                let done = if perhaps {
+                let complete = if maybe_applied {
                     Completion::info
                 } else {
                     Completion::fail
                 };
-                return Err(done(op, error.to_string()));
+                return Err(complete(op, error.to_string()));
             }
-            asked += 1;
+            attempts += 1;
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    fn written(&self, op: &Op, result: Result<Written, Error>) -> Result<Written, Completion> {
-        written(&self.namespace, op, result)
+    fn check_written(
+        &self,
+        op: &Op,
+        result: Result<Written, Error>,
+    ) -> Result<Written, Completion> {
+        check_written(&self.namespace, op, result)
     }
 }
 
-/// What a write came to when it was not applied for certain.
-pub fn written(
+/// Returns the result of a write that was certainly applied, and otherwise its `fail` or `info` completion.
+pub fn check_written(
     namespace: &Namespace,
     op: &Op,
     result: Result<Written, Error>,
@@ -361,16 +371,14 @@ pub fn written(
     match result {
         Err(error) if error.applied() == Applied::Unknown => {
             if let Some(id) = error.request_id() {
-                // Nobody asks again, and one that stays open keeps the servers from forgetting the later ones.
+                // The request is not retried. Left open, it would keep the servers from dropping later dedup entries.
                 namespace.session().forget(id);
             }
             Err(Completion::info(op, error.to_string()))
         }
         Err(error) => Err(Completion::fail(op, error.to_string())),
-        // It was applied once and cut off: it may be applied again.
-        Ok(written) if written.conflict => {
-            Err(Completion::info(op, "a conflict that nobody decided"))
-        }
+        // The write was applied and then orphaned by a failover. It may be applied again.
+        Ok(written) if written.conflict => Err(Completion::info(op, "an unresolved conflict")),
         Ok(written) => match written.outcome {
             Outcome::Applied(_) => Ok(written),
             Outcome::ConditionFailed { .. } => {
@@ -381,7 +389,7 @@ pub fn written(
     }
 }
 
-fn answered(value: Value, found: &Found) -> Completion {
+fn read_completion(value: Value, found: &Found) -> Completion {
     Completion {
         note: format!("node {} at {}", found.node.0, found.token),
         ..Completion::ok(value)
@@ -392,38 +400,38 @@ fn unknown_function(op: &Op) -> Completion {
     Completion::fail(op, "this client has no such function")
 }
 
-fn versioned(value: i64, pair: LogPosition) -> Value {
-    let version = [pair.epoch.0, pair.version.0].map(|part| Value::Int(part as i64));
+fn versioned(value: i64, position: LogPosition) -> Value {
+    let version = [position.epoch.0, position.version.0].map(|part| Value::Int(part as i64));
     Value::List(vec![Value::Int(value), Value::List(version.to_vec())])
 }
 
 /// The plain value of an object, as a number.
-fn number(object: &Object) -> Option<i64> {
+fn number_in(object: &Object) -> Option<i64> {
     let digits: &Bytes = object.value()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// `[:append k v]`, `[:r k nil]`
-fn step_of(step: &Value) -> Option<(&str, &Value, &Value)> {
+/// Parses `[:append k v]` or `[:r k nil]`.
+fn parse_step(step: &Value) -> Option<(&str, &Value, &Value)> {
     match step.elements()? {
         [name, key, value] => Some((name.name()?, key, value)),
         _ => None,
     }
 }
 
-/// What was appended, each number with a space behind it. Nil: there is no list.
-fn list(object: Option<&Object>) -> Value {
+/// Parses a list, stored as numbers that are each followed by a space. A missing object is nil.
+fn parse_list(object: Option<&Object>) -> Value {
     let Some(data) = object.and_then(|object| object.value()) else {
         return Value::Nil;
     };
     let text = String::from_utf8_lossy(data).into_owned();
-    let element = |word: &str| word.parse().map_or(Value::text(word), Value::Int);
+    let element = |token: &str| token.parse().map_or(Value::text(token), Value::Int);
     Value::List(text.split_whitespace().map(element).collect())
 }
 
-/// The steps, with what the reads among them found.
-fn filled(steps: &[Value], lists: &[Value]) -> Value {
-    let fill = |(step, found): (&Value, &Value)| match step_of(step) {
+/// Returns the steps with the results of the reads filled in.
+fn with_read_results(steps: &[Value], lists: &[Value]) -> Value {
+    let fill = |(step, found): (&Value, &Value)| match parse_step(step) {
         Some(("r", key, _)) => {
             Value::List(vec![Value::Keyword("r".into()), key.clone(), found.clone()])
         }

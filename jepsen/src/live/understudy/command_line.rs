@@ -1,10 +1,10 @@
-//! How the servers of a cluster are started: their names, and what they are told of the managers.
+//! The command-line arguments of a cluster's servers: their names and the managers' addresses.
 
-/// The internal addresses of the managers that found the cluster, in the order of their ids.
+/// The internal addresses of the initial managers, in the order of their ids.
 pub struct Founders(pub Vec<String>);
 
 impl Founders {
-    /// Who comes later waits to be added.
+    /// Returns a manager's arguments. A manager that is not an initial one waits to be added.
     pub fn manager(&self, id: u64) -> Vec<String> {
         let mut arguments = vec![
             "manager".to_string(),

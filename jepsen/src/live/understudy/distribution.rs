@@ -1,7 +1,9 @@
-//! A distribution as a system under test: relays and subscribers as processes of the run, who publishes, and what subscribers wrote down.
+//! The `rollout` workload on Understudy: starts the relays and subscribers (together, the *followers*), publishes
+//! updates, and reads the subscribers' logs. An update may ask for *consent*: the subscribers check it before it is
+//! committed.
 
-use super::clients::written;
-use super::{ASK_EVERY, NAMESPACE, START_LIMIT, Understudy};
+use super::clients::check_written;
+use super::{NAMESPACE, POLL_INTERVAL, START_TIMEOUT, Understudy};
 use super::{RELAYS, SUBSCRIBERS};
 use crate::checker::history::Value;
 use crate::live::process::Start;
@@ -19,21 +21,22 @@ use understudy_client::{LogEvent, LogPosition, Namespace, Outcome};
 
 const RELAY_COUNT: usize = 2;
 const SUBSCRIBER_COUNT: usize = workload::SUBSCRIBERS as usize;
-/// For the consent to an update: longer than a subscriber needs, shorter than most faults last.
-const CONSENT: Duration = Duration::from_secs(3);
-/// Of an update with all its attempts: those before it may take their time for consent first.
-const UPDATE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a subscriber may take to show what the log has, when all is whole.
-const IN_STEP_LIMIT: Duration = Duration::from_secs(20);
+/// The timeout for consent to an update: longer than a subscriber needs, shorter than most faults.
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for an update with all its attempts. Earlier updates may be waiting for consent first.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a subscriber to catch up with the log in a healthy cluster.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a subscriber writes down of a state: what it does with it, of which record the newest one is that it has, and the values.
-pub type Line = (String, [i64; 2], BTreeMap<String, i64>);
+/// A line of a subscriber's log: the action (`shows`, `accepts` or `refuses`), the state's log position, and its
+/// values.
+pub type LogLine = (String, [i64; 2], BTreeMap<String, i64>);
 
-/// What is known of a run's subscribers.
+/// The subscribers' log files, and the position that they must reach.
 #[derive(Default)]
 pub struct SubscriberLogs {
     logs: OnceLock<Vec<PathBuf>>,
-    /// The last record that changed something, as the log was read.
+    /// The position of the last record that changed a value, when the log was last read.
     end: Mutex<LogPosition>,
 }
 
@@ -44,7 +47,7 @@ impl SubscriberLogs {
 }
 
 impl Understudy {
-    /// Those that hold and serve data; relays and subscribers follow them in the list of members.
+    /// The number of managers and nodes. Relays and subscribers come after them in the member list.
     pub(super) fn servers(&self) -> usize {
         self.plan.managers + self.plan.nodes
     }
@@ -63,13 +66,13 @@ impl Understudy {
         relays.chain(subscribers).collect()
     }
 
-    /// `number`: its place among the followers.
+    /// Returns the start command of a relay or subscriber. `number` is its index in `followers`.
     pub(super) fn start_of_follower(&self, number: usize, hosts: &[Host]) -> Start {
         let (servers, followers) = hosts.split_at(self.servers());
         let (host, relays) = (&followers[number], &followers[..RELAY_COUNT]);
         let nodes = &servers[self.plan.managers..];
         let public = |host: &Host| format!("{}:{}", host.address, host.port);
-        let certificates = self.identities.get().and_then(|made| made.as_ref().ok());
+        let certificates = self.identities.get().and_then(|certs| certs.as_ref().ok());
         if number < RELAY_COUNT {
             let nodes: Vec<String> = nodes.iter().map(public).collect();
             let mut arguments = vec![
@@ -81,7 +84,7 @@ impl Understudy {
                 format!("--data-dir={}", host.folder.display()),
             ];
             arguments.push(match certificates {
-                Some(made) => made.flag(&self.followers()[number]),
+                Some(certs) => certs.flag(&self.followers()[number]),
                 None => "--insecure".to_string(),
             });
             return Start {
@@ -92,7 +95,7 @@ impl Understudy {
             };
         }
         let subscriber = number + 1 - RELAY_COUNT;
-        // Most follow a relay, and a node when no relay answers; every third one follows the nodes.
+        // Most subscribers follow a relay and fall back to the nodes. Every third one follows only the nodes.
         let mut servers: Vec<&Host> = relays.iter().collect();
         servers.rotate_left(subscriber % RELAY_COUNT);
         let mut nodes: Vec<&Host> = nodes.iter().collect();
@@ -110,9 +113,9 @@ impl Understudy {
             format!("--scope={}", scope_of(subscriber as i64).join(",")),
             format!("--folder={}", host.folder.display()),
         ];
-        arguments.extend(certificates.map(|made| made.worker_flag()));
+        arguments.extend(certificates.map(|certs| certs.worker_flag()));
         Start {
-            // This program: what it runs there is in `subscriber.rs`.
+            // The harness itself; see `subscriber.rs`.
             program: std::env::current_exe().unwrap_or_else(|_| "understudy-jepsen".into()),
             arguments,
             environment: Vec::new(),
@@ -120,7 +123,7 @@ impl Understudy {
         }
     }
 
-    /// Until all subscribers are asked for their consent: who joins later may be passed over.
+    /// Waits until all subscribers take part in consent. One that joined later could be skipped by an update.
     pub(super) async fn wait_for_subscribers(&self) -> anyhow::Result<()> {
         let followers = self.followers().len();
         if followers == 0 {
@@ -130,19 +133,19 @@ impl Understudy {
         let logs = hosts[self.servers() + RELAY_COUNT..]
             .iter()
             .map(|host| host.log.clone());
-        if self.shown.logs.set(logs.collect()).is_err() {
+        if self.subscriber_logs.logs.set(logs.collect()).is_err() {
             bail!("prepared twice");
         }
-        let namespace = self.asks()?.namespace(NAMESPACE);
-        let until = Instant::now() + START_LIMIT;
+        let namespace = self.admin_client()?.namespace(NAMESPACE);
+        let until = Instant::now() + START_TIMEOUT;
         loop {
-            let waits = match namespace.subscribers().limit(1_000).await {
+            let problem = match namespace.subscribers().limit(1_000).await {
                 Ok(listed) => {
-                    let asked = listed
+                    let consenting = listed
                         .subscribers
                         .iter()
                         .filter(|each| each.since.is_some());
-                    match asked.count() {
+                    match consenting.count() {
                         count if count >= SUBSCRIBER_COUNT => return Ok(()),
                         count => format!(
                             "{count} of {SUBSCRIBER_COUNT} subscribers take part in consent"
@@ -152,9 +155,9 @@ impl Understudy {
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= until {
-                bail!("the distribution does not get ready: {waits}");
+                bail!("the distribution did not become ready: {problem}");
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -162,8 +165,8 @@ impl Understudy {
 /// A client of the workload `rollout`.
 pub struct Publisher {
     pub namespace: Namespace,
-    pub shown: Arc<SubscriberLogs>,
-    /// Its connections live as long as this.
+    pub subscriber_logs: Arc<SubscriberLogs>,
+    /// Keeps the connections open.
     pub _client: understudy_client::Client,
 }
 
@@ -176,7 +179,7 @@ impl Client for Publisher {
                     Ok(log) => Completion::ok(log),
                     Err(why) => Completion::fail(op, why),
                 },
-                "shown" => self.shown_by(op).await,
+                "shown" => self.read_subscriber(op).await,
                 _ => Completion::fail(op, "this client has no such function"),
             }
         })
@@ -188,7 +191,7 @@ impl Publisher {
         let Value::Map(changes) = &op.value else {
             return Completion::fail(op, "an update is a map");
         };
-        let mut write = self.namespace.transaction().deadline(UPDATE_LIMIT);
+        let mut write = self.namespace.transaction().deadline(UPDATE_TIMEOUT);
         for (key, value) in changes {
             let key = key.name().unwrap_or_default().to_string();
             write = match value {
@@ -197,8 +200,8 @@ impl Publisher {
             };
         }
         write = match op.f {
-            "consent" => write.consent(CONSENT),
-            "willing" => write.consent(CONSENT).consent_willing(),
+            "consent" => write.consent(CONSENT_TIMEOUT),
+            "willing" => write.consent(CONSENT_TIMEOUT).consent_willing(),
             _ => write,
         };
         let result = write.send().await;
@@ -206,19 +209,19 @@ impl Publisher {
             .as_ref()
             .ok()
             .and_then(|written| written.declined.clone());
-        match written(&self.namespace, op, result) {
+        match check_written(&self.namespace, op, result) {
             Ok(written) => Completion {
                 note: format!("at {}", written.pair),
                 ..Completion::ok(op.value.clone())
             },
-            Err(done) => Completion {
-                note: declined.map_or(done.note, |declined| format!("{declined:?}")),
-                ..done
+            Err(failure) => Completion {
+                note: declined.map_or(failure.note, |declined| format!("{declined:?}")),
+                ..failure
             },
         }
     }
 
-    /// The committed updates in their order.
+    /// Returns the committed updates in log order.
     async fn log(&self) -> Result<Value, String> {
         let mut log = self.namespace.request_log(0);
         let (mut records, mut end) = (Vec::new(), LogPosition::ZERO);
@@ -235,43 +238,46 @@ impl Publisher {
             if record.kind() != log_record::Kind::Request || !applied {
                 continue;
             }
-            let pair = understudy_client::object::pair(record.pair);
-            let changes: Vec<_> = record.changes.iter().filter_map(change).collect();
+            let position = understudy_client::object::pair(record.pair);
+            let changes: Vec<_> = record.changes.iter().filter_map(parse_change).collect();
             if !changes.is_empty() {
-                end = pair;
-                records.push(Value::List(vec![version(pair), Value::map(changes)]));
+                end = position;
+                records.push(Value::List(vec![version(position), Value::map(changes)]));
             }
         }
         *self
-            .shown
+            .subscriber_logs
             .end
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = end;
         Ok(Value::List(records))
     }
 
-    /// All that a subscriber wrote down, once it shows what the log had when that was read.
-    async fn shown_by(&self, op: &Op) -> Completion {
+    /// Waits until a subscriber has reached the end of the log as last read, then returns all its log lines.
+    async fn read_subscriber(&self, op: &Op) -> Completion {
         let number = op.key.as_ref().and_then(Value::as_int).unwrap_or_default();
-        let logs = self.shown.logs.get();
+        let logs = self.subscriber_logs.logs.get();
         let log = usize::try_from(number - 1)
             .ok()
             .and_then(|at| logs?.get(at));
         let Some(log) = log else {
             return Completion::fail(op, "there is no such subscriber");
         };
-        let (end, until) = (self.shown.end(), Instant::now() + IN_STEP_LIMIT);
+        let (end, until) = (
+            self.subscriber_logs.end(),
+            Instant::now() + CATCH_UP_TIMEOUT,
+        );
         loop {
             let lines = read_lines(log);
-            let shows = lines.iter().rfind(|(what, ..)| what == "shows");
+            let shows = lines.iter().rfind(|(action, ..)| action == "shows");
             let shows = shows.map_or([0; 2], |(_, version, _)| *version);
-            if shows >= numbers(end) {
+            if shows >= position_numbers(end) {
                 let scope = scope_of(number)
                     .iter()
                     .map(|prefix| Value::text(prefix))
                     .collect();
-                let told = lines.into_iter().map(value_of).collect();
-                let fields = [("scope", Value::List(scope)), ("told", Value::List(told))];
+                let events = lines.into_iter().map(line_value).collect();
+                let fields = [("scope", Value::List(scope)), ("told", Value::List(events))];
                 let fields = fields.map(|(name, value)| (Value::text(name), value));
                 return Completion::ok(Value::map(fields.to_vec()));
             }
@@ -281,13 +287,13 @@ impl Publisher {
                     format!("subscriber {number} shows {epoch}.{version}, and the log is at {end}");
                 return Completion::fail(op, why);
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// What a process that was killed left of its last line is none.
-fn read_lines(log: &Path) -> Vec<Line> {
+/// Parses a subscriber's log, skipping partial lines left by a kill.
+fn read_lines(log: &Path) -> Vec<LogLine> {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines = text.lines().filter(|line| line.starts_with('['));
@@ -296,37 +302,40 @@ fn read_lines(log: &Path) -> Vec<Line> {
         .collect()
 }
 
-fn value_of((what, [epoch, version], state): Line) -> Value {
+fn line_value((action, [epoch, version], state): LogLine) -> Value {
     let state = state
         .iter()
         .map(|(key, value)| (Value::text(key), Value::Int(*value)));
     let version = Value::List(vec![Value::Int(epoch), Value::Int(version)]);
     Value::List(vec![
-        Value::text(&what),
+        Value::text(&action),
         version,
         Value::map(state.collect()),
     ])
 }
 
-/// `None`: it only tested the object.
-fn change(change: &ObjectChange) -> Option<(Value, Value)> {
-    let new = change.components.first()?.new.as_ref();
+/// Returns the key and new value of a change, or `None` if the request only tested the object.
+fn parse_change(parse_change: &ObjectChange) -> Option<(Value, Value)> {
+    let new = parse_change.components.first()?.new.as_ref();
     let new = match new.and_then(|new| new.kind.as_ref()) {
         None => Value::Nil,
         Some(value::Kind::Counter(counter)) => Value::Int(*counter),
         Some(value::Kind::Data(data)) => {
             let text = String::from_utf8_lossy(data);
-            // What nobody can have published is for the checker to find.
+            // A value that no client published becomes -1, for the checker to report.
             Value::Int(text.parse().unwrap_or(-1))
         }
     };
-    Some((Value::text(&String::from_utf8_lossy(&change.key)), new))
+    Some((
+        Value::text(&String::from_utf8_lossy(&parse_change.key)),
+        new,
+    ))
 }
 
-pub fn numbers(position: LogPosition) -> [i64; 2] {
+pub fn position_numbers(position: LogPosition) -> [i64; 2] {
     [position.epoch.0 as i64, position.version.0 as i64]
 }
 
 fn version(position: LogPosition) -> Value {
-    Value::List(numbers(position).map(Value::Int).to_vec())
+    Value::List(position_numbers(position).map(Value::Int).to_vec())
 }

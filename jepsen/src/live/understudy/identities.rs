@@ -1,8 +1,10 @@
-//! For runs over TLS: certificates of the processes and the clients, made by the product itself, and grants for those who work.
+//! For runs over TLS: the certificates of processes and clients, created with `understudy cert`, and the workers'
+//! grant.
 //!
-//! The harness asks as an admin. Its workers have no more than a program would: they may write in the one namespace.
+//! The harness's own requests use an admin certificate. Workers may only write in the one namespace, like an
+//! application.
 
-use super::{ASK_EVERY, NAMESPACE, RELAYS, START_LIMIT, SUBSCRIBERS};
+use super::{NAMESPACE, POLL_INTERVAL, RELAYS, START_TIMEOUT, SUBSCRIBERS};
 use crate::live::system::{Host, Member};
 use anyhow::bail;
 use std::path::{Path, PathBuf};
@@ -16,23 +18,23 @@ const WORKER: &str = "worker";
 
 #[derive(Debug)]
 pub struct Identities {
-    folder: PathBuf,
+    dir: PathBuf,
     pub admin: Tls,
     pub worker: Tls,
 }
 
 impl Identities {
-    /// Makes all of them beside the processes' logs.
+    /// Creates all certificates next to the processes' logs.
     pub fn make(binary: &Path, members: &[Member], hosts: &[Host]) -> anyhow::Result<Identities> {
         let logs = hosts.first().and_then(|host| host.log.parent());
-        let folder = logs.unwrap_or(Path::new(".")).join("certificates");
-        let certify = |words: &[&str]| -> anyhow::Result<()> {
+        let dir = logs.unwrap_or(Path::new(".")).join("certificates");
+        let certify = |args: &[&str]| -> anyhow::Result<()> {
             let mut command = Command::new(binary);
-            command.arg("cert").args(words).arg("--dir").arg(&folder);
+            command.arg("cert").args(args).arg("--dir").arg(&dir);
             let output = command.output()?;
             if !output.status.success() {
                 let why = String::from_utf8_lossy(&output.stderr);
-                bail!("understudy cert {}: {}", words.join(" "), why.trim());
+                bail!("understudy cert {}: {}", args.join(" "), why.trim());
             }
             Ok(())
         };
@@ -40,7 +42,7 @@ impl Identities {
         for (member, host) in members.iter().zip(hosts) {
             let (name, address) = (member.name.as_str(), host.address.to_string());
             match member.group {
-                // They have that of a worker.
+                // Subscribers use the worker's certificate.
                 SUBSCRIBERS => continue,
                 RELAYS => certify(&["create-server", name, &address, "--role", "relay"])?,
                 _ => certify(&["create-server", name, &address])?,
@@ -49,31 +51,31 @@ impl Identities {
         certify(&["create-client", ADMIN, "--admin"])?;
         certify(&["create-client", WORKER])?;
         let load = |name: &str| {
-            let files = Files::beside(folder.join(name).with_extension("crt"));
+            let files = Files::beside(dir.join(name).with_extension("crt"));
             Tls::load(files).map_err(anyhow::Error::msg)
         };
         Ok(Identities {
             admin: load(ADMIN)?,
             worker: load(WORKER)?,
-            folder,
+            dir,
         })
     }
 
-    /// What a process is started with.
+    /// Returns the certificate flag for a server process.
     pub fn flag(&self, member: &Member) -> String {
-        let certificate = self.folder.join(&member.name).with_extension("crt");
+        let certificate = self.dir.join(&member.name).with_extension("crt");
         format!("--tls-cert={}", certificate.display())
     }
 
-    /// What a program of a worker is started with.
+    /// Returns the certificate flag for a subscriber process.
     pub fn worker_flag(&self) -> String {
-        let certificate = self.folder.join(WORKER).with_extension("crt");
+        let certificate = self.dir.join(WORKER).with_extension("crt");
         format!("--tls-cert={}", certificate.display())
     }
 }
 
-/// Gives the workers their grant, and says whether anybody needs one. `asks`: for an admin.
-pub async fn grant(asks: &Client, needed: bool) -> anyhow::Result<()> {
+/// Switches grant checking on or off, and grants the workers write access. `admin` must have an admin certificate.
+pub async fn grant(admin: &Client, enforce: bool) -> anyhow::Result<()> {
     let write = v1::Grant {
         name: WORKER.to_string(),
         right: v1::grant::Right::Write.into(),
@@ -81,18 +83,18 @@ pub async fn grant(asks: &Client, needed: bool) -> anyhow::Result<()> {
         namespace: NAMESPACE.to_string(),
         ..v1::Grant::default()
     };
-    let cluster = asks.cluster();
-    let until = Instant::now() + START_LIMIT;
+    let cluster = admin.cluster();
+    let until = Instant::now() + START_TIMEOUT;
     loop {
-        let switched = cluster.switch_grants(needed).await;
+        let switched = cluster.switch_grants(enforce).await;
         let granted = match switched {
             Ok(_) => cluster.grant(write.clone()).await,
             refused => refused,
         };
         match granted {
             Ok(_) => return Ok(()),
-            // Until every member is there, some might not know of grants.
-            Err(_) if Instant::now() < until => sleep(ASK_EVERY).await,
+            // Refused until every member is up, because a missing one might not support grants.
+            Err(_) if Instant::now() < until => sleep(POLL_INTERVAL).await,
             Err(error) => return Err(error.into()),
         }
     }

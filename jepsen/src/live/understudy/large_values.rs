@@ -1,4 +1,4 @@
-//! Large writes and reads for the fault `bandwidth`. They use a namespace of their own, which no workload sees.
+//! Large writes and reads for the fault `bandwidth`. They use their own namespace, which no workload sees.
 
 use super::Understudy;
 use anyhow::{Context, ensure};
@@ -12,7 +12,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 impl Understudy {
     pub(super) async fn write_and_read_large_value(&self, bytes: usize) -> anyhow::Result<()> {
         self.make_namespace(NAMESPACE, 1).await?;
-        let namespace = self.asks()?.namespace(NAMESPACE);
+        let namespace = self.admin_client()?.namespace(NAMESPACE);
         let value: Vec<u8> = (0..=250).cycle().take(bytes).collect();
         let put = namespace.put(KEY, value.clone()).deadline(DEADLINE);
         put.send().await.context("put")?;

@@ -1,6 +1,7 @@
-//! Clients of the request log of one shard: requests that are in it under their numbers, and followers that read it as it grows.
+//! The client side of the request-log workloads: maps request ids to request numbers, and runs followers that tail the
+//! log.
 //!
-//! A follower belongs to the cluster and not to a client, so that the last reader can ask each what it has.
+//! Followers are shared by all clients, so that the final client can read each one.
 
 use crate::checker::history::Value;
 use crate::live::system::{Completion, Op};
@@ -13,38 +14,39 @@ use understudy_client::{
     ClientId, Error, Follow, LogEvent, LogPosition, Namespace, RequestId, Sequence,
 };
 
-/// All work is in this shard, the only one.
+/// The namespace's only shard.
 const SHARD: u32 = 0;
-/// How long a follower may take to get to where the log was.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(20);
+/// The timeout for a follower to reach the end of the log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The numbers of requests, and the followers.
+/// The number of each request by its id, and the followers by their number.
 #[derive(Default)]
 pub struct Logs {
     numbers: Mutex<HashMap<RequestId, i64>>,
     followers: Mutex<HashMap<i64, Arc<tokio::sync::Mutex<Follower>>>>,
 }
 
-/// What a follower has of the log: each request with its place, and where each epoch's records end.
+/// A follower's copy of the log: each request with its log position, and the last position of each epoch.
 #[derive(Default)]
 struct Follower {
     follow: Option<Follow>,
-    taken: Vec<(LogPosition, i64)>,
+    requests: Vec<(LogPosition, i64)>,
     ends: Vec<LogPosition>,
-    /// How far it is.
+    /// The position up to which the follower has read.
     at: LogPosition,
-    /// Records that it lost sight of.
+    /// The number of gaps: ranges of records that were dropped before the follower read them.
     gaps: u64,
 }
 
 impl Logs {
-    /// Before the request is sent: a follower may see it before its client hears of it.
-    pub fn note(&self, id: RequestId, number: i64) {
+    /// Registers a request. Call this before sending, because a follower may see the record before the client gets its
+    /// response.
+    pub fn register(&self, id: RequestId, number: i64) {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         numbers.insert(id, number);
     }
 
-    /// The number of the request that a record is about; `None`: it is about none. What nobody sent is -1.
+    /// Returns the number of a record's request, -1 if no client sent it, or `None` if the record is not a request.
     fn number(&self, record: &LogRecord) -> Option<i64> {
         use log_record::Kind;
         if !matches!(
@@ -70,11 +72,12 @@ impl Logs {
         followers.entry(number).or_default().clone()
     }
 
-    /// `read` of a follower, by its number: lets it take what has come, and tells all that it has. Of -1: the log as it is.
+    /// Executes `read`: catches up the follower named by the key, and returns all its requests. Key -1 reads the log
+    /// itself.
     pub async fn read(&self, op: &Op, namespace: &Namespace) -> Completion {
         let number = op.key.as_ref().and_then(Value::as_int).unwrap_or(-1);
         let result = match number {
-            -1 => self.whole(namespace).await,
+            -1 => self.read_all(namespace).await,
             number => {
                 let follower = self.follower(number);
                 let mut follower = follower.lock().await;
@@ -87,7 +90,7 @@ impl Logs {
         }
     }
 
-    async fn whole(&self, namespace: &Namespace) -> Result<Vec<i64>, String> {
+    async fn read_all(&self, namespace: &Namespace) -> Result<Vec<i64>, String> {
         let mut log = namespace.request_log(SHARD);
         let mut ids = Vec::new();
         loop {
@@ -97,7 +100,7 @@ impl Logs {
                     return Err(format!("the log begins only at version {first_version}"));
                 }
                 Some(LogEvent::Progress { .. }) => {}
-                // On a disk that gets full a node keeps only what its copies need.
+                // When its disk is nearly full, a node keeps only the records that its replicas need.
                 None if log.first_version() > 1 => {
                     let first = log.first_version();
                     return Err(format!("the log begins only at version {first}"));
@@ -108,7 +111,7 @@ impl Logs {
     }
 }
 
-/// Where its primary has it now.
+/// Returns the current end of the primary's log.
 async fn end_of_log(namespace: &Namespace) -> Result<LogPosition, String> {
     let mut log = namespace.request_log(SHARD).limit(1);
     log.next().await.map_err(|error| error.to_string())?;
@@ -117,58 +120,62 @@ async fn end_of_log(namespace: &Namespace) -> Result<LogPosition, String> {
 
 impl Follower {
     async fn catch_up(&mut self, logs: &Logs, namespace: &Namespace) -> Result<Vec<i64>, String> {
-        let until = Instant::now() + CATCH_UP_LIMIT;
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         let target = end_of_log(namespace).await?;
         while self.at < target {
             let follow = self
                 .follow
                 .get_or_insert_with(|| namespace.request_log(SHARD).follow());
-            // Nothing is lost when this is given up: what was read stays with the follower.
+            // Cancelling is safe: the follower keeps what it has read.
             let Ok(next) = timeout_at(until, follow.next()).await else {
-                return Err(format!("it is at {} and the log at {target}", self.at));
+                return Err(format!(
+                    "the follower is at {} and the log at {target}",
+                    self.at
+                ));
             };
             match next {
-                Ok(Some(LogEvent::Record(record))) => self.take(logs, &record),
+                Ok(Some(LogEvent::Record(record))) => self.on_record(logs, &record),
                 Ok(Some(LogEvent::Gap { .. })) => self.gaps += 1,
                 Ok(Some(LogEvent::Progress { through })) => self.at = through,
-                Ok(None) => return Err("a log that is followed ended".to_string()),
+                Ok(None) => return Err("the followed log ended".to_string()),
                 Err(error) => self.on_error(&error)?,
             }
         }
         match self.gaps {
-            0 => Ok(self.taken.iter().map(|(_, number)| *number).collect()),
+            0 => Ok(self.requests.iter().map(|(_, number)| *number).collect()),
             gaps => Err(format!("{gaps} gaps")),
         }
     }
 
-    fn take(&mut self, logs: &Logs, record: &LogRecord) {
-        let pair = record.pair.as_ref();
-        let pair = pair.map_or(LogPosition::ZERO, |pair| {
-            LogPosition::new(pair.epoch, pair.version)
+    fn on_record(&mut self, logs: &Logs, record: &LogRecord) {
+        let position = record.pair.as_ref();
+        let position = position.map_or(LogPosition::ZERO, |position| {
+            LogPosition::new(position.epoch, position.version)
         });
-        self.at = pair;
+        self.at = position;
         match self.ends.last_mut() {
-            Some(end) if end.epoch == pair.epoch => *end = pair,
-            _ => self.ends.push(pair),
+            Some(end) if end.epoch == position.epoch => *end = position,
+            _ => self.ends.push(position),
         }
-        self.taken
-            .extend(logs.number(record).map(|number| (pair, number)));
+        self.requests
+            .extend(logs.number(record).map(|number| (position, number)));
     }
 
-    /// After a failover that cut off what it has it takes that back, as the client's documents say.
+    /// Handles a failover that removed records which the follower has read: truncates to the divergence point and
+    /// resumes there.
     fn on_error(&mut self, error: &Error) -> Result<(), String> {
         let Some(cut) = Follow::cut_of(error) else {
             return Err(error.to_string());
         };
         self.ends.retain(|end| end.epoch <= cut.epoch);
-        let shared = self.ends.iter().map(|end| (*end).min(cut)).max();
-        let shared = shared.unwrap_or(LogPosition::ZERO);
+        let common = self.ends.iter().map(|end| (*end).min(cut)).max();
+        let common = common.unwrap_or(LogPosition::ZERO);
         self.ends
             .iter_mut()
-            .for_each(|end| *end = (*end).min(shared));
-        self.taken.retain(|(pair, _)| *pair <= shared);
-        self.at = shared;
-        self.follow = self.follow.take().map(|follow| follow.after(shared));
+            .for_each(|end| *end = (*end).min(common));
+        self.requests.retain(|(position, _)| *position <= common);
+        self.at = common;
+        self.follow = self.follow.take().map(|follow| follow.after(common));
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
-//! Understudy as a system under test: managers, data nodes, one namespace of a chosen policy; for a distribution also relays and
-//! subscribers.
+//! Understudy as a system under test: managers, data nodes and one namespace with the chosen policy. A distribution
+//! also has relays and subscribers.
 //!
-//! It is asked through its own client like everybody else does; the harness's questions have a client of their own, so that
-//! they wait for no worker.
+//! All requests use the normal client library. The harness's own requests have a separate client, so that they do not
+//! queue behind a worker's.
 
 mod clients;
 pub mod command_line;
@@ -41,13 +41,13 @@ const RELAYS: &str = "relays";
 const SUBSCRIBERS: &str = "subscribers";
 const NAMESPACE: &str = "jepsen";
 const COPIES: u32 = 3;
-/// How long a fresh cluster may take until it serves.
-const START_LIMIT: Duration = Duration::from_secs(60);
-const ASK_EVERY: Duration = Duration::from_millis(100);
-/// Of a worker's operation: a few leases, so that a failover is waited for, and a worker is not idle for a whole fault.
-const OPERATION_LIMIT: Duration = Duration::from_secs(4);
-/// Of a question to the managers, who may be in the middle of an election.
-const QUESTION_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for a new cluster to start serving.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A few leases: long enough to wait out a failover, and short enough that a worker is not idle for a whole fault.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for a request to the managers, which may be in an election.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Mode {
@@ -74,16 +74,16 @@ pub struct ClusterPlan {
     pub shards: u32,
     pub interface: Interface,
     pub level: ReadLevel,
-    /// A mistake that the processes make on purpose, if they were built to.
+    /// A deliberate bug to switch on; needs a binary built with the feature `mutants`.
     pub mutant: Option<String>,
-    /// With which version the processes begin, until they are upgraded.
+    /// The binary that the processes run until they are upgraded.
     pub older: Option<PathBuf>,
     /// The minimum time for which an upgrade keeps both versions running in each role.
     pub mixed_for: Duration,
-    /// Judges a lazy namespace as if no failover could cut off a write.
+    /// Checks a lazy namespace as if no failover could lose a write.
     pub strict: bool,
     pub tls: bool,
-    /// Whether clients may do only what was granted to them; takes TLS.
+    /// Whether clients may do only what was granted to them. Requires TLS.
     pub grants: bool,
     /// Whether the workers speak etcd v3, each with one node.
     pub etcd: bool,
@@ -91,24 +91,25 @@ pub struct ClusterPlan {
 
 pub struct Understudy {
     plan: ClusterPlan,
-    /// Once they are known.
+    /// Set by `prepare`.
     hosts: OnceLock<Vec<Host>>,
-    /// Once a process is started over TLS.
+    /// The certificates, created when the first process is started with TLS.
     identities: OnceLock<anyhow::Result<Identities>>,
-    /// For the harness's own questions.
-    asks: OnceLock<understudy_client::Client>,
-    /// Once a worker that speaks etcd v3 needs them.
+    /// The client for the harness's own requests.
+    admin_client: OnceLock<understudy_client::Client>,
+    /// Connections to the nodes, created for the first etcd v3 worker.
     nodes: OnceLock<etcd::Members>,
     logs: Arc<logs::Logs>,
-    shown: Arc<distribution::SubscriberLogs>,
-    /// Of the managers, in their places: whoever comes in the place of one that left has a new id.
+    subscriber_logs: Arc<distribution::SubscriberLogs>,
+    /// The current id of each manager member. A replacement gets a new id.
     managers: Mutex<Managers>,
-    /// Whoever still runs the older version.
-    older: Mutex<BTreeSet<usize>>,
+    /// The members that still run the older version.
+    not_upgraded: Mutex<BTreeSet<usize>>,
 }
 
 struct Managers {
     ids: Vec<u64>,
+    /// The highest manager id that has been used.
     newest: u64,
 }
 
@@ -120,7 +121,7 @@ impl Understudy {
             .as_ref()
             .map_or(0, |_| plan.managers + plan.nodes);
         Understudy {
-            older: Mutex::new(older.collect()),
+            not_upgraded: Mutex::new(older.collect()),
             managers: Mutex::new(Managers {
                 ids: (1..=newest).collect(),
                 newest,
@@ -128,10 +129,10 @@ impl Understudy {
             plan,
             hosts: OnceLock::new(),
             identities: OnceLock::new(),
-            asks: OnceLock::new(),
+            admin_client: OnceLock::new(),
             nodes: OnceLock::new(),
             logs: Arc::default(),
-            shown: Arc::default(),
+            subscriber_logs: Arc::default(),
         }
     }
 
@@ -142,22 +143,24 @@ impl Understudy {
         }
     }
 
-    fn asks(&self) -> anyhow::Result<&understudy_client::Client> {
-        self.asks.get().context("the cluster was not prepared")
+    fn admin_client(&self) -> anyhow::Result<&understudy_client::Client> {
+        self.admin_client
+            .get()
+            .context("the cluster was not prepared")
     }
 
-    /// `None`: in plain text.
+    /// Returns `None` if the run does not use TLS.
     fn identities(&self) -> anyhow::Result<Option<&Identities>> {
         match self.identities.get() {
             None => Ok(None),
-            Some(Ok(made)) => Ok(Some(made)),
+            Some(Ok(certs)) => Ok(Some(certs)),
             Some(Err(why)) => bail!("no certificates were made: {why:#}"),
         }
     }
 
     fn endpoints(&self) -> anyhow::Result<Vec<String>> {
         let hosts = self.hosts.get().context("the cluster was not prepared")?;
-        // Nodes first: they are asked in this order, and know the route.
+        // Nodes first: the client tries the endpoints in this order, and nodes know the route.
         let (managers, nodes) = hosts[..self.servers()].split_at(self.plan.managers);
         let hosts = nodes.iter().chain(managers);
         Ok(hosts
@@ -167,14 +170,14 @@ impl Understudy {
 
     fn member_at(&self, internal_address: &str) -> anyhow::Result<usize> {
         let hosts = self.hosts.get().context("the cluster was not prepared")?;
-        let found = hosts
+        let member = hosts
             .iter()
-            .position(|host| internal(host) == internal_address);
-        found.with_context(|| format!("no process of this run serves at {internal_address}"))
+            .position(|host| internal_address_of(host) == internal_address);
+        member.with_context(|| format!("no process of this run serves at {internal_address}"))
     }
 
     async fn node_ids(&self) -> anyhow::Result<Vec<(u64, usize)>> {
-        let nodes = self.asks()?.cluster().nodes().await?.nodes;
+        let nodes = self.admin_client()?.cluster().nodes().await?.nodes;
         let ids = nodes.iter().map(|node| {
             let member = self.member_at(&node.internal_address)?;
             Ok((node.node, member))
@@ -196,39 +199,39 @@ impl Understudy {
                 Mode::Lazy => 0,
             },
             cut_off: match self.plan.interface {
-                // What is given back has another version then, and a value is to have one.
+                // A resubmitted orphan would get a second version, and the checker requires one version per value.
                 Interface::Sessions => namespace_policy::CutOff::Discard.into(),
                 _ => namespace_policy::CutOff::Unspecified.into(),
             },
             ..NamespacePolicy::default()
         };
-        let until = Instant::now() + START_LIMIT;
+        let until = Instant::now() + START_TIMEOUT;
         loop {
-            let cluster = self.asks()?.cluster();
-            let made = cluster.create_namespace(name, policy.clone(), true);
-            match made.await {
+            let cluster = self.admin_client()?.cluster();
+            let create = cluster.create_namespace(name, policy.clone(), true);
+            match create.await {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= until => return Err(error.into()),
-                Err(_) => sleep(ASK_EVERY).await,
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// The epochs of all shards and who leads, when all is well.
-    async fn is_healthy(&self) -> Result<String, String> {
-        let asks = self.asks().map_err(|error| error.to_string())?;
-        let status = asks.cluster().status().await;
+    /// Returns the leader and the epochs of all shards if the cluster is healthy, otherwise the problem.
+    async fn check_health(&self) -> Result<String, String> {
+        let client = self.admin_client().map_err(|error| error.to_string())?;
+        let status = client.cluster().status().await;
         let status = status.map_err(|error| error.to_string())?;
         let nodes = self.plan.nodes as u32;
-        let whole = status.nodes_up >= nodes
+        let healthy = status.nodes_up >= nodes
             && status.managers.len() == self.plan.managers
             && status.shards_total > 0
             && status.shards_without_primary == 0
             && status.shards_short_of_copies == 0
             && status.open_cuts == 0
             && status.orphans == Some(0);
-        match whole {
-            true => self.all_agree(status.leader).await,
+        match healthy {
+            true => self.check_managers_agree(status.leader).await,
             false => Err(format!(
                 "{} of {} managers are there, {} of {nodes} nodes are up; of {} shards {} lack a primary and {} lack copies; {} open cuts, {} orphans",
                 status.managers.len(),
@@ -245,15 +248,15 @@ impl Understudy {
         }
     }
 
-    /// Every manager answers for itself, and follows the leader that the client was told of.
-    async fn all_agree(&self, leader: u64) -> Result<String, String> {
-        let asks = self.asks().map_err(|error| error.to_string())?;
+    /// Checks that every manager responds and follows `leader`, then returns the health fingerprint.
+    async fn check_managers_agree(&self, leader: u64) -> Result<String, String> {
+        let client = self.admin_client().map_err(|error| error.to_string())?;
         let hosts = self.hosts.get().map_or(&[][..], Vec::as_slice);
         let identities = self.identities().map_err(|error| error.to_string())?;
-        let admin = identities.map(|made| &made.admin);
+        let admin = identities.map(|certs| &certs.admin);
         for (number, host) in (1..).zip(&hosts[..self.plan.managers]) {
-            let asked = timeout(QUESTION_LIMIT, leader_of(host, admin)).await;
-            match asked {
+            let response = timeout(ADMIN_TIMEOUT, leader_of(host, admin)).await;
+            match response {
                 Err(_) => return Err(format!("manager-{number} does not answer")),
                 Ok(Err(why)) => return Err(format!("manager-{number}: {why}")),
                 Ok(Ok(known)) if known != leader => {
@@ -262,7 +265,7 @@ impl Understudy {
                 Ok(Ok(_)) => {}
             }
         }
-        let shards = asks.cluster().shards(Some(self.namespace())).await;
+        let shards = client.cluster().shards(Some(self.namespace())).await;
         let shards = shards.map_err(|error| error.to_string())?.shards;
         let mut epochs: Vec<String> = shards
             .iter()
@@ -280,11 +283,11 @@ impl Understudy {
             return Ok(nodes.client(number, self.plan.interface, level != ReadLevel::Primary));
         }
         let settings = Settings {
-            deadline: OPERATION_LIMIT,
-            // Every other one hears of a new primary only from the old one or after it was silent: who goes on to ask
-            // the old one is who would see that it still answers.
+            deadline: OPERATION_TIMEOUT,
+            // Half of the clients do not watch routes, and learn of a new primary only from the old one or after a
+            // timeout. Only they would notice an old primary that still responds.
             watch_routes: number.is_multiple_of(2),
-            tls: self.identities()?.map(|made| made.worker.clone()),
+            tls: self.identities()?.map(|certs| certs.worker.clone()),
             ..Settings::default()
         };
         let client = understudy_client::Client::connect_with(self.endpoints()?, settings).await?;
@@ -292,7 +295,7 @@ impl Understudy {
         if self.plan.interface == Interface::Rollout {
             return Ok(Box::new(distribution::Publisher {
                 namespace,
-                shown: self.shown.clone(),
+                subscriber_logs: self.subscriber_logs.clone(),
                 _client: client,
             }));
         }
@@ -306,43 +309,45 @@ impl Understudy {
     }
 
     async fn transfer(&self, pick: u64) -> Result<String, ChangeError> {
-        let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
+        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
         let shard = (pick % u64::from(self.plan.shards)) as u32;
-        let cluster = self.asks().map_err(no)?.cluster();
+        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
         match cluster.transfer(self.namespace(), shard, None).await {
-            Ok(done) => Ok(format!(
+            Ok(moved) => Ok(format!(
                 "shard {shard} is with node {} in epoch {}",
-                done.primary, done.epoch
+                moved.primary, moved.epoch
             )),
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(change_error(error)),
         }
     }
 
     async fn drain(&self, member: usize, undo: bool) -> Result<String, ChangeError> {
-        let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
-        let ids = self.node_ids().await.map_err(no)?;
+        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
+        let ids = self.node_ids().await.map_err(to_refusal)?;
         let id = ids.iter().find(|(_, known)| *known == member);
         let Some((id, _)) = id else {
             return Err(ChangeError::Refused(
-                "the managers do not know it".to_string(),
+                "the managers do not know the node".to_string(),
             ));
         };
-        let cluster = self.asks().map_err(no)?.cluster();
+        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
         match cluster.drain_node(*id, undo).await {
             Ok(_) if undo => Ok(format!("node {id} is used again")),
-            Ok(_) => Ok(format!("node {id} is to be empty")),
-            Err(error) => Err(refused(error)),
+            Ok(_) => Ok(format!("node {id} is draining")),
+            Err(error) => Err(change_error(error)),
         }
     }
 }
 
 impl Understudy {
-    fn older(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.older.lock().unwrap_or_else(PoisonError::into_inner)
+    fn not_upgraded(&self) -> MutexGuard<'_, BTreeSet<usize>> {
+        self.not_upgraded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn upgrade(&self, member: usize) -> Result<String, ChangeError> {
-        match self.older().remove(&member) {
+        match self.not_upgraded().remove(&member) {
             true => Ok("it starts with the version under test".to_string()),
             false => Err(ChangeError::Refused(
                 "it runs the version under test".to_string(),
@@ -356,14 +361,22 @@ impl Understudy {
     }
 
     async fn leave(&self, member: usize) -> Result<String, ChangeError> {
-        let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
+        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
         let id = self.manager_id(member);
-        let id = id.ok_or_else(|| ChangeError::Refused("it is no manager".to_string()))?;
+        let id =
+            id.ok_or_else(|| ChangeError::Refused("the member is not a manager".to_string()))?;
         if self.plan.managers < 3 {
-            return Err(ChangeError::Refused("it takes three managers".to_string()));
+            return Err(ChangeError::Refused(
+                "replacing a manager needs three managers".to_string(),
+            ));
         }
-        let removed = self.asks().map_err(no)?.cluster().remove_manager(id).await;
-        removed.map_err(refused)?;
+        let removed = self
+            .admin_client()
+            .map_err(to_refusal)?
+            .cluster()
+            .remove_manager(id)
+            .await;
+        removed.map_err(change_error)?;
         let mut managers = self.managers.lock().unwrap_or_else(PoisonError::into_inner);
         managers.newest += 1;
         managers.ids[member] = managers.newest;
@@ -371,36 +384,40 @@ impl Understudy {
     }
 
     async fn join(&self, member: usize) -> Result<String, ChangeError> {
-        let no = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
+        let to_refusal = |error: anyhow::Error| ChangeError::Refused(format!("{error:#}"));
         let hosts = self.hosts.get().map_or(&[][..], Vec::as_slice);
         let (Some(id), Some(host)) = (self.manager_id(member), hosts.get(member)) else {
-            return Err(ChangeError::Refused("it is no manager".to_string()));
+            return Err(ChangeError::Refused(
+                "the member is not a manager".to_string(),
+            ));
         };
         let public = format!("{}:{}", host.address, host.port);
-        let cluster = self.asks().map_err(no)?.cluster();
-        let added = cluster.add_manager(id, &internal(host), &public).await;
-        added.map_err(refused)?;
+        let cluster = self.admin_client().map_err(to_refusal)?.cluster();
+        let added = cluster
+            .add_manager(id, &internal_address_of(host), &public)
+            .await;
+        added.map_err(change_error)?;
         Ok(format!("manager {id} is added"))
     }
 }
 
-fn refused(error: understudy_client::Error) -> ChangeError {
+fn change_error(error: understudy_client::Error) -> ChangeError {
     match error.applied() {
         Applied::Unknown => ChangeError::Unknown(error.to_string()),
         _ => ChangeError::Refused(error.to_string()),
     }
 }
 
-/// Whom a manager follows, out of its own mouth: the client would go on to another one that answers.
+/// Asks one manager directly for its leader. The client library would fail over to another manager.
 async fn leader_of(host: &Host, tls: Option<&Tls>) -> Result<u64, String> {
-    let at = format!("http://{}:{}", host.address, host.port);
+    let url = format!("http://{}:{}", host.address, host.port);
     let mut stub = match tls {
         Some(tls) => {
-            let endpoint = at.try_into().map_err(|_| "it has no address")?;
+            let endpoint = url.try_into().map_err(|_| "invalid address")?;
             ClusterClient::new(tls.channel(&endpoint))
         }
         None => {
-            let stub = ClusterClient::connect(at).await;
+            let stub = ClusterClient::connect(url).await;
             stub.map_err(|error| error.to_string())?
         }
     };
@@ -409,7 +426,7 @@ async fn leader_of(host: &Host, tls: Option<&Tls>) -> Result<u64, String> {
     Ok(status.into_inner().leader)
 }
 
-fn internal(host: &Host) -> String {
+fn internal_address_of(host: &Host) -> String {
     format!("{}:{}", host.address, host.port + 1)
 }
 
@@ -449,7 +466,7 @@ impl System for Understudy {
         }
         let host = &hosts[member];
         let managers = &hosts[..self.plan.managers];
-        let managers = Founders(managers.iter().map(internal).collect());
+        let managers = Founders(managers.iter().map(internal_address_of).collect());
         let mut arguments = match member.checked_sub(self.plan.managers) {
             None => managers.manager(self.manager_id(member).unwrap_or_default()),
             Some(node) => {
@@ -470,16 +487,16 @@ impl System for Understudy {
         if self.plan.tls {
             let members = self.members();
             let make = || Identities::make(&self.plan.binary, &members, hosts);
-            // If there are none, whoever prepares the cluster tells why.
-            let made = self.identities.get_or_init(make).as_ref().ok();
-            arguments.extend(made.map(|made| made.flag(&members[member])));
+            // If creating the certificates failed, `prepare` reports the error.
+            let certs = self.identities.get_or_init(make).as_ref().ok();
+            arguments.extend(certs.map(|certs| certs.flag(&members[member])));
         } else {
-            // No loopback addresses, in a network that nobody else is in.
+            // The addresses are not loopback addresses, but the network is private to this run.
             arguments.push("--insecure".to_string());
         }
         arguments.push(format!("--data-dir={}", host.folder.display()));
         let older = self.plan.older.as_ref();
-        let program = older.filter(|_| self.older().contains(&member));
+        let program = older.filter(|_| self.not_upgraded().contains(&member));
         Start {
             program: program.unwrap_or(&self.plan.binary).clone(),
             arguments,
@@ -499,39 +516,39 @@ impl System for Understudy {
                 bail!("prepared twice");
             }
             let settings = Settings {
-                deadline: QUESTION_LIMIT,
-                tls: self.identities()?.map(|made| made.admin.clone()),
+                deadline: ADMIN_TIMEOUT,
+                tls: self.identities()?.map(|certs| certs.admin.clone()),
                 ..Settings::default()
             };
             let client = understudy_client::Client::connect_with(self.endpoints()?, settings);
-            if self.asks.set(client.await?).is_err() {
+            if self.admin_client.set(client.await?).is_err() {
                 bail!("prepared twice");
             }
             self.make_namespace(self.namespace(), self.plan.shards)
                 .await
                 .context("making the namespace")?;
             if self.plan.tls {
-                let granted = identities::grant(self.asks()?, self.plan.grants).await;
+                let granted = identities::grant(self.admin_client()?, self.plan.grants).await;
                 granted.context("granting what the clients need")?;
             }
-            let until = Instant::now() + START_LIMIT;
-            while let Err(waits) = self.is_healthy().await {
+            let until = Instant::now() + START_TIMEOUT;
+            while let Err(problem) = self.check_health().await {
                 if Instant::now() >= until {
                     let hosts = self.hosts.get().map_or(&[][..], Vec::as_slice);
-                    let said = match self.plan.tls {
-                        true => ", as the logs tell".to_string(),
+                    let details = match self.plan.tls {
+                        true => "; see the logs".to_string(),
                         false => readiness::not_ready(&hosts[..self.servers()]).await,
                     };
-                    bail!("the cluster does not get ready: {waits}{said}");
+                    bail!("the cluster did not become ready: {problem}{details}");
                 }
-                sleep(ASK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
             self.wait_for_subscribers().await
         })
     }
 
     fn healthy(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(self.is_healthy())
+        Box::pin(self.check_health())
     }
 
     fn client(&self, number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
@@ -544,7 +561,7 @@ impl System for Understudy {
 
     fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
         Box::pin(async move {
-            let cluster = self.asks()?.cluster();
+            let cluster = self.admin_client()?.cluster();
             if role == Role::Leader {
                 let status = cluster.status().await?;
                 let leader = status.managers.iter().find(|m| m.id == status.leader);
@@ -577,22 +594,22 @@ impl System for Understudy {
         self.plan.mixed_for
     }
 
-    /// In a lazy namespace what was acknowledged last may be on one disk only, and says so. In an in_sync one it is on
-    /// the disks of the whole set, which has all copies when everything is as it should be.
+    /// In a lazy namespace, the latest acknowledged writes may be on one disk only. In an in_sync namespace they are on
+    /// all disks of the in-sync set, which contains all replicas when the cluster is healthy.
     fn may_lose(&self, member: usize) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             if self.plan.mode != Mode::InSync || self.plan.nodes < COPIES as usize {
-                return Err("what is only on one disk may be lost with it".to_string());
+                return Err("acknowledged writes may be on this disk only".to_string());
             }
             if member < self.plan.managers {
-                return Err("it holds no data".to_string());
+                return Err("a manager holds no data".to_string());
             }
-            self.is_healthy().await.map(drop)
+            self.check_health().await.map(drop)
         })
     }
 
-    fn clear_away(&self, folder: &Path) -> anyhow::Result<()> {
-        for entry in std::fs::read_dir(folder)? {
+    fn clear_away(&self, dir: &Path) -> anyhow::Result<()> {
+        for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name();
             if name.to_string_lossy().starts_with("store.damaged-") {
@@ -604,9 +621,9 @@ impl System for Understudy {
 
     fn inspect(&self) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
         Box::pin(async move {
-            let client = self.asks()?;
+            let client = self.admin_client()?;
             let others = (COPIES as usize).min(self.plan.nodes) - 1;
-            Ok(inspect::copies_agree(client, self.namespace(), self.plan.shards, others).await)
+            Ok(inspect::compare_replicas(client, self.namespace(), self.plan.shards, others).await)
         })
     }
 }

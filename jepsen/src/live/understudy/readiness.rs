@@ -1,4 +1,4 @@
-//! What processes say of themselves on their admin ports, for a cluster that does not get ready.
+//! Queries the processes' `/readyz` endpoints, to explain why a cluster did not become ready.
 
 use crate::live::system::Host;
 use std::io;
@@ -7,15 +7,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Of one process.
-const LIMIT: Duration = Duration::from_secs(2);
+/// The timeout per process.
+const TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_BYTES_MAX: u64 = 4_096;
 
-/// Those that are not ready, each with why.
+/// Lists the processes that are not ready, each with its reason.
 pub async fn not_ready(hosts: &[Host]) -> String {
-    let mut said = String::new();
+    let mut reasons = String::new();
     for host in hosts {
-        let answer = match timeout(LIMIT, ask(host)).await {
+        let answer = match timeout(TIMEOUT, get_readyz(host)).await {
             Ok(Ok(answer))
                 if answer.starts_with("HTTP/1.0 200") || answer.starts_with("HTTP/1.1 200") =>
             {
@@ -23,22 +23,22 @@ pub async fn not_ready(hosts: &[Host]) -> String {
             }
             Ok(Ok(answer)) => answer.lines().last().unwrap_or_default().to_string(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it does not answer on its admin port".to_string(),
+            Err(_) => "no response on the admin port".to_string(),
         };
         let name = host.log.file_stem().unwrap_or_default();
-        said.push_str(&format!("; {}: {answer}", name.display()));
+        reasons.push_str(&format!("; {}: {answer}", name.display()));
     }
-    said
+    reasons
 }
 
-async fn ask(host: &Host) -> io::Result<String> {
+async fn get_readyz(host: &Host) -> io::Result<String> {
     let admin = host.port + 2;
     let mut stream = TcpStream::connect((host.address, admin)).await?;
-    let question = format!(
+    let request = format!(
         "GET /readyz HTTP/1.1\r\nHost: {}:{admin}\r\nConnection: close\r\n\r\n",
         host.address
     );
-    stream.write_all(question.as_bytes()).await?;
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     stream
         .take(ANSWER_BYTES_MAX)

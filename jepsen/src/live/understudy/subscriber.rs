@@ -1,10 +1,10 @@
-//! The program of a subscriber in runs of the workload `rollout`: a subscription as any application has it, which writes down each state
-//! that it shows, and what it says of each that it is asked about.
+//! The subscriber process of the `rollout` workload. It subscribes like any application, and logs each state that it
+//! uses and its decision on each proposed state.
 //!
-//! A line goes out with one call to the system, before the check answers: what the cluster hears of is written down, however the process
-//! ends.
+//! Each line is written with one system call before the decision is returned. So every decision that the cluster
+//! receives is in the log, however the process ends.
 
-use super::distribution::{Line, numbers};
+use super::distribution::{LogLine, position_numbers};
 use crate::live::workload::refuses;
 use crate::note;
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use tokio::time::{sleep, timeout};
 use understudy_client::tls::{Files, Tls};
 use understudy_client::{Settings, Subscriber, Subscription, ValueError, Values};
 
-/// How soon it is noted that nothing else is in a newer version.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const BEGIN_AGAIN: Duration = Duration::from_millis(500);
+/// The interval for checking whether the version has advanced without a change of the values.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A subscriber of the workload `rollout`; started by `test`.
 #[derive(clap::Args, Debug)]
@@ -39,38 +39,38 @@ pub struct Subscribe {
     tls_cert: Option<PathBuf>,
 }
 
-/// Lines on standard output, which is its log.
-struct Record(File);
+/// The subscriber's log, on standard output.
+struct EventLog(File);
 
 impl Subscribe {
     pub fn run(self) -> anyhow::Result<u8> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let ended = runtime.enable_all().build()?.block_on(self.follow());
-        ended.map(|()| 0)
+        let result = runtime.enable_all().build()?.block_on(self.follow());
+        result.map(|()| 0)
     }
 
-    /// Until it is killed.
+    /// Runs until the process is killed.
     async fn follow(&self) -> anyhow::Result<()> {
-        let record = Arc::new(Record(io::stdout().as_fd().try_clone_to_owned()?.into()));
-        // Ends what the process before this one may have left of a line.
-        (&record.0).write_all(b"\n")?;
-        let subscriber = self.subscribe(&record).await?;
-        let mut written = None;
+        let log = Arc::new(EventLog(io::stdout().as_fd().try_clone_to_owned()?.into()));
+        // Terminates a partial line that the previous process may have left.
+        (&log.0).write_all(b"\n")?;
+        let subscriber = self.subscribe(&log).await?;
+        let mut logged = None;
         loop {
             let values = subscriber.values();
             let version = Some(values.version());
-            if written != version {
-                record.write("shows", &values, &state(&values)?)?;
-                written = version;
+            if logged != version {
+                log.write("shows", &values, &state(&values)?)?;
+                logged = version;
             }
-            if let Ok(ended) = timeout(LOOK_EVERY, subscriber.changed()).await {
-                ended?;
+            if let Ok(result) = timeout(POLL_INTERVAL, subscriber.changed()).await {
+                result?;
             }
         }
     }
 
-    /// As soon as there is a state; also before there is a namespace.
-    async fn subscribe(&self, record: &Arc<Record>) -> anyhow::Result<Subscriber> {
+    /// Retries until the subscription has a first state. The namespace may not exist yet.
+    async fn subscribe(&self, log: &Arc<EventLog>) -> anyhow::Result<Subscriber> {
         let tls = self
             .tls_cert
             .clone()
@@ -80,52 +80,61 @@ impl Subscribe {
             ..Settings::default()
         };
         loop {
-            let (asked, number) = (record.clone(), self.number);
+            let (check_log, number) = (log.clone(), self.number);
             let subscription = Subscription::to(&self.namespace, &self.endpoints)
                 .scope(self.scope.iter().cloned())
                 .name(format!("subscriber-{number}"))
                 .cache(&self.folder)
                 .settings(settings.clone())
-                .check(move |next| asked.check(number, next));
+                .check(move |next| check_log.check(number, next));
             match subscription
                 .start_patiently(|why| note!("waiting: {why}"))
                 .await
             {
                 Ok(subscriber) => return Ok(subscriber),
-                Err(why) => note!("beginning again: {why}"),
+                Err(why) => note!("subscription failed, retrying: {why}"),
             }
-            sleep(BEGIN_AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-impl Record {
-    fn write(&self, what: &str, values: &Values, state: &BTreeMap<String, i64>) -> io::Result<()> {
-        let line: Line = (what.to_string(), numbers(values.version()), state.clone());
+impl EventLog {
+    fn write(
+        &self,
+        action: &str,
+        values: &Values,
+        state: &BTreeMap<String, i64>,
+    ) -> io::Result<()> {
+        let line: LogLine = (
+            action.to_string(),
+            position_numbers(values.version()),
+            state.clone(),
+        );
         let mut line = serde_json::to_vec(&line)?;
         line.push(b'\n');
         (&self.0).write_all(&line)
     }
 
-    /// The application: it has no use for values that bear its number.
+    /// The application's check: it refuses values that are marked with its number.
     fn check(&self, number: i64, next: &Values) -> Result<(), String> {
         let state = state(next).map_err(|error| error.to_string())?;
         let refused = state.values().find(|value| refuses(number, **value));
-        let what = if refused.is_some() {
+        let action = if refused.is_some() {
             "refuses"
         } else {
             "accepts"
         };
-        let written = self.write(what, next, &state);
-        written.map_err(|error| format!("it cannot be written down: {error}"))?;
+        let written = self.write(action, next, &state);
+        written.map_err(|error| format!("cannot write the log: {error}"))?;
         match refused {
-            Some(value) => Err(format!("{value} is nothing for {number}")),
+            Some(value) => Err(format!("subscriber {number} refuses {value}")),
             None => Ok(()),
         }
     }
 }
 
-/// All values by their whole keys.
+/// Returns all values by their full keys.
 fn state(values: &Values) -> Result<BTreeMap<String, i64>, ValueError> {
     let named = values.named().into_values();
     let state = named.map(|named| {
@@ -133,7 +142,7 @@ fn state(values: &Values) -> Result<BTreeMap<String, i64>, ValueError> {
         let text = object
             .value()
             .map(|value| String::from_utf8_lossy(value).into_owned());
-        // What nobody can have published is for the checker to find.
+        // A value that no client published becomes -1, for the checker to report.
         let value = text.and_then(|text| text.parse().ok()).unwrap_or(-1);
         Ok((String::from_utf8_lossy(&named.key).into_owned(), value))
     });

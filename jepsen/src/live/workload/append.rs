@@ -1,20 +1,20 @@
-//! Lists: transactions that append to lists of one shard and read them, each as one request.
+//! The `append` workload: transactions that append to and read lists of one shard, each as one request.
 //!
-//! Lists come in groups, one group for a tag, so that there is work on several shards; no transaction leaves its group.
+//! Lists form groups, each with its own key tag, so that several shards get work. A transaction stays within one group.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::elle::{Consistency, list_append};
 use crate::checker::history::{InputError, Operations, Value};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Durability, Guarantees, Op, ReadGuarantee};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 const GROUPS: i64 = 3;
-/// Lists of a group in use at a time.
+/// The number of a group's lists that are in use at a time.
 const LISTS: i64 = 3;
-/// A list is left for the next one after so many appends: reads are as long as it.
-const APPENDS_OF_A_LIST: i64 = 50;
+/// After this many appends the group moves on by one list, which bounds the size of reads.
+const APPENDS_PER_LIST: i64 = 50;
 const STEPS_MAX: u64 = 4;
 
 #[derive(Default)]
@@ -28,8 +28,8 @@ struct Group {
 }
 
 impl Group {
-    fn first(&self) -> i64 {
-        self.appends.load(Ordering::Relaxed) / APPENDS_OF_A_LIST
+    fn first_list(&self) -> i64 {
+        self.appends.load(Ordering::Relaxed) / APPENDS_PER_LIST
     }
 }
 
@@ -37,7 +37,7 @@ struct WorkerGenerator {
     shared: Arc<[Group; GROUPS as usize]>,
 }
 
-/// A list's number tells its group.
+/// A list's number modulo `GROUPS` is its group.
 fn list_number(group: i64, number: i64) -> i64 {
     number * GROUPS + group
 }
@@ -52,16 +52,16 @@ fn step(name: &str, list: i64, value: Value) -> Value {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        let group = dice.below(GROUPS as u64) as i64;
-        let of_group = &self.shared[group as usize];
-        let steps = (0..dice.between(1, STEPS_MAX)).map(|_| {
-            let list = list_number(group, of_group.first() + dice.below(LISTS as u64) as i64);
-            match dice.permille(500) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        let group = rng.below(GROUPS as u64) as i64;
+        let state = &self.shared[group as usize];
+        let steps = (0..rng.between(1, STEPS_MAX)).map(|_| {
+            let list = list_number(group, state.first_list() + rng.below(LISTS as u64) as i64);
+            match rng.permille(500) {
                 true => step("r", list, Value::Nil),
-                // A number that no list ever gets twice.
+                // A number that is unique within the list.
                 false => {
-                    let number = of_group.appends.fetch_add(1, Ordering::Relaxed);
+                    let number = state.appends.fetch_add(1, Ordering::Relaxed);
                     step("append", list, Value::Int(number + 1))
                 }
             }
@@ -90,19 +90,19 @@ impl Workload for Append {
 
     fn write(&self, attempt: i64) -> Op {
         let group = attempt.rem_euclid(GROUPS);
-        let of_group = &self.shared[group as usize];
-        let list = list_number(group, of_group.first());
-        let number = of_group.appends.fetch_add(1, Ordering::Relaxed);
+        let state = &self.shared[group as usize];
+        let list = list_number(group, state.first_list());
+        let number = state.appends.fetch_add(1, Ordering::Relaxed);
         let step = step("append", list, Value::Int(number + 1));
         Op::new("txn", Value::List(vec![step]))
     }
 
     fn last(&self) -> Vec<Op> {
-        let of_group = |group: i64| {
-            let end = self.shared[group as usize].first() + LISTS;
+        let lists_of = |group: i64| {
+            let end = self.shared[group as usize].first_list() + LISTS;
             (0..end).map(move |number| list_number(group, number))
         };
-        let lists = (0..GROUPS).flat_map(of_group);
+        let lists = (0..GROUPS).flat_map(lists_of);
         lists
             .map(|list| Op::new("txn", Value::List(vec![step("r", list, Value::Nil)])))
             .collect()
@@ -115,7 +115,7 @@ impl Workload for Append {
         }
     }
 
-    /// An old copy is one that was once whole: what it shows goes into an order, if not into that of real time.
+    /// A stale replica has a consistent earlier state, so its reads are serializable, though not strictly.
     fn judge(
         &self,
         operations: &Operations,

@@ -1,9 +1,9 @@
-//! A bank: money goes from account to account in transactions of one shard, and all accounts together hold the same always.
+//! The `bank` workload: transactions in one shard transfer money between accounts, and the total must stay constant.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::bank::{Rules, bank};
 use crate::checker::history::{InputError, Operations, Value};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op};
 
 const ACCOUNTS: i64 = 8;
@@ -15,7 +15,7 @@ pub struct Bank;
 
 struct WorkerGenerator;
 
-/// All in one shard.
+/// The tag puts all accounts into one shard.
 pub fn account_key(account: &Value) -> String {
     format!("{{bank}}{account}")
 }
@@ -39,13 +39,13 @@ fn transfer(from: i64, to: i64, amount: i64) -> Op {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        if dice.permille(400) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        if rng.permille(400) {
             return read();
         }
-        let from = dice.below(ACCOUNTS as u64) as i64;
-        let to = (from + dice.between(1, ACCOUNTS as u64 - 1) as i64) % ACCOUNTS;
-        transfer(from, to, dice.between(1, AMOUNT_MAX) as i64)
+        let from = rng.below(ACCOUNTS as u64) as i64;
+        let to = (from + rng.between(1, ACCOUNTS as u64 - 1) as i64) % ACCOUNTS;
+        transfer(from, to, rng.between(1, AMOUNT_MAX) as i64)
     }
 }
 
@@ -73,7 +73,7 @@ impl Workload for Bank {
     }
 
     fn write(&self, attempt: i64) -> Op {
-        // Some account is not empty.
+        // Try each account in turn; at least one is not empty.
         let from = attempt.rem_euclid(ACCOUNTS);
         transfer(from, (from + 1) % ACCOUNTS, 1)
     }
@@ -82,7 +82,7 @@ impl Workload for Bank {
         vec![read(); LAST_READS]
     }
 
-    /// A state of any copy is one that was once whole.
+    /// Holds under all guarantees, because every state of a replica is a consistent state.
     fn expectation(&self, _guarantees: Guarantees) -> Expectation {
         Expectation::Holds
     }

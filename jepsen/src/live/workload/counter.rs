@@ -1,9 +1,10 @@
-//! A counter: adds that are asked for again under the same id until it is known what came of them, so each counts once.
+//! The `counter` workload: each add is retried with the same request id until its outcome is known, and must count
+//! once.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::{Verdict, counter_bounds};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op};
 
 const LAST_READS: usize = 3;
@@ -13,10 +14,10 @@ pub struct Counter;
 struct WorkerGenerator;
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        match dice.permille(200) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        match rng.permille(200) {
             true => Op::new("read", Value::Nil),
-            false => Op::new("add", Value::Int(dice.between(1, 5) as i64)),
+            false => Op::new("add", Value::Int(rng.between(1, 5) as i64)),
         }
     }
 }
@@ -27,7 +28,7 @@ impl Workload for Counter {
     }
 
     fn about(&self) -> &'static str {
-        "adds, repeated under the same request id until they are known; each counts exactly once"
+        "adds, repeated under the same request id until their outcome is known; each counts exactly once"
     }
 
     fn interface(&self) -> Interface {
@@ -50,8 +51,8 @@ impl Workload for Counter {
         Expectation::Holds
     }
 
-    /// In a lazy namespace an add that a failover cut off becomes a conflict when others were added meanwhile, and an old copy
-    /// lacks the newest; but nowhere may one count twice.
+    /// Without linearizability a read may be too low: an orphaned add becomes a conflict if other adds came in between,
+    /// and a stale replica lacks the newest adds. No add may ever count twice.
     fn judge(
         &self,
         operations: &Operations,
@@ -69,6 +70,7 @@ impl Workload for Counter {
     }
 }
 
+/// Removes the findings with this name from the verdict.
 fn without(name: &str, verdict: Verdict) -> Verdict {
     let Verdict::Violated(mut findings) = verdict else {
         return verdict;

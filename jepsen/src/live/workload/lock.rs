@@ -1,25 +1,26 @@
-//! Locks that end with a lease: a worker takes one, renews it for a while, and releases it or just lets it end. All read who has them.
+//! The `lock` workload: a worker acquires a lock with a lease, renews it for a while, and releases it or lets it
+//! expire.
 //!
-//! Reads are most of it: each is a witness that a lease was still there, or was not. In the end every lock is taken once more, so a lease
-//! that never ends is noticed too.
+//! Most operations are reads of the holder, each of which shows whether a lease still existed. At the end every lock is
+//! acquired once more, which detects a lease that never expires.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::leased_locks;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Completion, Guarantees, Op};
 
-/// Of a lease: longer than a failover, and shorter than most faults.
+/// The lease duration: longer than a failover, and shorter than most faults.
 pub const LEASE_SECONDS: i64 = 3;
-/// Fewer than workers, so that they compete.
+/// Fewer locks than workers, so that the workers compete.
 const LOCKS: i64 = 6;
 
 pub struct Lock;
 
 #[derive(Default)]
 struct WorkerGenerator {
-    /// The lock, and as which holder.
+    /// The lock that the worker holds, and its holder id.
     held: Option<(i64, Value)>,
 }
 
@@ -28,17 +29,17 @@ pub fn lock_key(key: &Value) -> String {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        let any = dice.below(LOCKS as u64) as i64;
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        let any = rng.below(LOCKS as u64) as i64;
         let read = Op::keyed("read", any, Value::Nil);
         let Some((lock, holder)) = self.held.clone() else {
-            return match dice.permille(300) {
+            return match rng.permille(300) {
                 true => Op::keyed("acquire", any, Value::Nil),
                 false => read,
             };
         };
         // At twenty operations a second: a renewal each second, and a lock is held for two.
-        match dice.weighted(&[925, 50, 15, 10]) {
+        match rng.weighted(&[925, 50, 15, 10]) {
             0 => read,
             1 => Op::keyed("renew", lock, holder),
             2 => {
@@ -85,7 +86,7 @@ impl Workload for Lock {
         Box::new(WorkerGenerator::default())
     }
 
-    /// Of a lock that nobody had.
+    /// Acquires a lock that has never been used.
     fn write(&self, attempt: i64) -> Op {
         Op::keyed("acquire", LOCKS + attempt, Value::Nil)
     }

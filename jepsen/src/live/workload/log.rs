@@ -1,24 +1,24 @@
-//! The request log of one shard: every request once and none missing, for those who follow it and for who reads it in the end.
+//! Workloads on the request log of one shard, which must contain every request exactly once.
 //!
-//! `follower`: followers read while it grows. `reconcile`: only the log as it is when everything is healed, which also has
-//! what failovers cut off, given back or as conflicts.
+//! `follower`: followers read the log while it grows. `reconcile`: the log is read only after healing, when it also
+//! contains the orphans of failovers, reapplied or as conflicts.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::exactly_once;
 use crate::checker::history::{InputError, NEVER, Operations, Value};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Durability, Guarantees, Op};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 const FOLLOWERS: i64 = 2;
-/// An answer is as long as the log, so there are few: in so many of a thousand operations.
+/// Reads are rare, because a response is as long as the log.
 const READ_PERMILLE: u32 = 4;
-/// Stands for the log itself.
+/// The key that reads the log itself instead of a follower.
 const LOG: i64 = -1;
 
 pub struct Log {
-    /// Read while it grows.
+    /// Whether followers read the log while it grows.
     followed: bool,
     next: Arc<AtomicI64>,
 }
@@ -45,14 +45,14 @@ impl Log {
     }
 }
 
-/// Requests meet at few objects, so that what was cut off finds them changed.
+/// Requests share a few objects, so that orphans find their objects changed.
 pub fn object_key(request: i64) -> String {
     format!("o/{}", request % 24)
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        if self.followed && dice.permille(READ_PERMILLE) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        if self.followed && rng.permille(READ_PERMILLE) {
             let follower = self.worker as i64 % FOLLOWERS;
             return Op::keyed("read", follower, Value::Nil);
         }
@@ -107,7 +107,7 @@ impl Workload for Log {
         Expectation::Holds
     }
 
-    /// Where failovers cut off, a follower takes back what it saw: then only what it has in the end counts.
+    /// If failovers can orphan writes, followers truncate what they have read, so only their final reads are checked.
     fn judge(
         &self,
         operations: &Operations,
@@ -123,18 +123,20 @@ impl Workload for Log {
     }
 }
 
+/// Returns the history without the reads that began before the last request completed.
 fn without_early_reads(operations: &Operations) -> Operations {
-    let is = |operation, name| operations.name(operation) == name;
+    let has_name = |operation, name| operations.name(operation) == name;
     let requests = operations
         .all
         .iter()
-        .filter(|operation| is(operation, "request"));
+        .filter(|operation| has_name(operation, "request"));
     let ended = requests
         .map(|operation| operation.ended)
         .filter(|ended| *ended != NEVER);
-    let last = ended.max().unwrap_or(0);
+    let last_end = ended.max().unwrap_or(0);
     let kept = operations.all.iter();
-    let kept = kept.filter(|operation| is(operation, "request") || operation.invoked > last);
+    let kept =
+        kept.filter(|operation| has_name(operation, "request") || operation.invoked > last_end);
     Operations {
         all: kept.cloned().collect(),
         names: operations.names.clone(),

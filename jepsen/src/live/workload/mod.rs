@@ -1,7 +1,7 @@
-//! What clients do, and what must be true of it: generators of operations, and the checkers that judge the history.
+//! Workloads: generators of operations, and the checkers for the resulting history.
 //!
-//! A workload knows nothing of the system: the same one runs against whatever implements
-//! [`System`](super::system::System) and understands its functions.
+//! A workload is independent of the system. It runs against any implementation of [`System`](super::system::System)
+//! whose clients support the workload's functions, which are the kinds of operation, such as `read`.
 
 mod append;
 mod bank;
@@ -27,9 +27,9 @@ pub use watch::WATCHED_PREFIX;
 
 use super::system::{Completion, Guarantees, Op};
 use crate::checker::history::{InputError, Operations};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 
-/// Which functions a client has to understand.
+/// The set of functions that a workload requires from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Interface {
     /// `read`, `write`, `cas` of a key.
@@ -42,7 +42,7 @@ pub enum Interface {
     Bank,
     /// `txn` of `[:append k v]` and `[:r k nil]`.
     Append,
-    /// `read` and `write` of a key, with versions in the answers: `[value [epoch version]]`.
+    /// `read` and `write` of a key, with versions in the responses: `[value [epoch version]]`.
     Sessions,
     /// `request` of a number, `read` of all numbers in the order of a log.
     Log,
@@ -50,7 +50,7 @@ pub enum Interface {
     Rollout,
     /// `acquire`, `renew`, `release` and `read` of a lock with a lease.
     Lock,
-    /// `write` and `delete` of a key, `watch` of some revisions; `begin` and `follow` of a watch that lasts.
+    /// `write` and `delete` of a key, `watch` of a revision range; `begin` and `follow` of a long-lived watch.
     Watch,
 }
 
@@ -68,7 +68,7 @@ impl Interface {
         Interface::Watch,
     ];
 
-    /// Whether everything of the workload is together in one place of the system, which a fault has to find.
+    /// Whether all the workload's data is in one shard, so that a fault must hit that shard to matter.
     pub fn in_one_shard(self) -> bool {
         matches!(
             self,
@@ -77,45 +77,46 @@ impl Interface {
     }
 }
 
-/// What the operations of one worker are drawn from.
+/// Generates the operations of one worker.
 pub trait Generator: Send {
-    fn next(&mut self, dice: &mut Dice) -> Op;
+    fn next(&mut self, rng: &mut SeededRng) -> Op;
 
-    /// What came of the worker's operation.
+    /// Receives the outcome of the worker's last operation.
     fn learn(&mut self, _op: &Op, _done: &Completion) {}
 }
 
-/// One kind of work.
+/// A workload: its operations, its checkers and their expected result.
 pub trait Workload: Send + Sync {
     fn name(&self) -> &'static str;
 
-    /// In a sentence, for `--list`.
+    /// A one-line description for `--list`.
     fn about(&self) -> &'static str;
 
     fn interface(&self) -> Interface;
 
-    /// So many operations a second at most: more would only wait for one another.
+    /// The maximum useful rate in operations per second. More operations would only queue.
     fn rate_max(&self) -> f64 {
         f64::INFINITY
     }
 
-    /// Done before the history begins, in this order; each has to succeed.
+    /// The operations that run in order before the history begins. Each must succeed.
     fn setup(&self) -> Vec<Op> {
         Vec::new()
     }
 
     fn generator(&self, worker: usize, workers: usize) -> Box<dyn Generator>;
 
-    /// A write of the same kind as the generator's, another one each time: one of them has to succeed when all faults are over.
+    /// Returns a write like the generator's, a new one for each attempt. One of them must succeed after the faults.
     fn write(&self, attempt: i64) -> Op;
 
-    /// Done when all faults are over and after that write, in this order; a read that fails is tried again.
+    /// The final operations. They run in order after the faults, once the operation from `write` has succeeded. Each is
+    /// retried if it fails.
     fn last(&self) -> Vec<Op>;
 
-    /// What is to come out when the system offers that.
+    /// The expected verdict for a system with these guarantees.
     fn expectation(&self, guarantees: Guarantees) -> Expectation;
 
-    /// Judges a whole history.
+    /// Checks a complete history.
     fn judge(
         &self,
         operations: &Operations,
@@ -123,7 +124,7 @@ pub trait Workload: Send + Sync {
     ) -> Result<Vec<CheckerReport>, InputError>;
 }
 
-/// All, in the order in which they are listed.
+/// Returns all workloads in the order of `--list`.
 pub fn all() -> Vec<Box<dyn Workload>> {
     vec![
         Box::new(register::Register::default()),

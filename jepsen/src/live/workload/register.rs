@@ -1,13 +1,15 @@
-//! Registers, one for each key: reads, writes of values that nobody writes twice, and compare-and-set of what was seen last.
+//! The `register` workload: reads, writes of unique values, and compare-and-set on the last value seen, one register
+//! per key.
 //!
-//! A few keys are in use at a time, and each for a bounded number of operations: what is open for ever makes the search of a
-//! long-lived key dear. In the end all keys are read, so that a write that vanished is missed however old it is.
+//! A few keys are in use at a time, each for a bounded number of operations, because operations with unknown outcomes
+//! make the search expensive for a long-lived key. At the end all keys are read, so that a lost write is detected
+//! however old it is.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::linearizable::ModelKind;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Completion, Guarantees, Op};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -15,9 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Keys in use at a time.
 const KEYS: i64 = 8;
-/// Operations after which a key is left for the next one.
-const OPERATIONS_OF_A_KEY: i64 = 400;
-/// The newest that are read in the end.
+/// After this many operations, the window of keys moves on by one.
+const OPERATIONS_PER_KEY: i64 = 400;
+/// The final reads cover at most this many of the newest keys.
 const READ_LAST_MAX: i64 = 10_000;
 
 #[derive(Default)]
@@ -29,14 +31,15 @@ pub struct Register {
 struct Shared {
     operations: AtomicI64,
     value: AtomicI64,
-    /// The value that anybody saw last, by key: what a compare-and-set expects, or it would hardly ever succeed.
+    /// The last value that any worker saw, by key. A compare-and-set expects this value, or it would almost never
+    /// succeed.
     seen: Mutex<BTreeMap<i64, Value>>,
 }
 
 impl Shared {
-    /// The first key in use: all move on together, by one each time that one is used up.
+    /// The first key of the window in use.
     fn first_key(&self) -> i64 {
-        self.operations.load(Ordering::Relaxed) / OPERATIONS_OF_A_KEY
+        self.operations.load(Ordering::Relaxed) / OPERATIONS_PER_KEY
     }
 
     fn seen(&self) -> MutexGuard<'_, BTreeMap<i64, Value>> {
@@ -53,12 +56,12 @@ struct WorkerGenerator {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
         self.shared.operations.fetch_add(1, Ordering::Relaxed);
         let first = self.shared.first_key();
-        let key = first + dice.below(KEYS as u64) as i64;
+        let key = first + rng.below(KEYS as u64) as i64;
         let fresh = || Value::Int(self.shared.value.fetch_add(1, Ordering::Relaxed) + 1);
-        match dice.weighted(&[50, 30, 20]) {
+        match rng.weighted(&[50, 30, 20]) {
             0 => Op::keyed("read", key, Value::Nil),
             1 => Op::keyed("write", key, fresh()),
             _ => {
@@ -127,8 +130,8 @@ impl Workload for Register {
         operations: &Operations,
         _guarantees: Guarantees,
     ) -> Result<Vec<CheckerReport>, InputError> {
-        let found =
+        let report =
             CheckerReport::linearizable("cas-register-kv", operations, ModelKind::CasRegisterKv)?;
-        Ok(vec![found])
+        Ok(vec![report])
     }
 }

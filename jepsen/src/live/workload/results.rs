@@ -1,15 +1,15 @@
-//! What a workload is promised, and what a checker found.
+//! The expected verdict of a workload, and the report of a checker.
 
 use crate::checker::history::{InputError, Operations};
 use crate::checker::{self, CheckResult, linearizable};
 
-/// What is to come out of a run.
+/// The expected verdict of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expectation {
     Holds,
-    /// This is promised to nobody, and a run in which somebody who serves was cut off has to show that the checker sees it.
+    /// The property is not guaranteed. If a primary was isolated, the checker must find a violation.
     Breaks,
-    /// Neither.
+    /// Either verdict is acceptable.
     Open,
 }
 
@@ -29,7 +29,9 @@ pub struct CheckerReport {
     pub checker: &'static str,
     pub verdict: checker::Verdict,
     pub operations: usize,
+    /// The number of operations with an unknown outcome.
     pub unknown: usize,
+    /// The checker's statistics, by name.
     pub figures: Vec<(&'static str, u64)>,
     /// The lines of the history that show the first violation.
     pub lines: Vec<u64>,
@@ -60,7 +62,7 @@ impl CheckerReport {
         }
     }
 
-    /// Whether the history is linearizable.
+    /// Checks whether the history is linearizable.
     pub fn linearizable(
         checker: &'static str,
         operations: &Operations,
@@ -78,12 +80,12 @@ impl CheckerReport {
             linearizable::Linearizability::Unknown(why) => checker::Verdict::Unknown(why),
             linearizable::Linearizability::Violation(violation) => {
                 lines = lines_of(operations, &violation.core);
-                let breaks = &operations.all[violation.breaks as usize];
+                let failing = &operations.all[violation.breaks as usize];
                 let text = format!(
                     "no order explains the {} of process {} that line {} ends; {} operations show it",
-                    operations.name(breaks),
-                    breaks.process,
-                    breaks.end_line,
+                    operations.name(failing),
+                    failing.process,
+                    failing.end_line,
                     violation.core.len()
                 );
                 checker::Verdict::Violated(vec![checker::Finding {
@@ -107,7 +109,7 @@ impl CheckerReport {
     }
 }
 
-/// Where they begin and end in the file.
+/// Returns the history lines on which these operations begin and end.
 fn lines_of(operations: &Operations, numbers: &[u32]) -> Vec<u64> {
     let mut lines: Vec<u64> = numbers
         .iter()

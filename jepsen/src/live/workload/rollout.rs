@@ -1,34 +1,36 @@
-//! A distribution: updates of a few keys at each subscriber's own pace, with the consent of all whom they concern, or of any, while
-//! subscribers write down what they show.
+//! The `rollout` workload on a distribution. Each update changes a few keys. It needs no approval (`publish`), the
+//! consent of all affected subscribers (`consent`), or the consent of any of them (`willing`). Subscribers log the
+//! states that they use.
 //!
-//! Some values are such that one subscriber's application refuses them. One that is published all the same keeps that subscriber at an
-//! older state, and from consenting to anything, until another value takes its place: that comes soon.
+//! Some values are marked so that one subscriber refuses them. If such a value is published anyway, that subscriber
+//! stays at an older state and consents to nothing until the value is replaced, which the generator does soon.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::rollout;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Completion, Durability, Guarantees, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Numbered from 1.
+/// The number of subscribers, which are numbered from 1.
 pub const SUBSCRIBERS: i64 = 30;
 const GROUPS: i64 = 3;
-/// Of each host, group, and of all.
+/// The number of keys under each prefix: per host, per group, and under `all/`.
 const KEYS: i64 = 3;
 const KEYS_PER_UPDATE_MAX: u64 = 3;
 /// Each update goes to up to 30 processes, which all write it to one disk.
 const RATE_MAX: f64 = 12.0;
-/// A value's last two digits name the subscriber that refuses it; 0: nobody does.
+/// A value's last two digits are the number of the subscriber that refuses it, or 0 for none.
 const MARKS: i64 = 100;
-/// Of updates that are published without anybody's consent, so many in a thousand have such a value; and of the others.
+/// The share of updates without consent that contain a value which a subscriber refuses.
 const REFUSED_PERMILLE: u32 = 30;
+/// The same share among the updates that ask for consent.
 const DECLINED_PERMILLE: u32 = 250;
 
-/// The key prefixes that a subscriber wants. The rest of each key is different, so that none hides another one.
+/// Returns the key prefixes that a subscriber follows. Key suffixes differ between prefixes, so no key shadows another.
 pub fn scope_of(subscriber: i64) -> Vec<String> {
     let group = subscriber % GROUPS;
     let prefixes = [
@@ -39,7 +41,7 @@ pub fn scope_of(subscriber: i64) -> Vec<String> {
     prefixes.to_vec()
 }
 
-/// Whether a subscriber's application has no use for a value.
+/// Whether the subscriber's application refuses the value.
 pub fn refuses(subscriber: i64, value: i64) -> bool {
     value % MARKS == subscriber
 }
@@ -52,7 +54,7 @@ pub struct Rollout {
 #[derive(Default)]
 struct Shared {
     next: AtomicI64,
-    /// Keys that have, or may have, a value that somebody refuses.
+    /// Keys that have, or may have, a value that a subscriber refuses.
     refused: Mutex<BTreeSet<String>>,
 }
 
@@ -61,7 +63,7 @@ struct WorkerGenerator {
 }
 
 impl Shared {
-    /// One that nobody has published.
+    /// Returns a new unique value.
     fn value(&self, refused_by: i64) -> Value {
         let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         Value::Int(number * MARKS + refused_by)
@@ -78,11 +80,11 @@ fn update(f: &'static str, changes: BTreeMap<String, Value>) -> Op {
     Op::new(f, Value::map(changes.collect()))
 }
 
-/// A key, and a subscriber whom it concerns.
-fn key(dice: &mut Dice) -> (String, i64) {
-    let subscriber = dice.between(1, SUBSCRIBERS as u64) as i64;
-    let number = dice.below(KEYS as u64) as i64;
-    let key = match dice.weighted(&[45, 35, 20]) {
+/// Returns a random key, and a subscriber whose scope includes it.
+fn key(rng: &mut SeededRng) -> (String, i64) {
+    let subscriber = rng.between(1, SUBSCRIBERS as u64) as i64;
+    let number = rng.below(KEYS as u64) as i64;
+    let key = match rng.weighted(&[45, 35, 20]) {
         0 => format!("host/{subscriber}/h{number}"),
         1 => format!("group/{}/g{number}", subscriber % GROUPS),
         _ => format!("all/a{number}"),
@@ -98,28 +100,28 @@ fn all_keys() -> impl Iterator<Item = String> {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
         let refused = self.shared.refused().first().cloned();
-        if let Some(key) = refused.filter(|_| dice.permille(500)) {
+        if let Some(key) = refused.filter(|_| rng.permille(500)) {
             return update("publish", BTreeMap::from([(key, self.shared.value(0))]));
         }
-        let (f, refused_permille) = match dice.weighted(&[40, 50, 10]) {
+        let (f, refused_permille) = match rng.weighted(&[40, 50, 10]) {
             0 => ("publish", REFUSED_PERMILLE),
             1 => ("consent", DECLINED_PERMILLE),
             _ => ("willing", DECLINED_PERMILLE),
         };
         let mut changes = BTreeMap::new();
-        for _ in 1..dice.between(1, KEYS_PER_UPDATE_MAX) {
-            let deleted = dice.permille(300);
+        for _ in 1..rng.between(1, KEYS_PER_UPDATE_MAX) {
+            let deleted = rng.permille(300);
             let value = if deleted {
                 Value::Nil
             } else {
                 self.shared.value(0)
             };
-            changes.insert(key(dice).0, value);
+            changes.insert(key(rng).0, value);
         }
-        let (key, concerned) = key(dice);
-        let refused_by = if dice.permille(refused_permille) {
+        let (key, concerned) = key(rng);
+        let refused_by = if rng.permille(refused_permille) {
             concerned
         } else {
             0
@@ -151,7 +153,7 @@ impl Workload for Rollout {
     }
 
     fn about(&self) -> &'static str {
-        "updates for 30 subscribers, some with their consent; each shows the log, and nobody is passed over"
+        "updates for 30 subscribers, some with their consent; each shows the log, and no consent is skipped"
     }
 
     fn interface(&self) -> Interface {
@@ -168,7 +170,8 @@ impl Workload for Rollout {
         })
     }
 
-    /// All keys, with the consent of all: then nobody has anything that it refuses, and everybody was asked once more.
+    /// Updates all keys with the consent of all subscribers. That replaces every refused value, and involves every
+    /// subscriber.
     fn write(&self, _attempt: i64) -> Op {
         let changes = all_keys().map(|key| (key, self.shared.value(0)));
         update("consent", changes.collect())
@@ -182,7 +185,7 @@ impl Workload for Rollout {
             .collect()
     }
 
-    /// A distribution is in_sync.
+    /// A distribution is always an in_sync namespace, so in practice the checks must hold.
     fn expectation(&self, guarantees: Guarantees) -> Expectation {
         match guarantees.durability {
             Durability::Always => Expectation::Holds,
@@ -206,13 +209,13 @@ mod tests {
     use crate::dice::Purpose;
 
     #[test]
-    fn what_is_refused_concerns_who_refuses_it_and_is_soon_replaced() {
+    fn refused_values_are_in_the_refusers_scope_and_are_soon_replaced() {
         let workload = Rollout::default();
         let mut generator = workload.generator(0, 1);
-        let mut dice = Dice::new(3, Purpose::LiveWorkers, 0);
+        let mut rng = SeededRng::new(3, Purpose::LiveWorkers, 0);
         let (mut seen, mut refused) = (BTreeSet::new(), 0);
         for _ in 0..2_000 {
-            let op = generator.next(&mut dice);
+            let op = generator.next(&mut rng);
             let Value::Map(changes) = &op.value else {
                 panic!("an update is a map: {op:?}");
             };
@@ -230,7 +233,7 @@ mod tests {
         }
         assert!(refused > 100, "{refused}");
         for _ in 0..200 {
-            let op = generator.next(&mut dice);
+            let op = generator.next(&mut rng);
             if op.f == "publish" {
                 generator.learn(&op, &Completion::ok(op.value.clone()));
             }

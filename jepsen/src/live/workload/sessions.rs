@@ -1,11 +1,12 @@
-//! Sessions: each worker writes and reads registers at copies that have what it saw, and must never see less than that.
+//! The `sessions` workload: each worker writes and reads registers, and must never see an older state than it has seen
+//! before.
 //!
-//! Every answer tells the version of what it is about, so that older and newer are no matter of interpretation.
+//! Every response includes the object's version, so the order of values is unambiguous.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::sessions;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op, ReadGuarantee};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -22,9 +23,9 @@ struct WorkerGenerator {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        let key = dice.below(KEYS) as i64;
-        match dice.permille(350) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        let key = rng.below(KEYS) as i64;
+        match rng.permille(350) {
             true => {
                 let value = self.next.fetch_add(1, Ordering::Relaxed);
                 Op::keyed("write", key, Value::Int(value))
@@ -65,7 +66,7 @@ impl Workload for Sessions {
     fn expectation(&self, guarantees: Guarantees) -> Expectation {
         match guarantees.reads {
             ReadGuarantee::Session => Expectation::Holds,
-            // A lazy primary does not know what a session saw of the one before it.
+            // A lazy primary does not know what a session saw at the previous primary.
             ReadGuarantee::Latest if guarantees.linearizable() => Expectation::Holds,
             ReadGuarantee::Latest => Expectation::Open,
             ReadGuarantee::Stale => Expectation::Breaks,

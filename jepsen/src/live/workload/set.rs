@@ -1,15 +1,16 @@
-//! A set: elements are added, each once, and all are read now and then and in the end. What was acknowledged must be there.
+//! The `set` workload: adds unique elements, and reads the whole set occasionally and at the end. Acknowledged elements
+//! must stay.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::set_full;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Guarantees, Op, ReadGuarantee};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 pub const ELEMENT_PREFIX: &str = "e/";
-/// A read is as long as the set, so there are few.
+/// Reads are rare, because a response is as large as the set.
 const READ_PERMILLE: u32 = 2;
 const LAST_READS: usize = 3;
 
@@ -23,8 +24,8 @@ struct WorkerGenerator {
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        match dice.permille(READ_PERMILLE) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        match rng.permille(READ_PERMILLE) {
             true => Op::new("read", Value::Nil),
             false => Op::new("add", Value::Int(self.next.fetch_add(1, Ordering::Relaxed))),
         }
@@ -57,7 +58,7 @@ impl Workload for Set {
         vec![Op::new("read", Value::Nil); LAST_READS]
     }
 
-    /// In a lazy namespace, too: what a failover cut off is given back, for nobody else writes an element.
+    /// Holds in a lazy namespace too: an orphaned add is always reapplied, because no other write touches its key.
     fn expectation(&self, guarantees: Guarantees) -> Expectation {
         match guarantees.reads {
             ReadGuarantee::Latest => Expectation::Holds,

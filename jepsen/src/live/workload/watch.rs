@@ -1,21 +1,23 @@
-//! Keys are written and deleted while watches tell of it: some through the whole run (`follow`), others for a stretch that is past (`watch`).
+//! The `watch` workload: writes and deletes keys under watches. Some watches last for the whole run (`follow`), and
+//! others replay a past revision range (`watch`).
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
 use crate::checker::history::{InputError, Operations, Value};
 use crate::checker::watches;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::live::system::{Completion, Guarantees, Op};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 pub const WATCHED_PREFIX: &str = "w/";
-/// Two at each of three members.
+/// Two followers at each of three members.
 const FOLLOWERS: i64 = 6;
 const KEYS: u64 = 16;
-/// A stretch reaches back over at most so many of the worker's own changes: some seconds, so often over a failover.
-const REMEMBERED: usize = 50;
+/// A replayed range spans at most this many of the worker's own changes. That is a few seconds, so it often includes a
+/// failover.
+const REVISIONS_MAX: usize = 50;
 
 #[derive(Default)]
 pub struct Watch {
@@ -24,7 +26,7 @@ pub struct Watch {
 
 struct WorkerGenerator {
     next: Arc<AtomicI64>,
-    /// Of its last changes.
+    /// The revisions of the worker's last changes.
     revisions: VecDeque<i64>,
 }
 
@@ -36,20 +38,20 @@ fn write(key: i64, next: &AtomicI64) -> Op {
     )
 }
 
-fn of_each_follower(f: &'static str) -> Vec<Op> {
+fn follower_ops(f: &'static str) -> Vec<Op> {
     let op = |follower| Op::keyed(f, follower, Value::Nil);
     (0..FOLLOWERS).map(op).collect()
 }
 
 impl Generator for WorkerGenerator {
-    fn next(&mut self, dice: &mut Dice) -> Op {
-        let key = dice.below(KEYS) as i64;
-        match (dice.weighted(&[80, 18, 2]), self.revisions.back()) {
+    fn next(&mut self, rng: &mut SeededRng) -> Op {
+        let key = rng.below(KEYS) as i64;
+        match (rng.weighted(&[80, 18, 2]), self.revisions.back()) {
             (1, _) => Op::keyed("delete", key, Value::Nil),
             (2, Some(to)) => {
-                let from = self.revisions[dice.index(self.revisions.len())];
-                let stretch = vec![Value::Int(from), Value::Int(*to)];
-                Op::new("watch", Value::List(stretch))
+                let from = self.revisions[rng.index(self.revisions.len())];
+                let range = vec![Value::Int(from), Value::Int(*to)];
+                Op::new("watch", Value::List(range))
             }
             _ => write(key, &self.next),
         }
@@ -59,7 +61,7 @@ impl Generator for WorkerGenerator {
         if done.kind == Type::Ok {
             self.revisions.extend(done.value.as_int());
         }
-        if self.revisions.len() > REMEMBERED {
+        if self.revisions.len() > REVISIONS_MAX {
             self.revisions.pop_front();
         }
     }
@@ -79,7 +81,7 @@ impl Workload for Watch {
     }
 
     fn setup(&self) -> Vec<Op> {
-        of_each_follower("begin")
+        follower_ops("begin")
     }
 
     fn generator(&self, _worker: usize, _workers: usize) -> Box<dyn Generator> {
@@ -94,7 +96,7 @@ impl Workload for Watch {
     }
 
     fn last(&self) -> Vec<Op> {
-        of_each_follower("follow")
+        follower_ops("follow")
     }
 
     fn expectation(&self, _guarantees: Guarantees) -> Expectation {

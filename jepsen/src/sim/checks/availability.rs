@@ -1,7 +1,8 @@
-//! What must not happen while the world is quiet enough: writes refused for want of a lease, failovers that never end.
+//! Availability checks: without recent faults, no write is refused for lack of a lease, and failovers complete.
 //!
-//! With all managers away nothing is refused while a shard's copies see each other, and with a dead secondary nothing is
-//! while a manager is there. A primary that has neither lease is followed by another, though copies still hear it.
+//! With all managers down, no write is refused while a shard's replicas reach each other. With a dead secondary, none
+//! is refused while the managers are reachable. A primary that has a lease from neither the managers nor its witnesses
+//! is replaced, even if other replicas still hear it.
 
 use crate::sim::faults::{FaultKind, Undo};
 use crate::sim::network::Endpoint;
@@ -10,28 +11,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, ShardId};
 use understudy_protocol::invariants::Violation;
 
-/// Added to two leases: retries, slow disks, registration.
+/// The slack added to two lease periods, for retries, slow disks and registration.
 const SLACK_US: u64 = 1_000_000;
-/// Managers find a leader, and it applies the first entry of its term.
+/// The time that the managers need to elect a leader and apply the first entry of its term.
 const ELECTION_US: u64 = 3_500_000;
 
-/// What a fault disturbs.
+/// The part of the cluster that a fault affects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Disturbed {
+pub enum FaultScope {
     Everything,
     At(Endpoint),
     Between(Endpoint, Endpoint),
 }
 
-/// When what was last disturbed by a fault that is over.
+/// The time at which the last fault ended, for each part of the cluster.
 #[derive(Debug, Default)]
 pub struct Disturbances {
-    ended_us: BTreeMap<Disturbed, u64>,
-    /// When the managers were last told to choose another leader.
+    ended_us: BTreeMap<FaultScope, u64>,
+    /// The time of the last leadership transfer.
     election_us: u64,
 }
 
-/// A shard that has to have another primary when a fault ends.
+/// A shard that must have a new primary by the time a fault ends.
 #[derive(Debug)]
 pub struct ExpectedFailover {
     shard: ShardId,
@@ -40,112 +41,115 @@ pub struct ExpectedFailover {
 }
 
 impl Disturbances {
-    pub fn note_end(&mut self, undo: &Undo, now_us: u64) {
-        for what in disturbed_by(undo) {
-            self.ended_us.insert(what, now_us);
+    pub fn on_fault_end(&mut self, undo: &Undo, now_us: u64) {
+        for scope in disturbed_by(undo) {
+            self.ended_us.insert(scope, now_us);
         }
-        if let Undo::MendAndLose(..) = undo {
-            // It stays a bad network from then on.
-            self.ended_us.insert(Disturbed::Everything, u64::MAX);
+        if let Undo::ReconnectLossy(..) = undo {
+            // The network stays lossy from then on.
+            self.ended_us.insert(FaultScope::Everything, u64::MAX);
         }
     }
 
-    /// Up to then nobody may rely on anything.
-    pub fn everything(&mut self, until_us: u64) {
-        self.note(Disturbed::Everything, until_us);
+    /// Marks the whole cluster as disturbed until `until_us`.
+    pub fn disturb_all(&mut self, until_us: u64) {
+        self.record(FaultScope::Everything, until_us);
     }
 
-    /// The managers get another leader, which grants nothing for a while.
-    pub fn election(&mut self, now_us: u64) {
+    /// Records a change of leader. A new leader grants no leases for a while.
+    pub fn on_election(&mut self, now_us: u64) {
         self.election_us = now_us;
     }
 
-    fn note(&mut self, what: Disturbed, now_us: u64) {
-        self.ended_us.insert(what, now_us);
+    fn record(&mut self, scope: FaultScope, now_us: u64) {
+        self.ended_us.insert(scope, now_us);
     }
 
-    fn none_since(&self, what: Disturbed, since_us: u64) -> bool {
-        self.ended_us.get(&what).is_none_or(|end| *end <= since_us)
+    fn none_since(&self, scope: FaultScope, since_us: u64) -> bool {
+        self.ended_us.get(&scope).is_none_or(|end| *end <= since_us)
     }
 }
 
-fn disturbed_by(undo: &Undo) -> Vec<Disturbed> {
+fn disturbed_by(undo: &Undo) -> Vec<FaultScope> {
     let between = |pairs: &[(Endpoint, Endpoint)]| {
         let each = pairs.iter();
-        each.map(|(one, other)| Disturbed::Between(*one, *other))
+        each.map(|(one, other)| FaultScope::Between(*one, *other))
             .collect()
     };
     match undo {
         Undo::StartNodes(nodes) | Undo::StartOrLose(nodes, _) => nodes
             .iter()
-            .map(|n| Disturbed::At(Endpoint::Node(*n)))
+            .map(|n| FaultScope::At(Endpoint::Node(*n)))
             .collect(),
         Undo::StartManager(manager) | Undo::ResumeManager(manager) => {
-            vec![Disturbed::At(Endpoint::Manager(*manager))]
+            vec![FaultScope::At(Endpoint::Manager(*manager))]
         }
-        Undo::SpeedUp(from, to, _) => vec![Disturbed::Between(*from, *to)],
+        Undo::SpeedUp(from, to, _) => vec![FaultScope::Between(*from, *to)],
         Undo::ResumeNode(node)
         | Undo::Unhang(node)
         | Undo::Reopen(node)
-        | Undo::MakeRoom(node)
+        | Undo::FreeSpace(node)
         | Undo::StartOldMachine(node) => {
-            vec![Disturbed::At(Endpoint::Node(*node))]
+            vec![FaultScope::At(Endpoint::Node(*node))]
         }
-        Undo::Mend(pairs) | Undo::Steady(pairs) | Undo::MendAndForce(pairs, _) => between(pairs),
-        Undo::MendAndLose(..) | Undo::MendAndElect(..) | Undo::Quiet(_) => {
-            vec![Disturbed::Everything]
+        Undo::Reconnect(pairs) | Undo::RemoveLoss(pairs) | Undo::ReconnectAndForce(pairs, _) => {
+            between(pairs)
         }
-        // A person's wish moves primaries, which costs no lease.
-        Undo::KeepInUse(_) => Vec::new(),
+        Undo::ReconnectLossy(..) | Undo::ReconnectAndElect(..) | Undo::RemoveNoise(_) => {
+            vec![FaultScope::Everything]
+        }
+        // Draining a node moves primaries without interrupting any lease.
+        Undo::Undrain(_) => Vec::new(),
         Undo::All(undos) => undos.iter().flat_map(disturbed_by).collect(),
     }
 }
 
 impl Simulation {
-    /// Whether no fault disturbed these, each itself and with the others, since then.
+    /// Returns whether no fault has affected these endpoints, or the links between them, since `since_us`.
     fn quiet_since(&self, endpoints: &[Endpoint], since_us: u64) -> bool {
         let active = self.undos.values().flat_map(disturbed_by);
-        let active: BTreeSet<Disturbed> = active.chain(self.slow_places()).collect();
-        let quiet = |what: Disturbed| {
-            !active.contains(&what) && self.disturbances.none_since(what, since_us)
+        let active: BTreeSet<FaultScope> = active.chain(self.slow_parts()).collect();
+        let quiet = |scope: FaultScope| {
+            !active.contains(&scope) && self.disturbances.none_since(scope, since_us)
         };
         let pairs = endpoints.iter().flat_map(|one| {
             endpoints
                 .iter()
-                .map(|other| Disturbed::Between(*one, *other))
+                .map(|other| FaultScope::Between(*one, *other))
         });
-        quiet(Disturbed::Everything)
+        quiet(FaultScope::Everything)
             && endpoints
                 .iter()
-                .all(|endpoint| quiet(Disturbed::At(*endpoint)))
+                .all(|endpoint| quiet(FaultScope::At(*endpoint)))
             && pairs.into_iter().all(quiet)
     }
 
-    /// What is slow by itself, as long as there are faults.
-    fn slow_places(&self) -> Vec<Disturbed> {
+    /// Returns the links and disks that are slow throughout the fault phase.
+    fn slow_parts(&self) -> Vec<FaultScope> {
         let world = &self.env.world;
         let slow = world.slow_links.iter().map(|link| (link.from, link.to));
         let narrow = world.narrow_links.iter().map(|link| (link.from, link.to));
-        let between = |(from, to)| Disturbed::Between(Endpoint::Node(from), Endpoint::Node(to));
+        let between = |(from, to)| FaultScope::Between(Endpoint::Node(from), Endpoint::Node(to));
         let links = slow.chain(narrow).map(between);
         let disks = world.slow_disks.iter();
-        let disks = disks.map(|(node, _)| Disturbed::At(Endpoint::Node(*node)));
+        let disks = disks.map(|(node, _)| FaultScope::At(Endpoint::Node(*node)));
         let all = links.chain(disks).filter(|_| !self.healed);
         all.collect()
     }
 
-    pub(in crate::sim) fn nothing_is_slow_any_more(&mut self) {
+    pub(in crate::sim) fn end_slow_phase(&mut self) {
         let now_us = self.env.now_us();
-        for what in self.slow_places() {
-            self.disturbances.note(what, now_us);
+        for scope in self.slow_parts() {
+            self.disturbances.record(scope, now_us);
         }
     }
 
+    /// Returns how long after a fault a primary may still be without a lease.
     fn window_us(&self) -> u64 {
         self.managers.tables().settings().lease_ever.0 * 2 + SLACK_US
     }
 
-    /// A write was refused for want of a lease: nothing may have been in order for long.
+    /// Checks a write that was refused for lack of a lease: a recent fault must explain the refusal.
     pub(in crate::sim) fn check_refusal(&mut self, node: usize, shard: ShardId) {
         let now_us = self.env.now_us();
         let since_us = now_us.saturating_sub(self.window_us());
@@ -155,34 +159,39 @@ impl Simulation {
         let Some(row) = self.managers.tables().shard(shard) else {
             return;
         };
-        let serves = process.serves_since(shard);
-        let settled = serves.is_some_and(|(epoch, at)| epoch == row.epoch && at <= since_us);
-        if !settled || row.begun.is_some() {
+        let serving = process.serves_since(shard);
+        let is_stable = serving.is_some_and(|(epoch, at)| epoch == row.epoch && at <= since_us);
+        if !is_stable || row.begun.is_some() {
             return;
         }
-        let wrong = if self.has_its_witnesses(node, shard, since_us) {
+        let reason = if self.reaches_witnesses(node, shard, since_us) {
             "its witnesses see it"
-        } else if self.has_its_managers(node, since_us) {
+        } else if self.reaches_managers(node, since_us) {
             "the managers see it"
         } else {
             return;
         };
         let invariant = "LEASES";
-        let what = format!("shard {shard}: n{} has no lease, and {wrong}", node + 1);
+        let what = format!("shard {shard}: n{} has no lease, and {reason}", node + 1);
         self.env.check(Err(Violation { invariant, what }));
     }
 
-    fn has_its_witnesses(&self, node: usize, shard: ShardId, since_us: u64) -> bool {
+    /// Returns whether all required witnesses have been running and reachable since `since_us`.
+    fn reaches_witnesses(&self, node: usize, shard: ShardId, since_us: u64) -> bool {
         let process = self.hosts[node].process.as_ref();
         let Some(copy) = process.and_then(|process| process.replica(shard)) else {
             return false;
         };
-        let set = copy.assignment().map(|row| row.witnesses.clone());
-        if set.is_none_or(|set| set.is_empty()) || copy.gave_up_witnesses() {
+        let witnesses = copy
+            .assignment()
+            .map(|assignment| assignment.witnesses.clone());
+        if witnesses.is_none_or(|witnesses| witnesses.is_empty())
+            || copy.is_witness_lease_relinquished()
+        {
             return false;
         }
         let mut endpoints = vec![Endpoint::Node(node)];
-        for witness in copy.demanded_witnesses() {
+        for witness in copy.required_witnesses() {
             let Some(host) = self.env.hosts.get(&witness.node) else {
                 return false;
             };
@@ -190,10 +199,12 @@ impl Simulation {
             let Some(process) = host.process.as_ref() else {
                 return false;
             };
-            let runs = process.runs_since().is_some_and(|since| since <= since_us);
-            // A copy that cannot go on answers no beacon.
-            let able = runs && process.knows_lease() && !process.was_damaged(shard, since_us);
-            if host.store != witness.store || !able {
+            let was_up = process
+                .registered_at()
+                .is_some_and(|since| since <= since_us);
+            // A failed replica responds to no lease request (beacon).
+            let responds = was_up && process.knows_lease() && !process.was_damaged(shard, since_us);
+            if host.store != witness.store || !responds {
                 return false;
             }
             endpoints.push(host.endpoint());
@@ -201,17 +212,20 @@ impl Simulation {
         self.quiet_since(&endpoints, since_us)
     }
 
-    fn has_its_managers(&self, node: usize, since_us: u64) -> bool {
+    /// Returns whether the managers have had a leader and have been reachable since `since_us`.
+    fn reaches_managers(&self, node: usize, since_us: u64) -> bool {
         let managers = (0..self.managers.count()).map(Endpoint::Manager);
         let endpoints: Vec<Endpoint> = managers.chain([Endpoint::Node(node)]).collect();
         let since_us = since_us.saturating_sub(ELECTION_US);
-        let led = self.env.now_us() - self.managers.led_us() < 100_000;
-        since_us > self.disturbances.election_us && led && self.quiet_since(&endpoints, since_us)
+        let has_leader = self.env.now_us() - self.managers.last_quorum_us() < 100_000;
+        since_us > self.disturbances.election_us
+            && has_leader
+            && self.quiet_since(&endpoints, since_us)
     }
 
-    /// When a fault takes both leases from a primary and nothing else is wrong, there has to be another one.
+    /// Expects a failover if this fault takes both kinds of lease from a primary and nothing else is wrong.
     pub(in crate::sim) fn expect_failover(&mut self, number: usize) {
-        // Whatever else happens now may keep the managers from it.
+        // The new fault may keep the managers from completing a failover that was expected earlier.
         self.expected.clear();
         let now_us = self.env.now_us();
         let FaultKind::NeitherLease { shard } = self.plan.faults[number].what else {
@@ -228,12 +242,12 @@ impl Simulation {
         let others = row.candidates().filter(|copy| {
             let runs = self.env.hosts.get(&copy.node).and_then(|host| {
                 let process = self.hosts[*host].process.as_ref()?;
-                process.runs_since()
+                process.registered_at()
             });
             row.is_secondary(*copy) && runs.is_some()
         });
-        let lone = self.undos.is_empty() && self.quiet_since(&all, since_us);
-        if lone && others.count() > 0 && row.begun.is_none() {
+        let only_fault = self.undos.is_empty() && self.quiet_since(&all, since_us);
+        if only_fault && others.count() > 0 && row.begun.is_none() {
             let (epoch, since_us) = (row.epoch, now_us);
             let expected = ExpectedFailover {
                 shard,
@@ -249,7 +263,8 @@ impl Simulation {
             return;
         };
         let lease = self.managers.tables().settings().lease_ever.0;
-        // The lease that it had, one lease of beacons without, the grace, and what the managers need.
+        // The bound covers the old lease, one more lease period of unsuccessful beacons, the grace period, and the
+        // managers' work.
         let bound_us = lease * 3 + lease / 10 + 2_000_000;
         let lasted = self.env.now_us() - expected.since_us;
         let row = self.managers.tables().shard(expected.shard);

@@ -1,4 +1,5 @@
-//! The checks that look at the whole world: who holds leases, every disk against its log, convergence, the history.
+//! Checks on the whole simulated cluster: lease holders, each disk against its log, convergence, and the clients'
+//! history. I2, I13 and so on are the invariants of docs/protocol.md.
 
 mod availability;
 mod values;
@@ -17,7 +18,7 @@ use understudy_protocol::tables::ShardRow;
 use values::values_are_explained;
 
 impl Simulation {
-    /// I2: at this moment, by each process's own clock.
+    /// Checks I2 for every shard at this instant, with each process judging its lease by its own clock.
     pub(in crate::sim) fn check_holders(&mut self) {
         for shard in self.all_shards() {
             self.check_holders_of(shard);
@@ -26,7 +27,7 @@ impl Simulation {
 
     pub(in crate::sim) fn check_holders_of(&mut self, shard: ShardId) {
         let mut holders: Vec<Holder> = Vec::new();
-        let mut wrong = None;
+        let mut violation = None;
         for host in &self.hosts {
             let now = host.clock.read(self.env.now_us());
             let Some(process) = host.process.as_ref() else {
@@ -36,17 +37,17 @@ impl Simulation {
                 continue;
             };
             if let Some(copy) = process.replica(shard)
-                && copy.has_witnesses(now)
+                && copy.has_witness_lease(now)
             {
-                let demanded = copy.demanded_witnesses();
+                let required = copy.required_witnesses();
                 let invariants = &self.env.invariants;
-                let checked = invariants.on_witnessed(shard, holder.process, &demanded);
-                wrong = wrong.or(checked.err());
+                let checked = invariants.on_witnessed(shard, holder.process, &required);
+                violation = violation.or(checked.err());
             }
             holders.push(holder);
         }
         let checked = self.env.invariants.on_holders(shard, &holders);
-        self.env.check(wrong.map_or(checked, Err));
+        self.env.check(violation.map_or(checked, Err));
     }
 
     pub(in crate::sim) fn check_everything(&mut self) {
@@ -72,103 +73,105 @@ impl Simulation {
         self.env.note(format_args!("{line}"));
     }
 
-    /// I13: what is still missing.
-    pub(in crate::sim) fn missing(&self) -> Option<String> {
+    /// Returns a reason why the cluster has not converged yet (I13), if there is one.
+    pub(in crate::sim) fn pending_reason(&self) -> Option<String> {
         let tables = self.managers.tables();
-        let missing = self
+        let reason = self
             .all_shards()
             .find_map(|shard| match tables.shard(shard) {
                 None => Some(format!("shard {shard} does not exist")),
                 Some(row) => self
-                    .standing(shard)
-                    .and_then(|standing| unconverged(&standing))
-                    .or_else(|| self.stray(shard, row))
-                    .or_else(|| self.left_open(shard, row))
+                    .shard_reports(shard)
+                    .and_then(|reports| unconverged(&reports))
+                    .or_else(|| self.unassigned_copy(shard, row))
+                    .or_else(|| self.stuck_open_cut(shard, row))
                     .or_else(|| self.orphans_left(shard))
-                    .or_else(|| self.damaged(shard, row)),
+                    .or_else(|| self.damaged_copy(shard, row)),
             });
-        missing.or_else(|| self.out_of_step())
+        reason.or_else(|| self.distribution_lag())
     }
 
-    /// A subscriber that lacks something, or an update that waits.
-    fn out_of_step(&self) -> Option<String> {
+    /// Reports an update that waits for consent, or a subscriber that lags behind.
+    fn distribution_lag(&self) -> Option<String> {
         let distribution = self.distribution.as_ref()?;
         let row = self.managers.tables().shard(distribution.shard)?;
-        let at = self
+        let committed = self
             .report(row.primary?.copy(), distribution.shard)?
             .committed;
-        let open = self.env.invariants.left_open(distribution.shard, at);
-        let waits = open.map(|update| format!("{update} waits for consent"));
-        waits.or_else(|| distribution.missing(at))
+        let open = self.env.invariants.left_open(distribution.shard, committed);
+        let reason = open.map(|update| format!("{update} waits for consent"));
+        reason.or_else(|| distribution.pending_reason(committed))
     }
 
-    /// A cut that waits for a store that is here and has given back everything.
-    fn left_open(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
+    /// Reports an open cut (a failover after which a store may still have orphans) that waits for a running store with
+    /// no orphans left.
+    fn stuck_open_cut(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         let mut listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
         listed.find_map(|copy| {
             let host = &self.hosts[*self.env.hosts.get(&copy.node)?];
             let process = host.process.as_ref()?;
-            let here = process.id()?.copy() == *copy;
+            let is_running = process.id()?.copy() == *copy;
             let orphans = process.replica(shard).map_or(0, |it| it.report().orphans);
-            let waits = || format!("an open cut of s{shard} waits for {}", host.endpoint());
-            (here && orphans == 0).then(waits)
+            let reason = || format!("an open cut of s{shard} waits for {}", host.endpoint());
+            (is_running && orphans == 0).then(reason)
         })
     }
 
-    /// Orphans in a store that is here.
+    /// Reports orphans in the store of a running process.
     fn orphans_left(&self, shard: ShardId) -> Option<String> {
         self.hosts.iter().find_map(|host| {
             let orphans = host.process.as_ref()?.replica(shard)?.report().orphans;
-            let left = || format!("{} has {orphans} orphans of s{shard}", host.endpoint());
-            (orphans > 0).then(left)
+            let reason = || format!("{} has {orphans} orphans of s{shard}", host.endpoint());
+            (orphans > 0).then(reason)
         })
     }
 
-    /// A copy that broke and did not begin anew. Where all of them did, none is given up.
-    fn damaged(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
+    /// Reports a corrupt replica that has not been rebuilt. If all replicas are corrupt, none is discarded, so none is
+    /// reported.
+    fn damaged_copy(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         let is_damaged = |host: &Host| {
             let process = host.process.as_ref();
             process.is_some_and(|process| process.is_damaged(shard))
         };
-        let mut full = row.full_copies();
-        let sound = full.any(|copy| {
+        let mut complete = row.complete_copies();
+        let has_intact = complete.any(|copy| {
             let host = self.env.hosts.get(&copy.node);
             host.is_some_and(|host| !is_damaged(&self.hosts[*host]))
         });
         let damaged = self.hosts.iter().find(|host| is_damaged(host));
-        let host = damaged.filter(|_| sound)?;
+        let host = damaged.filter(|_| has_intact)?;
         Some(format!(
             "{} has a damaged copy of s{shard}",
             host.endpoint()
         ))
     }
 
-    /// A copy that no row names and that was not deleted.
-    fn stray(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
+    /// Reports an unassigned replica that has not been deleted.
+    fn unassigned_copy(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         self.hosts.iter().find_map(|host| {
             let process = host.process.as_ref()?;
-            let stray = !row.names(process.id()?.copy()) && process.replica(shard)?.is_present();
-            let keeps = || {
+            let stray = !row.has_copy(process.id()?.copy()) && process.replica(shard)?.is_present();
+            let reason = || {
                 format!(
                     "{} keeps a copy of s{shard} that no row names",
                     host.endpoint()
                 )
             };
-            stray.then(keeps)
+            stray.then(reason)
         })
     }
 
-    fn standing(&self, shard: ShardId) -> Option<ShardReports> {
+    fn shard_reports(&self, shard: ShardId) -> Option<ShardReports> {
         let row = self.managers.tables().shard(shard)?;
-        let with = |copy: CopyId| (copy, self.report(copy, shard));
+        let with_report = |copy: CopyId| (copy, self.report(copy, shard));
         Some(ShardReports {
             shard,
             epoch: row.epoch,
-            wanted: self.copies.min(self.hosts.len()),
+            required: self.copies.min(self.hosts.len()),
             begun: row.begun.is_some(),
-            primary: row.primary.map(|process| with(process.copy())),
-            secondaries: row.secondaries.iter().copied().map(with).collect(),
-            joining: row.joining.iter().copied().map(with).collect(),
+            primary: row.primary.map(|process| with_report(process.copy())),
+            secondaries: row.secondaries.iter().copied().map(with_report).collect(),
+            joining: row.joining.iter().copied().map(with_report).collect(),
             leaving: row.leaving.iter().copied().collect(),
             in_sync: row.is_in_sync().then_some(row.in_sync.len()),
             witnesses: row.witnesses.len(),
@@ -184,7 +187,7 @@ impl Simulation {
         Some(replica.report())
     }
 
-    /// What the clients saw against what is there in the end.
+    /// Checks the final values against the history that the clients observed.
     pub(in crate::sim) fn check_history(&mut self) {
         let mut values = Vec::new();
         for number in 0..self.layout.shards {

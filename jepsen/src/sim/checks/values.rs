@@ -1,22 +1,21 @@
-//! Every value that is there was written by somebody, and not by a step that certainly failed; what was appended once is
-//! there once.
+//! Checks the final values: each was written by a step that did not definitely fail, and nothing was appended twice.
 //!
-//! Workloads write each value and append each piece under a text of its own, so each can be traced back to its step.
+//! Workloads use a unique text for every value and every appended piece, so each can be traced back to its step.
 
 use crate::sim::history::{EventKind, History, Line};
 use crate::sim::workload::{Operation, Step};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the steps wrote, by how they ended.
+/// The texts that the steps wrote, with the steps' outcomes.
 #[derive(Default)]
-struct Written {
-    /// By text: whether the step certainly failed.
+struct WrittenTexts {
+    /// For each text, whether its step definitely failed.
     failed: BTreeMap<String, bool>,
 }
 
-/// `values` are those of all objects at the end.
+/// Checks `values`, the final values of all objects, against the history.
 pub fn values_are_explained(history: &History, values: &[String]) -> Result<(), String> {
-    let written = written(history);
+    let written = written_texts(history);
     for value in values {
         let mut seen = BTreeSet::new();
         for piece in pieces(value) {
@@ -33,18 +32,18 @@ pub fn values_are_explained(history: &History, values: &[String]) -> Result<(), 
     Ok(())
 }
 
-/// A step fails for certain when every attempt under its request id did: the same id may be sent again later, and then
-/// that one decides, or leaves it open.
-fn written(history: &History) -> Written {
-    let mut written = Written::default();
+/// Collects the written texts. A step has definitely failed only if every attempt under its request id did, because a
+/// later retry of the id may succeed or end with an unknown outcome.
+fn written_texts(history: &History) -> WrittenTexts {
+    let mut written = WrittenTexts::default();
     let mut texts_of: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let mut open: BTreeMap<u64, &Line> = BTreeMap::new();
+    let mut pending: BTreeMap<u64, &Line> = BTreeMap::new();
     for line in history.lines() {
         if line.kind == EventKind::Invoke {
-            open.insert(line.client, line);
+            pending.insert(line.client, line);
         } else {
-            open.remove(&line.client);
-            ended(
+            pending.remove(&line.client);
+            on_completed(
                 &mut written,
                 &mut texts_of,
                 line,
@@ -52,33 +51,34 @@ fn written(history: &History) -> Written {
             );
         }
     }
-    // Steps that never ended are open for ever.
-    for line in open.into_values() {
-        ended(&mut written, &mut texts_of, line, false);
+    // A step that never completed has an unknown outcome.
+    for line in pending.into_values() {
+        on_completed(&mut written, &mut texts_of, line, false);
     }
     written
 }
 
-fn ended<'a>(
-    written: &mut Written,
+fn on_completed<'a>(
+    written: &mut WrittenTexts,
     texts_of: &mut BTreeMap<&'a str, Vec<String>>,
     line: &'a Line,
     failed: bool,
 ) {
     let id = line.request.as_deref();
     if let (Step::Again, Some(id)) = (&line.step, id) {
-        note(written, texts_of.get(id).map_or(&[], Vec::as_slice), failed);
+        record(written, texts_of.get(id).map_or(&[], Vec::as_slice), failed);
         return;
     }
     let texts = texts(&line.step);
-    note(written, &texts, failed);
-    // The wrong content under a known id is not what a repetition sends.
+    record(written, &texts, failed);
+    // A retry repeats the original update. It never repeats a `Misuse` step, which sends other content under the same
+    // id.
     if let (Step::Update { .. }, Some(id)) = (&line.step, id) {
         texts_of.insert(id, texts);
     }
 }
 
-fn note(written: &mut Written, texts: &[String], failed: bool) {
+fn record(written: &mut WrittenTexts, texts: &[String], failed: bool) {
     for text in texts {
         let slot = written.failed.entry(text.clone()).or_insert(failed);
         *slot &= failed;
@@ -98,7 +98,7 @@ fn texts(step: &Step) -> Vec<String> {
     operations.iter().filter_map(text).collect()
 }
 
-/// A value is a text, then what was appended, each in brackets.
+/// Splits a value into its initial text and the appended pieces, each of which is in brackets.
 fn pieces(value: &str) -> impl Iterator<Item = &str> {
     let mut pieces: Vec<&str> = Vec::new();
     let mut rest = value;
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repetition_after_a_certain_failure_decides() {
+    fn a_retry_after_a_definite_failure_decides_the_outcome() {
         let is = |kind| {
             let mut history = history(EventKind::Failed);
             for kind in [EventKind::Invoke, kind] {

@@ -1,6 +1,5 @@
-//! The verbs `fuzz` and `replay`: seeds of the simulator, many or one. `mutants` is in a file of its own.
-//!
-//! Each failure prints the command that repeats it.
+//! The commands `fuzz` and `replay`, which run many seeds of the simulator or a single one. `mutants` has its own file.
+//! A *future* is an alternative continuation of a seed's run, with other random choices.
 
 mod mutants;
 
@@ -14,12 +13,12 @@ use clap::Args;
 use std::time::Duration;
 use understudy_protocol::mutant;
 
-/// Seeds of a run for which nobody said how many.
+/// The default number of seeds.
 const SEEDS: u64 = 100;
-/// The newest lines of a failed seed's trace that are shown.
+/// The number of final trace lines printed for a failed seed.
 const LINES_SHOWN: usize = 40;
 
-/// What `fuzz --help` says below the flags.
+/// The text below the flags in `fuzz --help`.
 const FAILURES: &str = "\
 Exit status:
   0  clean
@@ -58,19 +57,19 @@ pub struct Fuzz {
     /// Run each seed twice and compare the traces
     #[arg(long)]
     twice: bool,
-    /// Go on after a seed that is not clean, and list all of them
+    /// Continue after a seed fails, and list all failed seeds
     #[arg(long)]
     keep_going: bool,
     /// Write the hash of each seed's trace to this file, one line each
     #[arg(long)]
     hashes: Option<std::path::PathBuf>,
-    /// How many other futures a clean seed gets that came near to a loss
+    /// How many alternative futures to run for a clean seed that came close to losing a write
     #[arg(long, default_value_t = 0)]
     futures: u64,
     /// Only worlds that have this word in what `replay` prints first, such as dense or DiskIsFull. Can be given several times
     #[arg(long, value_name = "WORD")]
     only: Vec<String>,
-    /// Make this mistake on purpose
+    /// Enable this mutant, a bug that is built in on purpose
     #[arg(long, env = "UNDERSTUDY_MUTANT")]
     mutant: Option<String>,
 }
@@ -78,10 +77,10 @@ pub struct Fuzz {
 #[derive(Args)]
 pub struct Replay {
     seed: u64,
-    /// Another future of it, as `fuzz` names them: NUMBER@MICROSECONDS
+    /// An alternative future of the seed, as `fuzz` prints it: NUMBER@MICROSECONDS
     #[arg(long)]
     future: Option<Future>,
-    /// Make this mistake on purpose
+    /// Enable this mutant, a bug that is built in on purpose
     #[arg(long, env = "UNDERSTUDY_MUTANT")]
     mutant: Option<String>,
     /// Write what the clients saw to this file, one JSON line each
@@ -89,7 +88,7 @@ pub struct Replay {
     history: Option<std::path::PathBuf>,
 }
 
-/// The mistake for the rest of the process.
+/// Enables the mutant for the rest of the process.
 fn choose_mutant(name: Option<&str>) -> anyhow::Result<()> {
     mutant::choose(name.unwrap_or_default()).map_err(anyhow::Error::msg)
 }
@@ -122,19 +121,25 @@ impl Fuzz {
         say!("{}", describe(&summary, options.threads));
         anyhow::ensure!(
             summary.seeds > 0,
-            "no seed ran: none of the worlds is as asked for"
+            "no seed ran: no world matches the options"
         );
-        if let Some(what) = summary.too_few().filter(|_| self.only.is_empty()) {
+        if let Some(what) = summary.coverage_gap().filter(|_| self.only.is_empty()) {
             say!("{what}");
             return Ok(summary.exit_code().max(1));
         }
         Ok(summary.exit_code())
     }
 
-    fn print_failure(&self, seed: u64, future: Option<Future>, result: &SeedResult, lines: bool) {
+    fn print_failure(
+        &self,
+        seed: u64,
+        future: Option<Future>,
+        result: &SeedResult,
+        with_trace: bool,
+    ) {
         say!("seed {seed}: {}", result.describe());
-        if lines {
-            for line in seeds::run_future(seed, future, TraceMode::Last(LINES_SHOWN)).last {
+        if with_trace {
+            for line in seeds::run_future(seed, future, TraceMode::Last(LINES_SHOWN)).last_lines {
                 say!("    {line}");
             }
         }
@@ -152,16 +157,16 @@ fn describe(summary: &Summary, threads: usize) -> String {
     let minutes = summary.took.as_secs_f64() / 60.0;
     let rate = summary.seeds as f64 / minutes.max(1e-9);
     let s = summary.statistics;
-    let least = summary.least.unwrap_or_default();
+    let minima = summary.minima.unwrap_or_default();
     format!(
         "{} seeds, {} failed, {} events (a seed at least {}), {} faults (a seed at least {}), {} acknowledged writes, {} orphans left, {} recorded again, {} conflicts and {} of them decided, {} outcomes expired and {} orphans met that, {} acknowledged without managers, {} refused for want of a lease, {} promotions forced, {} pages of copies compared, {} deltas, {} records sent as operations and {} with objects, {} copies broken, {} requests that nobody had and that never ran, {} updates with consent and {} declined, {:.1} virtual hours; \
          {:.0} seeds a minute with {threads} threads",
         summary.seeds,
         summary.failed.len(),
         s.events,
-        least.0,
+        minima.0,
         s.faults,
-        least.1,
+        minima.1,
         s.acknowledged,
         s.orphans,
         s.recorded_again,

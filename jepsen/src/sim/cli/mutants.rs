@@ -1,5 +1,5 @@
-//! The verb `mutants`: shows that each mistake which can be built in is caught by a seed. A process makes at most one, so each has one of
-//! its own.
+//! The command `mutants` shows that some seed catches each mutant (a bug that is built in on purpose). A process can
+//! enable only one mutant, so each runs in its own process.
 
 use crate::say;
 use clap::Args;
@@ -7,13 +7,13 @@ use understudy_protocol::mutant::Mutant;
 
 #[derive(Args)]
 pub struct Mutants {
-    /// How long each mistake is looked for
+    /// How long to search for a seed that catches each mutant
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
-    /// Only list those that stories and tests notice, and no seed
+    /// Only list the mutants that scenario tests and other tests catch, but no seed does
     #[arg(long)]
     by_story: bool,
-    /// Only these
+    /// Run only these mutants
     names: Vec<String>,
 }
 
@@ -30,11 +30,11 @@ impl Mutants {
         }
         let seconds = (self.minutes * 60.0).max(1.0);
         let mut survived = 0;
-        let chosen = |m: &&Mutant| match self.names.is_empty() {
+        let is_selected = |m: &&Mutant| match self.names.is_empty() {
             true => !Mutant::BY_STORY.contains(m),
             false => self.names.iter().any(|n| n == m.name()),
         };
-        for mutant in Mutant::ALL.iter().filter(chosen) {
+        for mutant in Mutant::ALL.iter().filter(is_selected) {
             let name = mutant.name();
             let known = CAUGHT_BY.iter().find(|(known, _)| known == mutant);
             let first = known
@@ -44,7 +44,7 @@ impl Mutants {
                 _ => run_seeds(name, &["--for", &format!("{seconds}s")])?,
             };
             match run {
-                (Some(1 | 3 | 4), Some(found)) => say!("caught   {name}: {found}"),
+                (Some(1 | 3 | 4), Some(failure)) => say!("caught   {name}: {failure}"),
                 (code, _) => {
                     survived += 1;
                     say!("SURVIVED {name} (exit {code:?})");
@@ -54,14 +54,14 @@ impl Mutants {
         }
         say!(
             "{survived} of {} mutants survived",
-            Mutant::ALL.iter().filter(chosen).count()
+            Mutant::ALL.iter().filter(is_selected).count()
         );
         Ok(u8::from(survived > 0))
     }
 }
 
-/// Seeds that showed mistakes for which a search from the first one on takes long. They are tried first; when one shows its mistake no
-/// more, the search finds another.
+/// Seeds known to catch mutants for which a search from the first seed takes long. They are tried first. If one no
+/// longer catches its mutant, the normal search runs.
 const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::LeaselessBeaconResets, 186),
     (Mutant::JudgeMembersByOwnCommit, 393),
@@ -71,13 +71,13 @@ const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::BelieveOldTables, 59),
 ];
 
-/// Runs seeds with a mistake in a process of its own: the exit status, and what the seed showed that ended it.
+/// Runs seeds with a mutant in a child process. Returns its exit status and the failure that it printed.
 fn run_seeds(name: &str, seeds: &[&str]) -> anyhow::Result<(Option<i32>, Option<String>)> {
     let output = std::process::Command::new(std::env::current_exe()?)
         .args(["fuzz", "--mutant", name])
         .args(seeds)
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let found = text.lines().find(|line| line.starts_with("seed "));
-    Ok((output.status.code(), found.map(str::to_string)))
+    let failure = text.lines().find(|line| line.starts_with("seed "));
+    Ok((output.status.code(), failure.map(str::to_string)))
 }

@@ -1,5 +1,6 @@
-//! Callers without ids of their own, as over HTTP: a node numbers the writes of them all as those of one client. So the outcome of a write
-//! may be forgotten before its answer has arrived. What the node then does is decided by `shard/forwarding.rs`.
+//! Models callers without their own client id, as over HTTP: a node acts as their gateway and numbers all their writes
+//! as those of one client. A write's dedup entry may therefore be deleted before its response arrives.
+//! `shard/forwarding.rs` decides what the node does then.
 
 use super::Client;
 use super::requests::PreparedStep;
@@ -8,11 +9,11 @@ use crate::sim::history::{EventKind, History};
 use crate::sim::workload::Step;
 use understudy_proto::failure::Failure;
 use understudy_proto::{ClientId, RequestId, Sequence};
-use understudy_protocol::shard::forwarding::{after_repeat, needs_another_id};
+use understudy_protocol::shard::forwarding::{after_retry, needs_new_id};
 
 impl Client {
-    /// Before it numbers a request.
-    pub(super) fn take_shared_id(&mut self, env: &Env) {
+    /// Loads the shared client id and sequence number before a request is numbered.
+    pub(super) fn load_shared_id(&mut self, env: &Env) {
         let Some(last) = env.gateway.filter(|_| self.shares_id) else {
             return;
         };
@@ -22,16 +23,16 @@ impl Client {
         (self.id, self.sequence) = (last.client, last.sequence.0);
     }
 
-    /// After it did, or began another session.
-    pub(super) fn share_id(&self, env: &mut Env) {
+    /// Stores the shared client id and sequence number after a request was numbered or a new session began.
+    pub(super) fn store_shared_id(&self, env: &mut Env) {
         if self.shares_id {
             let (client, sequence) = (self.id, Sequence(self.sequence));
             env.gateway = Some(RequestId { client, sequence });
         }
     }
 
-    /// True: the write is sent again under another id, and nothing under the old one may ever run.
-    pub(super) fn takes_another_id(
+    /// Returns true if the write is resent under a new id. Nothing may ever run under the old id then.
+    pub(super) fn retry_with_new_id(
         &mut self,
         refusal: &Failure,
         env: &mut Env,
@@ -45,25 +46,25 @@ impl Client {
         else {
             return false;
         };
-        let refusal = match task.open {
-            true => after_repeat(refusal.clone()),
+        let refusal = match task.may_have_run {
+            true => after_retry(refusal.clone()),
             false => refusal.clone(),
         };
-        if !needs_another_id(&refusal) {
+        if !needs_new_id(&refusal) {
             return false;
         }
         let refused = request.id;
-        let checked = env.invariants.on_sent_anew(task.shard, refused);
+        let checked = env.invariants.on_resent(task.shard, refused);
         env.check(checked);
-        (self.anew, self.last) = (Some(task.step.clone()), None);
-        let why = Some(refusal.reason.to_string());
-        self.record(env, history, EventKind::Failed, why, None);
+        (self.redo, self.last) = (Some(task.step.clone()), None);
+        let reason = Some(refusal.reason.to_string());
+        self.record(env, history, EventKind::Failed, reason, None);
         if let Some(last) = env.gateway.filter(|last| last.client == refused.client) {
             let now_ms = wall_ms(env.now_us());
-            let client = ClientId::from_parts(now_ms, self.dice.wide() >> 54);
+            let client = ClientId::from_parts(now_ms, self.rng.next_u128() >> 54);
             env.gateway = Some(RequestId { client, ..last });
         }
-        self.close(env);
+        self.end_step(env);
         true
     }
 }

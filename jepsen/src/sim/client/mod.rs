@@ -1,22 +1,24 @@
-//! A client: one step of its workload after the other, retried under the same id until the deadline.
+//! A simulated client. It runs the steps of its workload one at a time, and retries each under the same request id
+//! until the deadline.
 //!
-//! It goes through its cached copies of the shard, follows a named primary, and asks the managers when the list is exhausted.
-//! An answer without certainty is *unknown* for ever, whatever later attempts say, unless one of them is answered.
-//! `requests` makes requests of steps; `outcome_query` finds out what became of one; `gateway` is for callers that share an id.
+//! The client tries the shard's cached replicas in order, follows redirects to the primary, and asks the managers when
+//! the list is exhausted. After an attempt with an unknown outcome, the step stays *unknown* unless a later attempt
+//! succeeds. `requests` builds requests from steps, `outcome_query` looks up unknown outcomes, and `gateway` models
+//! callers that share a client id.
 
 mod gateway;
 mod outcome_query;
 mod requests;
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::{CallResult, Event, Packet, Wake};
 use crate::sim::history::{EventKind, History, Line};
 use crate::sim::network::Endpoint;
 use crate::sim::workload::{LastWrite, Level, MixedWorkload, Step};
 use crate::sim::world::World;
-use outcome_query::{ASK_PERMILLE, OutcomeQuery};
-use requests::{PreparedStep, sent_before};
+use outcome_query::{OutcomeQuery, QUERY_PERMILLE};
+use requests::{PreparedStep, as_retry};
 use std::collections::{BTreeMap, VecDeque};
 use understudy_client::ShardTokens;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
@@ -26,19 +28,20 @@ use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::tables::Command;
 use understudy_protocol::time::Duration;
 
-const ATTEMPT_US: u64 = 400_000;
+const ATTEMPT_TIMEOUT_US: u64 = 400_000;
+/// The delay before a retry.
 const PAUSE_US: u64 = 30_000;
-/// Attempts after which the managers are asked, whatever the answers were.
+/// The number of attempts after which the client asks the managers for the route, whatever the responses were.
 const ATTEMPTS_MAX: u32 = 4;
-/// Acknowledged updates that a client may ask again late.
+/// The number of old updates that a client keeps in order to resend them late.
 const PAST_MAX: usize = 24;
-/// How often it does, and how often it ends its session.
+/// The chances that a step resends an old update, and that it ends the session.
 const LATE_PERMILLE: u32 = 40;
 const END_PERMILLE: u32 = 4;
-/// In a world with fresh readers so many clients work as usual.
+/// In a world whose readers demand fresh data (`fresh_readers`), the clients from this index on are those readers.
 const READERS_FROM: usize = 2;
 
-/// Where the namespaces' shards are.
+/// The size of the cluster and the range of its shard ids.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterLayout {
     pub first_shard: ShardId,
@@ -51,43 +54,46 @@ pub struct ClusterLayout {
 pub struct Client {
     number: usize,
     id: ClientId,
-    dice: Dice,
-    /// Of its own, so that what it decides shifts nothing else.
-    decisions: Dice,
+    rng: SeededRng,
+    /// A separate random stream for resolving conflicts, so that those draws do not shift any others.
+    decisions: SeededRng,
     workload: MixedWorkload,
     layout: ClusterLayout,
     sequence: u64,
     calls: u64,
-    /// For each shard its copies, the primary first.
+    /// The nodes of each shard's replicas, the primary first.
     routes: BTreeMap<ShardId, Vec<usize>>,
     task: Option<Task>,
-    /// Instead of a task, and what it is about.
+    /// The outcome query that runs in place of a task, and the request that it is about.
     query: Option<OutcomeQuery>,
-    asked: Option<(ShardId, Request, Vec<String>)>,
-    queries: Dice,
-    /// What never ran, to be done under another id.
-    anew: Option<Step>,
+    queried: Option<(ShardId, Request, Vec<String>)>,
+    /// The random stream that decides whether an unknown outcome is looked up.
+    queries: SeededRng,
+    /// A step that never ran, and is to be redone under a new request id.
+    redo: Option<Step>,
+    /// The shard, request and keys of the last update.
     last: Option<(ShardId, Request, Vec<String>)>,
-    /// Updates that were acknowledged, and some that never ran, the newest last.
+    /// Acknowledged updates and some that never ran, the newest last.
     past: VecDeque<(ShardId, Request, Vec<String>)>,
-    /// Whether it says up to where it needs no answers any more.
-    marks: bool,
-    /// The first client never does: its probes have to end with an answer.
+    /// True if the client reports up to which sequence number it has all responses.
+    sends_floor: bool,
+    /// True if the client shares one id with other clients (see `gateway`). The first client never does, because its
+    /// probes need a definite outcome.
     shares_id: bool,
-    /// Steps that come before the workload's.
+    /// Steps that run before those of the workload, to test that shards take writes.
     pub probes: VecDeque<Step>,
-    /// No step is begun any more once the probes are done.
+    /// True if the client starts no further step once the probes are done.
     pub resting: bool,
-    /// Steps that came to nothing certain or failed while running probes.
+    /// The number of probes that failed or had an unknown outcome.
     pub probes_failed: u64,
     think_us: u64,
-    /// What session reads ask for, as the Rust client keeps it.
+    /// The tokens for session reads, kept as the Rust client keeps them.
     tokens: BTreeMap<ShardId, ShardTokens>,
-    /// Every pair that an answer named since the last FORKED.
-    saw: BTreeMap<ShardId, Vec<LogPosition>>,
+    /// Every log position in a response since the last `FORKED` error, which means that a token's record was lost.
+    observed: BTreeMap<ShardId, Vec<LogPosition>>,
 }
 
-/// One step under way.
+/// A step in progress.
 #[derive(Debug)]
 struct Task {
     step: Step,
@@ -95,11 +101,13 @@ struct Task {
     prepared: PreparedStep,
     probe: bool,
     deadline_us: u64,
+    /// The id of the current call. Responses to earlier calls are ignored.
     call: u64,
+    /// The nodes that are still to be tried.
     targets: VecDeque<usize>,
     attempts: u32,
-    /// Some attempt may have taken effect.
-    open: bool,
+    /// True if some attempt may have taken effect.
+    may_have_run: bool,
 }
 
 impl Client {
@@ -109,10 +117,10 @@ impl Client {
         if world.fresh_readers && number >= READERS_FROM {
             workload.read_fresh();
         }
-        let mut dice = Dice::new(seed, Purpose::Clients, 500 + number as u64);
+        let mut rng = SeededRng::new(seed, Purpose::Clients, 500 + number as u64);
         Client {
             number,
-            id: ClientId::from_parts(wall_ms(0) + number as u64, dice.wide() >> 54),
+            id: ClientId::from_parts(wall_ms(0) + number as u64, rng.next_u128() >> 54),
             workload,
             layout,
             sequence: 0,
@@ -120,21 +128,21 @@ impl Client {
             routes: BTreeMap::new(),
             task: None,
             query: None,
-            asked: None,
-            queries: Dice::new(seed, Purpose::Questions, number as u64),
-            anew: None,
+            queried: None,
+            queries: SeededRng::new(seed, Purpose::Questions, number as u64),
+            redo: None,
             last: None,
             past: VecDeque::new(),
-            marks: dice.permille(600) && !world.gateway,
+            sends_floor: rng.permille(600) && !world.gateway,
             shares_id: world.gateway && number > 0,
             probes: VecDeque::new(),
             resting: false,
             probes_failed: 0,
-            think_us: dice.between(2_000, 60_000),
-            dice,
-            decisions: Dice::new(seed, Purpose::Decisions, 2_000 + number as u64),
+            think_us: rng.between(2_000, 60_000),
+            rng,
+            decisions: SeededRng::new(seed, Purpose::Decisions, 2_000 + number as u64),
             tokens: BTreeMap::new(),
-            saw: BTreeMap::new(),
+            observed: BTreeMap::new(),
         }
     }
 
@@ -144,20 +152,20 @@ impl Client {
 
     pub fn on_wake(&mut self, wake: Wake, env: &mut Env, history: &mut History) {
         match wake {
-            Wake::Next => self.begin(env, history),
-            Wake::Retry { call } if self.is_on(call) => self.attempt(env),
-            Wake::TimedOut { call } if self.is_on(call) => {
+            Wake::Next => self.begin_step(env, history),
+            Wake::Retry { call } if self.is_current(call) => self.attempt(env),
+            Wake::TimedOut { call } if self.is_current(call) => {
                 if let Some(task) = &mut self.task {
-                    task.open = true;
+                    task.may_have_run = true;
                 }
-                self.try_again(env, history, None);
+                self.retry_or_fail(env, history, None);
             }
-            Wake::TimedOut { call } => self.ask_anew(call, env),
+            Wake::TimedOut { call } => self.on_query_timeout(call, env),
             Wake::Retry { .. } => {}
         }
     }
 
-    fn is_on(&self, call: u64) -> bool {
+    fn is_current(&self, call: u64) -> bool {
         self.task.as_ref().is_some_and(|task| task.call == call)
     }
 
@@ -171,7 +179,7 @@ impl Client {
         );
     }
 
-    fn begin(&mut self, env: &mut Env, history: &mut History) {
+    fn begin_step(&mut self, env: &mut Env, history: &mut History) {
         if !self.is_idle() {
             return;
         }
@@ -180,19 +188,19 @@ impl Client {
             return;
         }
         let is_probe = probe.is_some();
-        let anew = self.anew.take_if(|_| !is_probe);
-        // It is done as it was, whatever the dice want.
-        let planned = is_probe || anew.is_some();
-        let step = probe.or(anew).unwrap_or_else(|| self.workload.step());
-        self.take_shared_id(env);
-        if !planned && self.dice.permille(END_PERMILLE) {
+        let redo = self.redo.take_if(|_| !is_probe);
+        // A probe or a redone step runs unchanged, without random variations.
+        let planned = is_probe || redo.is_some();
+        let step = probe.or(redo).unwrap_or_else(|| self.workload.step());
+        self.load_shared_id(env);
+        if !planned && self.rng.permille(END_PERMILLE) {
             self.end_session(env);
         }
-        let late = !planned && self.dice.permille(LATE_PERMILLE);
-        let chosen = match late.then(|| self.ask_late()).flatten() {
+        let late = !planned && self.rng.permille(LATE_PERMILLE);
+        let chosen = match late.then(|| self.late_duplicate()).flatten() {
             Some(late) => Some((Step::Again, late)),
             None if planned => None,
-            None => self.decide(env),
+            None => self.resolve_conflict(env),
         };
         let (step, prepared) = match chosen {
             Some((step, prepared)) => (step, Some(prepared)),
@@ -201,39 +209,39 @@ impl Client {
                 (step, prepared)
             }
         };
-        self.share_id(env);
+        self.store_shared_id(env);
         let Some((shard, prepared)) = prepared else {
-            return self.rest(env);
+            return self.schedule_next(env);
         };
-        let patience = if is_probe {
+        let timeout = if is_probe {
             20_000_000
         } else if env.world.dense {
-            // Who waits long for one shard writes nothing to the other.
-            self.dice.between(100_000, 1_000_000)
+            // A client that waits long for one shard would write nothing to the other.
+            self.rng.between(100_000, 1_000_000)
         } else {
-            self.dice.between(500_000, 6_000_000)
+            self.rng.between(500_000, 6_000_000)
         };
         self.task = Some(Task {
             step,
             shard,
             prepared,
             probe: is_probe,
-            deadline_us: env.now_us() + patience,
+            deadline_us: env.now_us() + timeout,
             call: 0,
             targets: VecDeque::new(),
             attempts: 0,
-            open: false,
+            may_have_run: false,
         });
         self.record(env, history, EventKind::Invoke, None, None);
         self.attempt(env);
     }
 
-    fn rest(&mut self, env: &mut Env) {
-        let think = self.dice.between(self.think_us / 2, self.think_us * 2);
+    fn schedule_next(&mut self, env: &mut Env) {
+        let think = self.rng.between(self.think_us / 2, self.think_us * 2);
         self.wake(think, Wake::Next, env);
     }
 
-    /// Ends its session and goes on under another id.
+    /// Ends the session and continues under a new client id.
     fn end_session(&mut self, env: &mut Env) {
         let client = self.id;
         for manager in 0..self.layout.managers {
@@ -251,16 +259,16 @@ impl Client {
         }
         env.note(format_args!("c{} ends {client}", self.number + 1));
         let at = wall_ms(env.now_us()) + self.number as u64;
-        self.id = ClientId::from_parts(at, self.dice.wide() >> 54);
+        self.id = ClientId::from_parts(at, self.rng.next_u128() >> 54);
         self.sequence = 0;
         self.last = None;
     }
 
-    /// One call: to the next copy of the list, or to a manager when there is none.
+    /// Makes one call: to the next replica in the list, or to a manager if the list is exhausted.
     fn attempt(&mut self, env: &mut Env) {
         self.calls += 1;
         let call = self.calls;
-        let manager = self.dice.index(self.layout.managers);
+        let manager = self.rng.index(self.layout.managers);
         let Some(task) = &mut self.task else { return };
         task.call = call;
         if task.targets.is_empty() && task.attempts < ATTEMPTS_MAX {
@@ -268,8 +276,8 @@ impl Client {
                 .extend(self.routes.get(&task.shard).into_iter().flatten());
             if matches!(&task.prepared, PreparedStep::Read { level, .. } if *level != Level::Primary)
             {
-                // Any copy will do: one after the other, from one that the dice choose.
-                let first = self.dice.index(task.targets.len().max(1));
+                // Any replica will do, so the list starts at a random one.
+                let first = self.rng.index(task.targets.len().max(1));
                 task.targets.rotate_left(first);
             }
         }
@@ -282,19 +290,19 @@ impl Client {
         {
             Some(node) => {
                 task.attempts += 1;
-                let patience_us = task.deadline_us.saturating_sub(env.now_us());
+                let timeout_us = task.deadline_us.saturating_sub(env.now_us());
                 let packet = match &mut task.prepared {
                     PreparedStep::Write {
                         request, copies, ..
                     } => {
-                        let (next, copies) = (sent_before(request.clone()), *copies);
+                        let (next, copies) = (as_retry(request.clone()), *copies);
                         let request = std::mem::replace(request, next);
                         Packet::Execute {
                             call,
                             shard,
                             request,
                             copies,
-                            patience_us,
+                            timeout_us,
                             consent: None,
                         }
                     }
@@ -317,7 +325,7 @@ impl Client {
                                 Level::Primary => ReadLevel::Primary,
                                 _ => ReadLevel::Any,
                             },
-                            freshness: freshness.map(|freshness| (freshness, patience_us)),
+                            freshness: freshness.map(|freshness| (freshness, timeout_us)),
                         }
                     }
                 };
@@ -333,14 +341,14 @@ impl Client {
                 );
             }
         }
-        self.wake(ATTEMPT_US, Wake::TimedOut { call }, env);
+        self.wake(ATTEMPT_TIMEOUT_US, Wake::TimedOut { call }, env);
     }
 
     pub fn on_located(&mut self, call: u64, shard: ShardId, copies: Vec<usize>, env: &mut Env) {
         if !copies.is_empty() {
             self.routes.insert(shard, copies);
         }
-        if self.is_on(call) {
+        if self.is_current(call) {
             self.wake(PAUSE_US / 3, Wake::Retry { call }, env);
         }
     }
@@ -352,26 +360,26 @@ impl Client {
         env: &mut Env,
         history: &mut History,
     ) {
-        if let (true, Ok(CallResult::Queried(status))) = (self.is_asking(call), &answer) {
+        if let (true, Ok(CallResult::Queried(status))) = (self.is_querying(call), &answer) {
             return self.on_status(*status, env);
         }
-        if !self.is_on(call) {
+        if !self.is_current(call) {
             return;
         }
         match answer {
             Ok(done) => self.finish(done, env, history),
-            Err(failure) if self.takes_another_id(&failure, env, history) => {}
+            Err(failure) if self.retry_with_new_id(&failure, env, history) => {}
             Err(failure) => {
                 if let (Some(task), Applied::Unknown) = (&mut self.task, failure.applied) {
-                    task.open = true;
+                    task.may_have_run = true;
                 }
-                self.try_again(env, history, Some(failure));
+                self.retry_or_fail(env, history, Some(failure));
             }
         }
     }
 
     fn finish(&mut self, done: CallResult, env: &mut Env, history: &mut History) {
-        let (pair, result) = match &done {
+        let (position, result) = match &done {
             CallResult::Written(answer) => (answer.pair, format!("{:?}", answer.outcome)),
             CallResult::Read { token, found } => (*token, format!("{found:?}")),
             CallResult::Queried(_) => return,
@@ -380,7 +388,7 @@ impl Client {
             && let PreparedStep::Write { request, .. } = &task.prepared
             && !answer.recorded
         {
-            // It would run now if it came once more.
+            // The request left no dedup entry, so resending it would execute it.
             self.last.take_if(|(_, last, _)| last.id == request.id);
         } else if let (CallResult::Written(_), Some(task)) = (&done, &self.task)
             && let PreparedStep::Write { keys, request, .. } = &task.prepared
@@ -388,19 +396,19 @@ impl Client {
             let past = (task.shard, request.clone(), keys.clone());
             let past = Some(past).filter(|_| matches!(task.step, Step::Update { .. }));
             let seen = LastWrite {
-                epoch: pair.epoch.0,
-                version: pair.version.0,
+                epoch: position.epoch.0,
+                version: position.version.0,
             };
             let keys = keys.clone();
-            self.workload.saw(keys, seen);
+            self.workload.on_written(keys, seen);
             past.into_iter().for_each(|past| self.remember(past));
         }
-        self.keep(pair, env);
-        self.record(env, history, EventKind::Ok, Some(result), Some(pair));
-        self.close(env);
+        self.track_position(position, env);
+        self.record(env, history, EventKind::Ok, Some(result), Some(position));
+        self.end_step(env);
     }
 
-    /// It may be asked again late.
+    /// Keeps an update so that it can be resent late.
     fn remember(&mut self, past: (ShardId, Request, Vec<String>)) {
         self.past.push_back(past);
         if self.past.len() > PAST_MAX {
@@ -408,53 +416,54 @@ impl Client {
         }
     }
 
-    /// I9, by all that this client ever saw; what it asks with is only what it has to keep.
-    fn keep(&mut self, pair: LogPosition, env: &mut Env) {
+    /// Updates the session tokens and checks I9. The check uses every position that the client has seen, although
+    /// requests carry only the tokens.
+    fn track_position(&mut self, position: LogPosition, env: &mut Env) {
         let Some(task) = &self.task else { return };
         let (shard, tokens) = (task.shard, self.tokens.entry(task.shard).or_default());
-        let saw = self.saw.entry(shard).or_default();
+        let observed = self.observed.entry(shard).or_default();
         match &task.prepared {
             PreparedStep::Read {
                 level: Level::Session,
                 ..
             } => {
-                let checked = env.invariants.on_session_read(shard, saw, pair);
+                let checked = env.invariants.on_session_read(shard, observed, position);
                 env.check(checked);
-                let asked = tokens.pairs();
-                tokens.settle(&asked, pair);
+                let required = tokens.pairs();
+                tokens.settle(&required, position);
             }
-            _ => tokens.raise(pair),
+            _ => tokens.raise(position),
         }
-        saw.push(pair);
+        observed.push(position);
     }
 
-    fn try_again(&mut self, env: &mut Env, history: &mut History, failure: Option<Failure>) {
+    fn retry_or_fail(&mut self, env: &mut Env, history: &mut History, failure: Option<Failure>) {
         let Some(task) = &mut self.task else { return };
         let advice = failure
             .as_ref()
             .map_or(Advice::TryElsewhere, |f| f.reason.advice());
         if failure.as_ref().is_some_and(|f| f.reason == Reason::Forked) {
             self.tokens.remove(&task.shard);
-            self.saw.remove(&task.shard);
+            self.observed.remove(&task.shard);
         }
-        let over = env.now_us() >= task.deadline_us;
+        let expired = env.now_us() >= task.deadline_us;
         let stop = matches!(
             advice,
             Advice::Stop | Advice::TellUnknown | Advice::NewClientId
         );
-        if over || stop {
-            let open = task.open;
+        if expired || stop {
+            let may_have_run = task.may_have_run;
             self.probes_failed += u64::from(task.probe);
-            let kind = if open {
+            let kind = if may_have_run {
                 EventKind::Unknown
             } else {
                 EventKind::Failed
             };
-            let why = failure.map_or("no answer".to_string(), |f| f.reason.to_string());
-            self.record(env, history, kind, Some(why), None);
-            return match open && self.queries.permille(ASK_PERMILLE) {
-                true => self.ask_what_became(env),
-                false => self.close(env),
+            let reason = failure.map_or("no answer".to_string(), |f| f.reason.to_string());
+            self.record(env, history, kind, Some(reason), None);
+            return match may_have_run && self.queries.permille(QUERY_PERMILLE) {
+                true => self.start_query(env),
+                false => self.end_step(env),
             };
         }
         if let Some(node) = failure.as_ref().and_then(|f| f.metadata.get("primary"))
@@ -467,9 +476,9 @@ impl Client {
         self.wake(PAUSE_US, Wake::Retry { call }, env);
     }
 
-    fn close(&mut self, env: &mut Env) {
+    fn end_step(&mut self, env: &mut Env) {
         self.task = None;
-        self.rest(env);
+        self.schedule_next(env);
     }
 
     fn record(
@@ -478,7 +487,7 @@ impl Client {
         history: &mut History,
         kind: EventKind,
         result: Option<String>,
-        pair: Option<LogPosition>,
+        position: Option<LogPosition>,
     ) {
         let Some(task) = &self.task else { return };
         let request = match &task.prepared {
@@ -491,7 +500,7 @@ impl Client {
         };
         let (client, shard) = (self.number + 1, task.shard);
         env.note(format_args!(
-            "c{client} {kind:?} s{shard} #{number} {pair:?} {result:?}"
+            "c{client} {kind:?} s{shard} #{number} {position:?} {result:?}"
         ));
         history.push(Line {
             index: 0,
@@ -501,7 +510,7 @@ impl Client {
             request,
             step: task.step.clone(),
             result,
-            pair: pair.map(|pair| pair.to_string()),
+            pair: position.map(|position| position.to_string()),
         });
     }
 }

@@ -1,7 +1,8 @@
-//! What became of a request whose outcome is unknown, as `understudy request ID` finds out: all nodes are asked, twice, for what was
-//! given back meanwhile; and when nobody has it the shard's primary records that it never runs.
+//! Looks up a request with an unknown outcome, as `understudy request ID` does. All nodes are queried twice, in case an
+//! orphan was resubmitted in between. If no node has the request, the shard's primary fences it: it records that the
+//! request never runs.
 //!
-//! Only what every node answers is certain.
+//! The result is definite only if every node responds.
 
 use super::requests::PreparedStep;
 use super::{Client, Task};
@@ -11,13 +12,13 @@ use crate::sim::network::Endpoint;
 use crate::sim::workload::Step;
 use understudy_proto::{RequestId, ShardId};
 
-/// How often a client wants to know what became of a request whose outcome is unknown, and how long it waits for the nodes.
-pub const ASK_PERMILLE: u32 = 300;
-const ASK_US: u64 = 1_500_000;
+/// The chance that a client looks up an unknown outcome, and its timeout for the nodes' responses.
+pub const QUERY_PERMILLE: u32 = 300;
+const QUERY_US: u64 = 1_500_000;
 
-/// The last of them fences.
+/// The number of rounds. The last round fences the request.
 const ROUNDS: u32 = 3;
-/// So often it is begun anew when some node says nothing.
+/// The maximum number of tries when some node does not respond.
 const TRIES: u32 = 5;
 
 #[derive(Debug)]
@@ -28,20 +29,23 @@ pub struct OutcomeQuery {
     nodes: usize,
     tries: u32,
     round: u32,
-    silent: usize,
+    /// The number of nodes that have not responded in this round.
+    awaited: usize,
+    /// True if some node has the request.
     found: bool,
-    never: bool,
+    /// True if the primary has recorded that the request never runs.
+    fenced: bool,
 }
 
-/// What comes after an answer.
+/// The next action after a node's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueryProgress {
     Wait,
-    AskAgain,
-    /// Nobody has it, and it never runs.
+    NextRound,
+    /// No node has the request, and it will never run.
     Never,
-    /// Somebody has it, or may have it.
-    Open,
+    /// Some node has the request, or may have it.
+    MayRun,
 }
 
 impl OutcomeQuery {
@@ -53,19 +57,19 @@ impl OutcomeQuery {
             nodes,
             tries: 1,
             round: 0,
-            silent: nodes,
+            awaited: nodes,
             found: false,
-            never: false,
+            fenced: false,
         }
     }
 
-    /// Whether who is asked now is to see to it that the request never runs.
+    /// Returns whether the current round fences the request.
     pub fn fences(&self) -> bool {
         self.round + 1 == ROUNDS
     }
 
-    /// Some node said nothing. Whether all are asked anew, from the first round.
-    pub fn begins_anew(&mut self) -> bool {
+    /// Restarts from the first round after a timeout. Returns false if no tries are left.
+    pub fn restart(&mut self) -> bool {
         *self = OutcomeQuery {
             tries: self.tries + 1,
             ..OutcomeQuery::new(self.shard, self.id, self.nodes)
@@ -74,30 +78,30 @@ impl OutcomeQuery {
     }
 
     pub fn on_status(&mut self, status: RequestStatus) -> QueryProgress {
-        self.silent -= 1;
+        self.awaited -= 1;
         self.found |= status == RequestStatus::Found;
-        self.never |= status == RequestStatus::Never;
-        if self.silent > 0 {
+        self.fenced |= status == RequestStatus::Never;
+        if self.awaited > 0 {
             return QueryProgress::Wait;
         }
         if self.found {
-            return QueryProgress::Open;
+            return QueryProgress::MayRun;
         }
         if !self.fences() {
             self.round += 1;
-            self.silent = self.nodes;
-            return QueryProgress::AskAgain;
+            self.awaited = self.nodes;
+            return QueryProgress::NextRound;
         }
-        match self.never {
+        match self.fenced {
             true => QueryProgress::Never,
-            false => QueryProgress::Open,
+            false => QueryProgress::MayRun,
         }
     }
 }
 
 impl Client {
-    /// Of the update whose outcome is unknown.
-    pub(super) fn ask_what_became(&mut self, env: &mut Env) {
+    /// Starts an outcome query for the current step, if it is an update.
+    pub(super) fn start_query(&mut self, env: &mut Env) {
         let Some(task) = self.task.take() else { return };
         match task {
             Task {
@@ -107,15 +111,15 @@ impl Client {
                 ..
             } => {
                 self.query = Some(OutcomeQuery::new(task.shard, request.id, self.layout.nodes));
-                self.asked = Some((task.shard, request, keys));
-                self.anew = Some(step);
-                self.ask(env);
+                self.queried = Some((task.shard, request, keys));
+                self.redo = Some(step);
+                self.send_query(env);
             }
-            _ => self.rest(env),
+            _ => self.schedule_next(env),
         }
     }
 
-    fn ask(&mut self, env: &mut Env) {
+    fn send_query(&mut self, env: &mut Env) {
         let Some(query) = &mut self.query else {
             return;
         };
@@ -132,10 +136,10 @@ impl Client {
             };
             env.send(Endpoint::Client(self.number), Endpoint::Node(node), packet);
         }
-        self.wake(ASK_US, Wake::TimedOut { call }, env);
+        self.wake(QUERY_US, Wake::TimedOut { call }, env);
     }
 
-    pub(super) fn is_asking(&self, call: u64) -> bool {
+    pub(super) fn is_querying(&self, call: u64) -> bool {
         self.query.as_ref().is_some_and(|it| it.call == call)
     }
 
@@ -146,35 +150,37 @@ impl Client {
         let (shard, id) = (query.shard, query.id);
         match query.on_status(status) {
             QueryProgress::Wait => return,
-            QueryProgress::AskAgain => return self.ask(env),
+            QueryProgress::NextRound => return self.send_query(env),
             QueryProgress::Never => {
                 env.note(format_args!(
                     "c{} hears that {id} never runs",
                     self.number + 1
                 ));
-                let checked = env.invariants.on_never(shard, id);
+                let checked = env.invariants.on_never_runs(shard, id);
                 env.check(checked);
-                env.never += 1;
-                // The network may still bring it.
-                let asked = self.asked.take();
-                asked.into_iter().for_each(|asked| self.remember(asked));
+                env.never_ran += 1;
+                // The network may still deliver the request, so it is kept for a late resend.
+                let queried = self.queried.take();
+                queried
+                    .into_iter()
+                    .for_each(|queried| self.remember(queried));
             }
-            QueryProgress::Open => self.anew = None,
+            QueryProgress::MayRun => self.redo = None,
         }
         self.query = None;
-        self.rest(env);
+        self.schedule_next(env);
     }
 
-    /// Not every node answered in time.
-    pub(super) fn ask_anew(&mut self, call: u64, env: &mut Env) {
+    /// Restarts or abandons the query when a node has not responded in time.
+    pub(super) fn on_query_timeout(&mut self, call: u64, env: &mut Env) {
         let query = self.query.as_mut().filter(|it| it.call == call);
-        match query.map(OutcomeQuery::begins_anew) {
+        match query.map(OutcomeQuery::restart) {
             None => {}
-            Some(true) => self.ask(env),
+            Some(true) => self.send_query(env),
             Some(false) => {
                 self.query = None;
-                self.anew = None;
-                self.rest(env);
+                self.redo = None;
+                self.schedule_next(env);
             }
         }
     }
@@ -186,8 +192,8 @@ mod tests {
     use understudy_proto::{ClientId, Sequence};
 
     #[test]
-    fn only_what_all_say_in_the_end_is_certain() {
-        let asked = |statuses: &[RequestStatus]| {
+    fn never_is_concluded_only_after_all_nodes_respond_in_every_round() {
+        let progress = |statuses: &[RequestStatus]| {
             let id = RequestId {
                 client: ClientId::default(),
                 sequence: Sequence(1),
@@ -197,18 +203,18 @@ mod tests {
             statuses.iter().fold(QueryProgress::Wait, next)
         };
         use RequestStatus::{Found, Never, Nothing};
-        assert_eq!(asked(&[Nothing]), QueryProgress::Wait);
-        assert_eq!(asked(&[Found, Nothing]), QueryProgress::Open);
-        assert_eq!(asked(&[Nothing; 4]), QueryProgress::AskAgain);
+        assert_eq!(progress(&[Nothing]), QueryProgress::Wait);
+        assert_eq!(progress(&[Found, Nothing]), QueryProgress::MayRun);
+        assert_eq!(progress(&[Nothing; 4]), QueryProgress::NextRound);
         let twice = [Nothing; 4];
         assert_eq!(
-            asked(&[&twice[..], &[Never, Nothing]].concat()),
+            progress(&[&twice[..], &[Never, Nothing]].concat()),
             QueryProgress::Never
         );
         assert_eq!(
-            asked(&[&twice[..], &[Never, Found]].concat()),
-            QueryProgress::Open
+            progress(&[&twice[..], &[Never, Found]].concat()),
+            QueryProgress::MayRun
         );
-        assert_eq!(asked(&[Nothing; 6]), QueryProgress::Open);
+        assert_eq!(progress(&[Nothing; 6]), QueryProgress::MayRun);
     }
 }

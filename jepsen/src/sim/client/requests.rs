@@ -1,4 +1,5 @@
-//! What a client sends: requests made of the steps of its workload, old ones once more, and decisions of conflicts.
+//! Builds a client's requests: from workload steps, as late duplicates of old requests, and as resolutions of
+//! conflicts.
 
 use super::{Client, ClusterLayout};
 use crate::sim::env::Env;
@@ -11,10 +12,10 @@ use understudy_protocol::object::Value;
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Precondition, Request};
 
-/// How often it decides a conflict, once there are some.
-const DECIDE_PERMILLE: u32 = 60;
+/// The chance that a step resolves a conflict, once there are any.
+const RESOLVE_PERMILLE: u32 = 60;
 
-/// A step, made ready to be sent.
+/// A step that is ready to be sent.
 #[derive(Clone, Debug)]
 pub enum PreparedStep {
     Write {
@@ -29,7 +30,8 @@ pub enum PreparedStep {
 }
 
 impl ClusterLayout {
-    /// One half of the shards is of the first namespace, the other of the second: one of the two may be in_sync.
+    /// The first half of the shards belongs to the first namespace and the rest to the second, so that their modes can
+    /// differ.
     fn namespace_of(&self, shard: ShardId) -> NamespaceId {
         let number = shard.0 - self.first_shard.0;
         NamespaceId(1 + number / u64::from(self.shards / 2))
@@ -37,10 +39,10 @@ impl ClusterLayout {
 }
 
 impl Client {
-    /// An old request once more, as a network may bring it late.
-    pub(super) fn ask_late(&mut self) -> Option<(ShardId, PreparedStep)> {
-        let at = self.dice.index(self.past.len().max(1));
-        let (shard, request, keys) = self.past.get(at).cloned()?;
+    /// Picks an old request to resend, as if the network delivered it late.
+    pub(super) fn late_duplicate(&mut self) -> Option<(ShardId, PreparedStep)> {
+        let index = self.rng.index(self.past.len().max(1));
+        let (shard, request, keys) = self.past.get(index).cloned()?;
         let prepared = PreparedStep::Write {
             request,
             copies: 0,
@@ -49,12 +51,16 @@ impl Client {
         Some((shard, prepared))
     }
 
-    /// Decides a conflict that it was shown, now or long ago: to leave what is there, or to write something else.
-    pub(super) fn decide(&mut self, env: &Env) -> Option<(Step, (ShardId, PreparedStep))> {
-        if env.shown.is_empty() || !self.decisions.permille(DECIDE_PERMILLE) {
+    /// Sometimes resolves a conflict that was seen recently or long ago, by keeping the current value or writing
+    /// another.
+    pub(super) fn resolve_conflict(
+        &mut self,
+        env: &Env,
+    ) -> Option<(Step, (ShardId, PreparedStep))> {
+        if env.conflicts.is_empty() || !self.decisions.permille(RESOLVE_PERMILLE) {
             return None;
         }
-        let conflict = env.shown[self.decisions.index(env.shown.len())].clone();
+        let conflict = env.conflicts[self.decisions.index(env.conflicts.len())].clone();
         self.sequence += 1;
         let id = RequestId {
             client: self.id,
@@ -62,29 +68,29 @@ impl Client {
         };
         let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
         let keys: Vec<String> = conflict.objects.iter().map(|(key, _)| text(key)).collect();
-        let writes = self.decisions.permille(600);
+        let overwrites = self.decisions.permille(600);
         let operations: Vec<Operation> = keys
             .iter()
-            .take(usize::from(writes))
+            .take(usize::from(overwrites))
             .map(|key| Operation::Put {
                 key: key.clone(),
                 value: format!("decided by {} with {}", self.number, self.sequence),
             })
             .collect();
         let conditions = conflict.objects.into_iter().map(|(key, last)| match last {
-            Some(pair) => Precondition::WrittenAt { key, pair },
+            Some(position) => Precondition::WrittenAt { key, position },
             None => Precondition::Absent { key, absent: true },
         });
-        // Without conditions on the objects it is the conflict alone that a decision depends on.
+        // Without preconditions on the objects, the resolution depends only on the conflict entry.
         let conditions = match self.decisions.permille(700) {
             true => conditions.collect(),
             false => Vec::new(),
         };
         let shard = conflict.shard;
         let namespace = self.layout.namespace_of(shard);
-        let ops = operations.iter().map(op).collect();
-        let mark = Sequence(0);
-        let request = resolution(id, namespace, conflict.shown, ops, conditions, mark);
+        let ops = operations.iter().map(to_op).collect();
+        let floor = Sequence(0);
+        let request = resolution(id, namespace, conflict.reference, ops, conditions, floor);
         self.last = Some((shard, request.clone(), keys.clone()));
         let step = Step::Update {
             operations,
@@ -114,7 +120,7 @@ impl Client {
                 self.sequence += 1;
                 let request = self.request(shard, self.sequence, operations, conditions);
                 let keys: Vec<String> = operations.iter().map(|o| o.key().to_string()).collect();
-                self.last = Some((shard, sent_before(request.clone()), keys.clone()));
+                self.last = Some((shard, as_retry(request.clone()), keys.clone()));
                 Some((
                     shard,
                     PreparedStep::Write {
@@ -168,7 +174,7 @@ impl Client {
             sequence: Sequence(number),
         };
         let namespace = self.layout.namespace_of(shard);
-        let mark = if self.marks { number - 1 } else { 0 };
+        let floor = if self.sends_floor { number - 1 } else { 0 };
         if let ([Operation::Delete { key }], []) = (ops, conditions)
             && let Some((function, input)) = computed_deletion(key, number)
         {
@@ -177,16 +183,17 @@ impl Client {
                 input: input.into(),
                 first_attempt: true,
             };
-            return Request::call(id, namespace, call, Sequence(mark));
+            return Request::call(id, namespace, call, Sequence(floor));
         }
-        let ops = ops.iter().map(op).collect();
+        let ops = ops.iter().map(to_op).collect();
         let conditions = conditions.iter().map(precondition).collect();
-        Request::new(id, namespace, ops, conditions, Sequence(mark))
+        Request::new(id, namespace, ops, conditions, Sequence(floor))
     }
 }
 
-/// Most deletions are computed by the primary: the function and its input. They delete all keys with the key's tag, or with the key as
-/// prefix, or rename the key. Two attempts of these often return the same result for different changes. `None`: an ordinary deletion.
+/// Returns the name and input of a function with which the primary computes the deletion, or `None` for an ordinary
+/// deletion. The function deletes all keys with the key's tag (the part in braces) or with the key as prefix, or
+/// renames the key. Two attempts of these often return the same result for different changes.
 fn computed_deletion(key: &str, number: u64) -> Option<(&'static str, String)> {
     let tag = &key[..key.find('}')? + 1];
     match number % 4 {
@@ -200,15 +207,15 @@ fn computed_deletion(key: &str, number: u64) -> Option<(&'static str, String)> {
     }
 }
 
-/// The request for whoever sends it again.
-pub fn sent_before(mut request: Request) -> Request {
+/// Marks a request as a retry.
+pub fn as_retry(mut request: Request) -> Request {
     if let Some(call) = &mut request.call {
         call.first_attempt = false;
     }
     request
 }
 
-fn op(operation: &Operation) -> Op {
+fn to_op(operation: &Operation) -> Op {
     let bytes = |text: &String| Bytes::from(text.clone());
     match operation {
         Operation::Put { key, value } => Op::Put {
@@ -260,7 +267,7 @@ fn precondition(condition: &Condition) -> Precondition {
             version,
         } => Precondition::WrittenAt {
             key: bytes(key),
-            pair: LogPosition::new(*epoch, *version),
+            position: LogPosition::new(*epoch, *version),
         },
         Condition::Value {
             key,

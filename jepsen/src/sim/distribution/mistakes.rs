@@ -19,6 +19,8 @@ pub fn start_of_delta(at: LogPosition, own: &[LogPosition]) -> LogPosition {
     if !Mutant::RelayDeltaFromAnyPosition.on() {
         return at;
     }
-    let gap = own.windows(2).find(|two| two[0] < at && at < two[1]);
-    gap.map_or(at, |two| two[0])
+    let gap = own
+        .windows(2)
+        .find(|window| window[0] < at && at < window[1]);
+    gap.map_or(at, |window| window[0])
 }

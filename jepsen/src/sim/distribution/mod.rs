@@ -1,8 +1,9 @@
-//! A distribution: in a third of the worlds a third namespace, of one shard, has subscribers, and publishers whose updates need
-//! their consent.
+//! The simulated distribution. In a third of the worlds, a third namespace with one shard has subscribers, and
+//! publishers whose updates need the subscribers' consent.
 //!
-//! A subscriber is the client's own machine; its disk, its application and its questions are modelled here, what a node answers in
-//! `node/follow.rs`. Subscribers die, are cut off, change their scope, and have applications that reject some values.
+//! A subscriber runs the real client's state machine. Its disk, application and polling are modelled here, and the
+//! node's side is in `node/follow.rs`. Subscribers crash, are partitioned, change their scope (their key prefixes), and
+//! have applications that reject some values. An *open update* is one that still waits for consent.
 
 mod faults;
 mod mistakes;
@@ -16,7 +17,7 @@ pub use faults::faults;
 use super::env::Env;
 use super::event::{Event, Packet};
 use super::network::Endpoint;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use bytes::Bytes;
 use publisher::Publisher;
 use relay::Relay;
@@ -50,9 +51,9 @@ impl Versioned for Values {
 
 const SUBSCRIBERS: usize = 5;
 const PUBLISHERS: usize = 2;
-/// In half of the worlds that have a distribution.
+/// The number of relays in half of the worlds with a distribution. The other half has none.
 const RELAYS: usize = 3;
-/// The third of the world.
+/// The distribution's namespace, which is created third.
 const NAMESPACE: NamespaceId = NamespaceId(3);
 
 #[derive(Debug)]
@@ -63,47 +64,48 @@ pub struct Distribution {
     relays: Vec<Relay>,
 }
 
-/// Something happens to one of them.
+/// An event for a subscriber, relay or publisher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DistributionEvent {
-    /// The subscriber's process looks what there is to do.
+    /// The subscriber's periodic tick.
     Tick {
         subscriber: usize,
         run: u64,
     },
-    /// What it wanted to keep is on its disk.
-    Kept {
+    /// The subscriber's disk write has completed.
+    Persisted {
         subscriber: usize,
         run: u64,
     },
     Start {
         subscriber: usize,
     },
-    /// The relay looks for what is new.
-    AskForRelay {
+    /// The relay polls its upstream server.
+    RelayTick {
         relay: usize,
     },
     Publish {
         publisher: usize,
     },
-    /// The call is taken for lost.
+    /// The publisher's call has timed out.
     TimedOut {
         publisher: usize,
         call: u64,
     },
-    /// The same request again.
+    /// The publisher resends its request.
     Retry {
         publisher: usize,
         call: u64,
     },
 }
 
-/// Whether the world has one. Not drawn, so that the seeds that are kept stay the runs that they were.
-pub fn is_in(seed: u64) -> bool {
+/// Returns whether the seed's world has a distribution. This uses no random draw, so that recorded seeds replay
+/// unchanged.
+pub fn is_enabled(seed: u64) -> bool {
     seed % 6 >= 4
 }
 
-/// What a person would do first.
+/// Returns the operator's command that creates the namespace.
 pub fn command(copies: usize, min_in_sync: u32) -> Command {
     Command::CreateNamespace {
         name: "config".to_string(),
@@ -143,7 +145,7 @@ impl Distribution {
             env.after(at_us, Event::Distribution(event));
         }
         for relay in 0..self.relays.len() {
-            let event = DistributionEvent::AskForRelay { relay };
+            let event = DistributionEvent::RelayTick { relay };
             env.after(at_us, Event::Distribution(event));
         }
         for publisher in 0..self.publishers.len() {
@@ -157,11 +159,11 @@ impl Distribution {
             DistributionEvent::Tick { subscriber, run } => {
                 self.subscribers[subscriber].on_tick(run, env);
             }
-            DistributionEvent::Kept { subscriber, run } => {
-                self.subscribers[subscriber].on_kept(run, env);
+            DistributionEvent::Persisted { subscriber, run } => {
+                self.subscribers[subscriber].on_persisted(run, env);
             }
             DistributionEvent::Start { subscriber } => self.subscribers[subscriber].start(env),
-            DistributionEvent::AskForRelay { relay } => self.relays[relay].on_tick(env),
+            DistributionEvent::RelayTick { relay } => self.relays[relay].on_tick(env),
             DistributionEvent::Publish { publisher } => self.publishers[publisher].publish(env),
             DistributionEvent::TimedOut { publisher, call } => {
                 self.publishers[publisher].on_timed_out(call, env);
@@ -193,28 +195,32 @@ impl Distribution {
         }
     }
 
-    /// Nobody dies or is cut off any more; publishers end what they began, and with `rest` begin nothing.
-    pub fn calm_down(&mut self, rest: bool, env: &mut Env) {
+    /// Stops crashes and partitions. Publishers finish their current updates and, if `rest` is set, start no new ones.
+    pub fn stop_faults(&mut self, rest: bool, env: &mut Env) {
         for subscriber in &mut self.subscribers {
-            subscriber.calm_down(env);
+            subscriber.stop_faults(env);
         }
-        self.relays.iter_mut().for_each(Relay::calm_down);
+        self.relays.iter_mut().for_each(Relay::stop_faults);
         for publisher in &mut self.publishers {
             publisher.resting = rest;
         }
     }
 
-    /// I13: all are in step with the primary, which stands there, and nobody waits.
-    pub fn missing(&self, at: LogPosition) -> Option<String> {
-        let behind = self.subscribers.iter().find_map(|s| s.missing(at));
-        let publishes = self.publishers.iter().find_map(Publisher::missing);
-        let relay = self.relays.iter().find_map(|relay| relay.missing(at));
-        behind.or(relay).or(publishes)
+    /// I13: returns a reason if a subscriber or relay is not at the primary's position `at`, or a publisher still
+    /// waits.
+    pub fn pending_reason(&self, at: LogPosition) -> Option<String> {
+        let behind = self.subscribers.iter().find_map(|s| s.pending_reason(at));
+        let publishing = self.publishers.iter().find_map(Publisher::pending_reason);
+        let relay = self
+            .relays
+            .iter()
+            .find_map(|relay| relay.pending_reason(at));
+        behind.or(relay).or(publishing)
     }
 }
 
-fn draw_scope(dice: &mut Dice, scopes: &[&[&'static str]]) -> Scope {
-    let prefixes = dice.pick(scopes).iter();
+fn draw_scope(rng: &mut SeededRng, scopes: &[&[&'static str]]) -> Scope {
+    let prefixes = rng.pick(scopes).iter();
     let scope = Scope::new(prefixes.map(|prefix| Bytes::from(*prefix)));
     scope.expect("there are a few prefixes")
 }
@@ -226,7 +232,7 @@ fn check_state(shard: ShardId, scope: &Scope, state: &State<Values>, env: &mut E
     let objects = objects.map(|(key, values)| (key.clone(), values.components.clone()));
     let checked = env
         .invariants
-        .on_shown(shard, scope, state.at, &objects.collect());
+        .on_subscriber_state(shard, scope, state.at, &objects.collect());
     env.check(checked);
 }
 

@@ -1,8 +1,8 @@
-//! Who publishes: one update after the other, some at each subscriber's own pace, some with consent, repeated under the same id until
-//! it has its outcome; some are cancelled.
+//! A simulated publisher. It sends one update at a time, with or without the subscribers' consent, and retries it under
+//! the same id until it has an outcome. Some updates are cancelled.
 
 use super::DistributionEvent;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::{CallResult, Event, Packet};
 use crate::sim::network::Endpoint;
@@ -15,11 +15,11 @@ use understudy_protocol::shard::subscriber_call::SubscriberRequest;
 use understudy_protocol::time::Duration;
 
 const KEYS: [&str; 7] = ["all/x", "all/y", "a/x", "a/y", "b/x", "b/y", "c/x"];
-const ATTEMPT_US: u64 = 600_000;
+const ATTEMPT_TIMEOUT_US: u64 = 600_000;
 const PAUSE_US: u64 = 30_000;
-/// An update that has no outcome by then is given up.
-const PATIENCE_US: u64 = 12_000_000;
-/// Of the values so many bear the mark of a subscriber whose application rejects them.
+/// An update without an outcome is abandoned after this time.
+const TIMEOUT_US: u64 = 12_000_000;
+/// The share of values that carry a marker which one subscriber's application rejects.
 const REJECTED_PERMILLE: u32 = 80;
 const CONSENT_PERMILLE: u32 = 650;
 const CANCEL_PERMILLE: u32 = 100;
@@ -30,13 +30,14 @@ pub struct Publisher {
     id: ClientId,
     shard: ShardId,
     nodes: usize,
-    dice: Dice,
+    rng: SeededRng,
     sequence: u64,
     calls: u64,
     node: usize,
     update: Option<Update>,
-    /// Each update also replaces a short-lived key, which a relay with a gap between its states never sees.
+    /// If true, each update also replaces a short-lived key. A relay that skips states never sees some of these keys.
     renames: bool,
+    /// If true, the publisher starts no new update.
     pub resting: bool,
 }
 
@@ -46,21 +47,21 @@ struct Update {
     consent: Option<Consent>,
     call: u64,
     cancels: bool,
-    until_us: u64,
+    deadline_us: u64,
 }
 
 impl Publisher {
     pub fn new(seed: u64, number: usize, shard: ShardId, nodes: usize, renames: bool) -> Publisher {
-        let mut dice = Dice::new(seed, Purpose::Distribution, 30 + number as u64);
+        let mut rng = SeededRng::new(seed, Purpose::Distribution, 30 + number as u64);
         Publisher {
             number,
-            id: ClientId::from_parts(wall_ms(0) + 900 + number as u64, dice.wide() >> 54),
+            id: ClientId::from_parts(wall_ms(0) + 900 + number as u64, rng.next_u128() >> 54),
             shard,
             nodes,
             sequence: 0,
             calls: 0,
-            node: dice.index(nodes),
-            dice,
+            node: rng.index(nodes),
+            rng,
             update: None,
             renames,
             resting: false,
@@ -70,9 +71,9 @@ impl Publisher {
     pub fn publish(&mut self, env: &mut Env) {
         if self.update.is_none() && !self.resting {
             let request = self.request();
-            let consent = self.dice.permille(CONSENT_PERMILLE).then(|| Consent {
-                time: Duration::from_millis(self.dice.between(200, 2_500)),
-                willing: self.dice.permille(200),
+            let consent = self.rng.permille(CONSENT_PERMILLE).then(|| Consent {
+                time: Duration::from_millis(self.rng.between(200, 2_500)),
+                willing: self.rng.permille(200),
             });
             let (number, sequence) = (self.number + 1, request.id.sequence);
             env.note(format_args!("p{number} publishes #{sequence} {consent:?}"));
@@ -80,13 +81,13 @@ impl Publisher {
                 request,
                 consent,
                 call: 0,
-                cancels: self.dice.permille(CANCEL_PERMILLE),
-                until_us: env.now_us() + PATIENCE_US,
+                cancels: self.rng.permille(CANCEL_PERMILLE),
+                deadline_us: env.now_us() + TIMEOUT_US,
             });
             self.attempt(env);
         }
         let publisher = self.number;
-        let delay = self.dice.between(20_000, 500_000);
+        let delay = self.rng.between(20_000, 500_000);
         let next = DistributionEvent::Publish { publisher };
         env.after(delay, Event::Distribution(next));
     }
@@ -97,19 +98,19 @@ impl Publisher {
             client: self.id,
             sequence: Sequence(self.sequence),
         };
-        let key = |dice: &mut Dice| Bytes::from_static(dice.pick(&KEYS).as_bytes());
-        let count = self.dice.between(1, 3);
+        let key = |rng: &mut SeededRng| Bytes::from_static(rng.pick(&KEYS).as_bytes());
+        let count = self.rng.between(1, 3);
         let ops = (0..count).map(|at| {
-            let key = key(&mut self.dice);
-            if self.dice.permille(200) {
+            let key = key(&mut self.rng);
+            if self.rng.permille(200) {
                 return Op::Delete { key };
             }
-            let mark = match self.dice.permille(REJECTED_PERMILLE) {
-                true => format!("!{}", self.dice.below(5)),
+            let marker = match self.rng.permille(REJECTED_PERMILLE) {
+                true => format!("!{}", self.rng.below(5)),
                 false => String::new(),
             };
-            let value = format!("p{}.{}.{at}{mark}", self.number, self.sequence);
-            match self.dice.permille(150) {
+            let value = format!("p{}.{}.{at}{marker}", self.number, self.sequence);
+            match self.rng.permille(150) {
                 true => Op::Append {
                     key,
                     name: Bytes::new(),
@@ -126,10 +127,10 @@ impl Publisher {
             ops.extend(self.rename());
         }
         let absent = Precondition::Absent {
-            key: key(&mut self.dice),
-            absent: self.dice.permille(500),
+            key: key(&mut self.rng),
+            absent: self.rng.permille(500),
         };
-        let conditions = match self.dice.permille(150) {
+        let conditions = match self.rng.permille(150) {
             true => vec![absent],
             false => Vec::new(),
         };
@@ -157,45 +158,48 @@ impl Publisher {
             shard: self.shard,
             request: update.request.clone(),
             copies: 0,
-            patience_us: ATTEMPT_US * 3 / 4,
+            timeout_us: ATTEMPT_TIMEOUT_US * 3 / 4,
             consent: update.consent,
         };
         env.send(from, Endpoint::Node(self.node), packet);
-        if update.cancels && update.consent.is_some() && self.dice.permille(500) {
-            let asks = SubscriberRequest::Cancel(update.request.id);
+        if update.cancels && update.consent.is_some() && self.rng.permille(500) {
+            let cancel = SubscriberRequest::Cancel(update.request.id);
             let shard = self.shard;
             env.send(
                 from,
                 Endpoint::Node(self.node),
-                Packet::Subscriber { shard, asks },
+                Packet::Subscriber {
+                    shard,
+                    asks: cancel,
+                },
             );
         }
         let publisher = self.number;
         let event = DistributionEvent::TimedOut { publisher, call };
-        env.after(ATTEMPT_US, Event::Distribution(event));
+        env.after(ATTEMPT_TIMEOUT_US, Event::Distribution(event));
     }
 
-    fn is_on(&self, call: u64) -> bool {
+    fn is_current(&self, call: u64) -> bool {
         self.update
             .as_ref()
             .is_some_and(|update| update.call == call)
     }
 
     pub fn on_timed_out(&mut self, call: u64, env: &mut Env) {
-        if self.is_on(call) {
-            self.node = self.dice.index(self.nodes);
-            self.try_again(env);
+        if self.is_current(call) {
+            self.node = self.rng.index(self.nodes);
+            self.schedule_retry(env);
         }
     }
 
     pub fn on_retry(&mut self, call: u64, env: &mut Env) {
-        if self.is_on(call) {
+        if self.is_current(call) {
             self.attempt(env);
         }
     }
 
     pub fn on_answered(&mut self, call: u64, answer: Result<CallResult, Failure>, env: &mut Env) {
-        if !self.is_on(call) {
+        if !self.is_current(call) {
             return;
         }
         let failure = match answer {
@@ -205,27 +209,27 @@ impl Publisher {
             }
             Err(failure) => failure,
         };
-        let named = failure.metadata.get("primary");
-        let named = named.and_then(|node| node.parse::<NodeId>().ok());
-        let stays = matches!(
+        let primary = failure.metadata.get("primary");
+        let primary = primary.and_then(|node| node.parse::<NodeId>().ok());
+        let same_node = matches!(
             failure.reason,
             Reason::AwaitsConsent | Reason::DeadlinePassed
         );
-        match named.and_then(|node| env.endpoint(node)) {
+        match primary.and_then(|node| env.endpoint(node)) {
             Some(Endpoint::Node(node)) => self.node = node,
-            _ if stays => {}
-            _ => self.node = self.dice.index(self.nodes),
+            _ if same_node => {}
+            _ => self.node = self.rng.index(self.nodes),
         }
         match failure.reason.advice() {
             Advice::Stop | Advice::TellUnknown | Advice::NewClientId => self.update = None,
-            Advice::Follow | Advice::TryElsewhere => self.try_again(env),
+            Advice::Follow | Advice::TryElsewhere => self.schedule_retry(env),
         }
     }
 
-    /// Under the same id, a little later; in the end it gives up.
-    fn try_again(&mut self, env: &mut Env) {
+    /// Schedules a retry under the same id, or abandons the update after its deadline.
+    fn schedule_retry(&mut self, env: &mut Env) {
         let Some(update) = &self.update else { return };
-        if env.now_us() >= update.until_us {
+        if env.now_us() >= update.deadline_us {
             self.update = None;
             return;
         }
@@ -234,8 +238,8 @@ impl Publisher {
         env.after(PAUSE_US, Event::Distribution(event));
     }
 
-    /// An update under way.
-    pub fn missing(&self) -> Option<String> {
+    /// Reports an update that has no outcome yet.
+    pub fn pending_reason(&self) -> Option<String> {
         let update = self.update.as_ref()?;
         let (number, sequence) = (self.number + 1, update.request.id.sequence);
         Some(format!("p{number} has no outcome of #{sequence}"))

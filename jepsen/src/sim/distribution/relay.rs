@@ -1,12 +1,13 @@
-//! A relay, built from the product's code: the subscriber's `Machine` receives states, `RelayState` decides what each subscriber lacks, and a
-//! `Follower` per connection (`stream.rs`) passes on later steps and offers.
+//! A simulated relay, built from the product's code: the subscriber's `Machine` receives states, `RelayState` decides
+//! what each subscriber lacks, and a `Follower` per connection (`stream.rs`) passes on later changes and *offers*. An
+//! offer presents an *open update*, one that waits for the subscribers' consent.
 //!
 //! Only the process is simulated. The relay polls a node or an earlier relay, loses its upstream connection, and restarts, sometimes with
 //! another scope or an empty cache. Subscribers send their consent to the primary themselves.
 
 use super::stream::{Advance, OpenUpdate, Stream};
 use super::{DistributionEvent, Values, check_state, draw_scope, mistakes, report_breach};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
@@ -16,11 +17,11 @@ use understudy_client::subscriber::machine::{Action, Machine, Offer, Saved};
 use understudy_client::subscriber::relay::RelayState;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, ShardId};
-use understudy_protocol::feed::{Decided, Offer as _, Waiting};
+use understudy_protocol::feed::{Decided, Offer as _, UpdateId};
 
 const TICK_US: (u64, u64) = (10_000, 50_000);
 /// The chance per tick that the relay loses its upstream connection for a while.
-const ALONE_PERMILLE: u32 = 10;
+const DISCONNECT_PERMILLE: u32 = 10;
 /// The chances that it also restarts then, and that a restart changes the scope or empties the cache.
 const RESTART_PERMILLE: u32 = 500;
 const OTHER_SCOPE_PERMILLE: u32 = 700;
@@ -33,15 +34,15 @@ pub struct Relay {
     number: usize,
     shard: ShardId,
     nodes: usize,
-    dice: Dice,
+    rng: SeededRng,
     /// The cache, which survives a restart.
     disk: Saved<Values>,
     process: Process,
     requests: u64,
     /// Requests up to this number were sent from an earlier state or process, so their responses are ignored.
-    outdated: u64,
-    alone_until_us: u64,
-    calm: bool,
+    outdated_upto: u64,
+    offline_until_us: u64,
+    faults_stopped: bool,
 }
 
 /// Everything that a restart loses.
@@ -50,106 +51,107 @@ struct Process {
     scope: Scope,
     machine: Machine<Values>,
     state: RelayState<Values>,
-    /// The position of each of its states, for a mistake on purpose.
+    /// The position of each of the relay's states. Only a mutant uses them.
     positions: Vec<LogPosition>,
+    /// The offers of the open updates.
     open: Vec<Arc<OpenUpdate>>,
     /// The open update whose objects the relay has stored.
-    accepted: Option<Waiting>,
+    accepted: Option<UpdateId>,
     streams: BTreeMap<Endpoint, Stream>,
 }
 
 impl Relay {
     pub fn new(seed: u64, number: usize, shard: ShardId, nodes: usize) -> Relay {
-        let mut dice = Dice::new(seed, Purpose::Distribution, 50 + number as u64);
+        let mut rng = SeededRng::new(seed, Purpose::Distribution, 50 + number as u64);
         Relay {
             number,
             shard,
             nodes,
-            process: Process::start(draw_scope(&mut dice, &SCOPES), Saved::default()),
-            dice,
+            process: Process::start(draw_scope(&mut rng, &SCOPES), Saved::default()),
+            rng,
             disk: Saved::default(),
             requests: 0,
-            outdated: 0,
-            alone_until_us: 0,
-            calm: false,
+            outdated_upto: 0,
+            offline_until_us: 0,
+            faults_stopped: false,
         }
     }
 
-    pub fn calm_down(&mut self) {
-        self.calm = true;
-        self.alone_until_us = 0;
+    pub fn stop_faults(&mut self) {
+        self.faults_stopped = true;
+        self.offline_until_us = 0;
     }
 
     /// I13: the relay has the primary's state, which is at `at`.
-    pub fn missing(&self, at: LogPosition) -> Option<String> {
-        let (has, name) = (self.process.state.at(), self.endpoint());
-        (has != Some(at)).then(|| format!("{name} has {has:?}, the primary {at}"))
+    pub fn pending_reason(&self, at: LogPosition) -> Option<String> {
+        let (position, name) = (self.process.state.at(), self.endpoint());
+        (position != Some(at)).then(|| format!("{name} has {position:?}, the primary {at}"))
     }
 
     pub fn on_tick(&mut self, env: &mut Env) {
-        let delay = self.dice.between(TICK_US.0, TICK_US.1);
+        let delay = self.rng.between(TICK_US.0, TICK_US.1);
         let relay = self.number;
-        let next = DistributionEvent::AskForRelay { relay };
+        let next = DistributionEvent::RelayTick { relay };
         env.after(delay, Event::Distribution(next));
-        if env.now_us() < self.alone_until_us {
+        if env.now_us() < self.offline_until_us {
             return;
         }
-        if self.calm || !self.dice.permille(ALONE_PERMILLE) {
+        if self.faults_stopped || !self.rng.permille(DISCONNECT_PERMILLE) {
             return self.poll(env);
         }
-        self.alone_until_us = env.now_us() + self.dice.between(100_000, 3_000_000);
-        if self.dice.permille(RESTART_PERMILLE) {
+        self.offline_until_us = env.now_us() + self.rng.between(100_000, 3_000_000);
+        if self.rng.permille(RESTART_PERMILLE) {
             self.restart(env);
         }
     }
 
     fn restart(&mut self, env: &mut Env) {
-        let scope = match self.dice.permille(OTHER_SCOPE_PERMILLE) {
-            true => draw_scope(&mut self.dice, &SCOPES),
+        let scope = match self.rng.permille(OTHER_SCOPE_PERMILLE) {
+            true => draw_scope(&mut self.rng, &SCOPES),
             false => self.process.scope.clone(),
         };
-        if self.dice.permille(EMPTY_CACHE_PERMILLE) {
+        if self.rng.permille(EMPTY_CACHE_PERMILLE) {
             self.disk = Saved::default();
         }
         let (name, prefixes) = (self.endpoint(), scope.prefixes());
         env.note(format_args!("{name} STARTS for {prefixes:?}"));
         self.process = Process::start(scope, self.disk.clone());
-        self.outdated = self.requests;
+        self.outdated_upto = self.requests;
     }
 
     // ---- the upstream server
 
     fn poll(&mut self, env: &mut Env) {
         self.requests += 1;
-        let has = self.process.machine.has();
+        let current = self.process.machine.has();
         let request = FollowRequest {
             number: self.requests,
             shard: self.shard,
             scope: self.process.scope.clone(),
-            has: has.map(|(at, scope)| (at, scope.clone())),
+            state: current.map(|(at, scope)| (at, scope.clone())),
             accepted: self.process.accepted,
         };
         // The upstream server changes every second or so: a node, or any earlier relay.
         let period = self.requests as usize / 30;
         let upstream = match period % (self.number + 1) {
             earlier if earlier < self.number => Endpoint::Relay(earlier),
-            _ => Endpoint::Node(self.dice.index(self.nodes)),
+            _ => Endpoint::Node(self.rng.index(self.nodes)),
         };
         env.send(self.endpoint(), upstream, Packet::Follow(request));
     }
 
     pub fn on_followed(&mut self, answer: FollowAnswer, env: &mut Env) {
-        if answer.number <= self.outdated {
+        if answer.number <= self.outdated_upto {
             return;
         }
-        self.outdated = self.requests;
+        self.outdated_upto = self.requests;
         match answer.outcome {
             Some((at, applied)) => self.on_outcome(at, applied, env),
             None => self.on_state(answer, env),
         }
     }
 
-    /// The update that the relay has stored was decided.
+    /// Handles the decision on the open update that the relay has stored.
     fn on_outcome(&mut self, at: LogPosition, applied: bool, env: &mut Env) {
         let accepted = self.process.accepted.take();
         let (update, opened) = accepted.expect("the request named an update");
@@ -159,7 +161,7 @@ impl Relay {
             ..values.clone()
         });
         let action = machine.settled(update, at, applied);
-        self.carry_out(action.expect("the relay has stored the update"), env);
+        self.run_actions(action.expect("the relay has stored the update"), env);
         let decided = Decided {
             update,
             opened,
@@ -171,14 +173,14 @@ impl Relay {
 
     fn on_state(&mut self, answer: FollowAnswer, env: &mut Env) {
         let FollowAnswer { part, open, .. } = answer;
-        let is_open = |name: Waiting| open.iter().any(|it| (it.update, it.opened) == name);
+        let is_open = |name: UpdateId| open.iter().any(|it| (it.update, it.opened) == name);
         if part.whole || !self.process.accepted.is_some_and(is_open) {
             self.process.machine.disconnected();
             self.process.accepted = None;
         }
         let at = part.through;
         match self.process.machine.told(part) {
-            Ok(action) => self.carry_out(action, env),
+            Ok(action) => self.run_actions(action, env),
             Err(breach) => return report_breach(self.endpoint(), &breach, env),
         }
         let known = self.process.open.iter().map(|offer| offer.name());
@@ -192,13 +194,13 @@ impl Relay {
         let decided = decided.collect();
         if let Some(offer) = open.first().filter(|_| self.process.accepted.is_none()) {
             let action = self.process.machine.offered(offer.clone());
-            self.carry_out(action.expect("the relay has the state before it"), env);
+            self.run_actions(action.expect("the relay has the state before it"), env);
         }
         self.process.publish(answer.cut_off, open, decided);
     }
 
     /// A relay has no application that could reject a state, and its disk writes at once.
-    fn carry_out(&mut self, mut action: Option<Action<Values>>, env: &mut Env) {
+    fn run_actions(&mut self, mut action: Option<Action<Values>>, env: &mut Env) {
         let process = &mut self.process;
         while let Some(next) = action.take() {
             match next {
@@ -260,7 +262,7 @@ impl Process {
         if self.positions.last() != Some(&at) {
             self.positions.push(at);
         }
-        let is_decided = |name: Waiting| decided.iter().any(|it| (it.update, it.opened) == name);
+        let is_decided = |name: UpdateId| decided.iter().any(|it| (it.update, it.opened) == name);
         self.open.retain(|offer| !is_decided(offer.name()));
         for offer in open.into_iter().map(|offer| Arc::new(OpenUpdate(offer))) {
             if self.open.iter().all(|known| known.name() != offer.name()) {
@@ -281,9 +283,10 @@ impl Process {
             return Some(answer);
         }
         self.streams.remove(&from);
-        let has = request.has.as_ref();
-        let has = has.map(|(at, had)| (mistakes::start_of_delta(*at, &self.positions), had));
-        let catch_up = self.state.catch_up(&request.scope, has)?;
+        let current = request.state.as_ref();
+        let current =
+            current.map(|(at, scope)| (mistakes::start_of_delta(*at, &self.positions), scope));
+        let catch_up = self.state.catch_up(&request.scope, current)?;
         let (stream, answer) = Stream::open(from, &request, catch_up, &self.open);
         self.streams.insert(from, stream);
         Some(answer)

@@ -1,4 +1,5 @@
-//! One subscriber's connection to a relay. The product's `Follower` decides what is sent.
+//! One subscriber's connection to a relay. The product's `Follower` decides what is sent. An *offer* presents an update
+//! that waits for the subscribers' consent.
 //!
 //! Simulated subscribers poll over a network that loses packets. So the messages wait here until the next poll, and a subscriber that has
 //! missed a response or used another server gets a new stream, as after a broken connection.
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use understudy_client::subscriber::machine::{Offer, Part};
 use understudy_client::subscriber::relay::CatchUp;
 use understudy_proto::LogPosition;
-use understudy_protocol::feed::{self, Follower, Message, Role, SubscriberState, Waiting};
+use understudy_protocol::feed::{self, Follower, Message, Role, SubscriberState, UpdateId};
 
 /// A subscriber that lags further has to catch up on a new stream.
 const QUEUED_MAX: usize = 16;
@@ -24,7 +25,7 @@ pub type Advance = feed::Advance<Values, OpenUpdate>;
 pub struct OpenUpdate(pub Offer<Values>);
 
 impl feed::Offer for OpenUpdate {
-    fn name(&self) -> Waiting {
+    fn name(&self) -> UpdateId {
         (self.0.update, self.0.opened)
     }
 
@@ -60,16 +61,16 @@ impl Stream {
         catch_up: CatchUp<Values>,
         offers: &[Arc<OpenUpdate>],
     ) -> (Stream, FollowAnswer) {
-        let (cut_off, mut only) = (catch_up.cut_off, None);
-        catch_up.send(u64::MAX, |part| only.replace(part).is_none());
-        let part = only.expect("a catch-up has a part");
+        let (cut_off, mut only_part) = (catch_up.cut_off, None);
+        catch_up.send(u64::MAX, |part| only_part.replace(part).is_none());
+        let part = only_part.expect("a catch-up has a part");
         let role = match from {
             Endpoint::Relay(_) => Role::Relay,
             _ => Role::Consents,
         };
-        let has = request.has.clone();
-        let has = has.map(|(at, scope)| SubscriberState { at, scope });
-        let mut follower = Follower::new(request.scope.clone(), has, role);
+        let current = request.state.clone();
+        let current = current.map(|(at, scope)| SubscriberState { at, scope });
+        let mut follower = Follower::new(request.scope.clone(), current, role);
         let waiting = offers.iter().map(|it| (it.0.update, it.0.opened)).collect();
         let queued = follower.on_caught_up(part.through, part.whole, waiting, offers);
         let mut stream = Stream {
@@ -87,7 +88,7 @@ impl Stream {
         (stream, answer)
     }
 
-    /// Queues the messages of a step. Returns false if the stream has to end.
+    /// Queues the messages for one change of the relay's state. Returns false if the stream has to end.
     pub fn push(&mut self, advance: &Advance) -> bool {
         let Some(messages) = self.follower.follow(advance) else {
             return false;
@@ -96,10 +97,10 @@ impl Stream {
         self.queued.len() <= QUEUED_MAX
     }
 
-    /// `None`: the request does not continue this stream.
+    /// Returns the next response, or `None` if the request does not continue this stream.
     pub fn poll(&mut self, request: &FollowRequest) -> Option<FollowAnswer> {
-        let (at, had) = request.has.as_ref()?;
-        if *at != self.sent || *had != request.scope || had != self.follower.scope() {
+        let (at, scope) = request.state.as_ref()?;
+        if *at != self.sent || *scope != request.scope || scope != self.follower.scope() {
             return None;
         }
         if let Some(accepted) = request.accepted {
@@ -108,11 +109,11 @@ impl Stream {
         self.next_response(request)
     }
 
-    /// Takes the queued messages up to the first that changes the subscriber's state. `None`: the subscriber no longer has an update that
-    /// it accepted.
+    /// Builds a response from the queued messages, up to the first that changes the subscriber's state. Returns `None`
+    /// if the subscriber no longer has an update that it accepted.
     fn next_response(&mut self, request: &FollowRequest) -> Option<FollowAnswer> {
         let mut part = Part {
-            through: self.follower.at(),
+            through: self.follower.position(),
             objects: Vec::new(),
             deleted: Vec::new(),
             unchanged: Vec::new(),
@@ -127,7 +128,10 @@ impl Stream {
                     offer.changes.retain(|(key, _)| request.scope.holds(key));
                     self.open.push(offer);
                 }
-                Message::Settled { name, taken } => {
+                Message::Settled {
+                    name,
+                    applied_at: taken,
+                } => {
                     self.open.retain(|it| (it.update, it.opened) != name);
                     if let Some(at) = taken {
                         request.accepted.filter(|accepted| *accepted == name)?;

@@ -1,9 +1,11 @@
-//! One subscriber: the client's machine, a disk that keeps what was synced, and an application that rejects values with its mark.
+//! A simulated subscriber: the real client's state machine, a disk that keeps synced data, and an application that
+//! rejects every value that contains its *marker*, which is `!` followed by the subscriber's number.
 //!
-//! It asks a node for what is new, again and again; so whatever is lost is asked for once more.
+//! The subscriber polls a node or relay for changes, so the next poll makes up for any lost message. It also votes on
+//! *open updates*, which take effect only with the subscribers' consent.
 
 use super::{DistributionEvent, Values, check_state, draw_scope, report_breach};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::Env;
 use crate::sim::event::{Event, FollowAnswer, FollowRequest, Packet};
 use crate::sim::network::Endpoint;
@@ -20,12 +22,12 @@ use understudy_protocol::shard::subscriber_call::{
 use understudy_protocol::time::Duration;
 
 const TICK_US: (u64, u64) = (20_000, 60_000);
-/// It says so often that it is there, and what it said to open updates.
+/// The interval at which a subscriber renews its registration and repeats its votes on open updates.
 const REPORT_US: u64 = 250_000;
-const KEEP: Duration = Duration::from_millis(2_500);
-/// In a thousandth of its ticks it dies, is cut off.
-const DIES_PERMILLE: u32 = 4;
-const DEAF_PERMILLE: u32 = 5;
+const REGISTRATION_TTL: Duration = Duration::from_millis(2_500);
+/// The chances per tick that the subscriber crashes, and that it is partitioned.
+const CRASH_PERMILLE: u32 = 4;
+const PARTITION_PERMILLE: u32 = 5;
 const SCOPES: [&[&str]; 5] = [&["all/"], &["a/", "all/"], &["b/", "all/"], &["a/"], &[""]];
 
 #[derive(Debug)]
@@ -35,30 +37,33 @@ pub struct Subscriber {
     shard: ShardId,
     nodes: usize,
     relays: usize,
-    dice: Dice,
+    rng: SeededRng,
     scope: Scope,
-    /// As its disk has it.
+    /// The state on the subscriber's disk.
     disk: Saved<Values>,
     machine: Machine<Values>,
+    /// The number of starts so far. Events of earlier runs are ignored.
     run: u64,
     alive: bool,
-    /// Something is on its way to the disk.
-    keeping: bool,
-    /// What it said to open updates, by who opened them.
-    answers: BTreeMap<(RequestId, LogPosition), Option<String>>,
+    /// True while a disk write is in progress.
+    is_writing: bool,
+    /// The subscriber's votes on open updates, by request id and opening record. `Some` is the reason for a refusal.
+    votes: BTreeMap<(RequestId, LogPosition), Option<String>>,
+    /// The open update that the subscriber has accepted and stored.
     accepted: Option<(RequestId, LogPosition)>,
-    /// The newest state that its application saw.
-    shown: LogPosition,
+    /// The position of the newest state that the application saw.
+    delivered: LogPosition,
+    /// The node that the subscriber polls.
     node: usize,
     primary: usize,
-    asked: u64,
-    /// The questions up to this one were those of an earlier process, whose connections ended with it.
-    asked_before_start: u64,
+    polls: u64,
+    /// Polls up to this number came from an earlier process, whose connections ended with it.
+    polls_before_start: u64,
     next_report_us: u64,
-    /// The primary answered what it said last.
-    heard: bool,
-    deaf_until_us: u64,
-    calm: bool,
+    /// True if the primary has responded since the last report.
+    has_response: bool,
+    offline_until_us: u64,
+    faults_stopped: bool,
 }
 
 impl Subscriber {
@@ -69,8 +74,8 @@ impl Subscriber {
         nodes: usize,
         relays: usize,
     ) -> Subscriber {
-        let mut dice = Dice::new(seed, Purpose::Distribution, 10 + number as u64);
-        let scope = draw_scope(&mut dice, &SCOPES);
+        let mut rng = SeededRng::new(seed, Purpose::Distribution, 10 + number as u64);
+        let scope = draw_scope(&mut rng, &SCOPES);
         Subscriber {
             number,
             id: SubscriberId(number as u128 + 1),
@@ -82,36 +87,36 @@ impl Subscriber {
             disk: Saved::default(),
             run: 0,
             alive: false,
-            keeping: false,
-            answers: BTreeMap::new(),
+            is_writing: false,
+            votes: BTreeMap::new(),
             accepted: None,
-            shown: LogPosition::ZERO,
-            node: dice.index(nodes),
-            primary: dice.index(nodes),
-            asked: 0,
-            asked_before_start: 0,
+            delivered: LogPosition::ZERO,
+            node: rng.index(nodes),
+            primary: rng.index(nodes),
+            polls: 0,
+            polls_before_start: 0,
             next_report_us: 0,
-            heard: true,
-            deaf_until_us: 0,
-            calm: false,
-            dice,
+            has_response: true,
+            offline_until_us: 0,
+            faults_stopped: false,
+            rng,
         }
     }
 
-    // ---- its process
+    // ---- process life cycle
 
     pub fn start(&mut self, env: &mut Env) {
         if self.alive {
             return;
         }
-        if self.run > 0 && !self.calm && self.dice.permille(200) {
-            self.scope = draw_scope(&mut self.dice, &SCOPES);
+        if self.run > 0 && !self.faults_stopped && self.rng.permille(200) {
+            self.scope = draw_scope(&mut self.rng, &SCOPES);
         }
         self.run += 1;
         self.alive = true;
-        self.asked_before_start = self.asked;
-        self.keeping = false;
-        self.answers.clear();
+        self.polls_before_start = self.polls;
+        self.is_writing = false;
+        self.votes.clear();
         self.accepted = None;
         self.next_report_us = 0;
         let saved = self.disk.clone();
@@ -119,7 +124,7 @@ impl Subscriber {
         let (number, prefixes) = (self.number + 1, self.scope.prefixes());
         env.note(format_args!("u{number} STARTS for {prefixes:?}"));
         let action = self.machine.try_again();
-        self.act(action, env);
+        self.run_actions(action, env);
         self.tick_later(env);
     }
 
@@ -128,27 +133,27 @@ impl Subscriber {
     }
 
     fn tick_later(&mut self, env: &mut Env) {
-        let delay = self.dice.between(TICK_US.0, TICK_US.1);
+        let delay = self.rng.between(TICK_US.0, TICK_US.1);
         let (subscriber, run) = (self.number, self.run);
         self.after(delay, DistributionEvent::Tick { subscriber, run }, env);
     }
 
-    fn die(&mut self, env: &mut Env) {
+    fn crash(&mut self, env: &mut Env) {
         env.note(format_args!("u{} DIES", self.number + 1));
         if self.run.is_multiple_of(3) {
-            // It ends cleanly, perhaps while it is asked.
-            self.say(SubscriberRequest::Leave(self.id), env);
+            // This is a clean shutdown, possibly while an update waits for this subscriber's consent.
+            self.send_to_primary(SubscriberRequest::Leave(self.id), env);
         }
         self.alive = false;
         let subscriber = self.number;
-        let delay = self.dice.between(20_000, 1_500_000);
+        let delay = self.rng.between(20_000, 1_500_000);
         self.after(delay, DistributionEvent::Start { subscriber }, env);
     }
 
-    pub fn calm_down(&mut self, env: &mut Env) {
-        if !self.calm {
-            self.calm = true;
-            self.deaf_until_us = 0;
+    pub fn stop_faults(&mut self, env: &mut Env) {
+        if !self.faults_stopped {
+            self.faults_stopped = true;
+            self.offline_until_us = 0;
             self.start(env);
         }
     }
@@ -157,54 +162,58 @@ impl Subscriber {
         if run != self.run || !self.alive {
             return;
         }
-        if !self.calm && self.dice.permille(DIES_PERMILLE) {
-            return self.die(env);
+        if !self.faults_stopped && self.rng.permille(CRASH_PERMILLE) {
+            return self.crash(env);
         }
-        if !self.calm && self.dice.permille(DEAF_PERMILLE) {
-            self.deaf_until_us = env.now_us() + self.dice.between(50_000, 1_500_000);
+        if !self.faults_stopped && self.rng.permille(PARTITION_PERMILLE) {
+            self.offline_until_us = env.now_us() + self.rng.between(50_000, 1_500_000);
         }
         self.tick_later(env);
-        if env.now_us() < self.deaf_until_us {
+        if env.now_us() < self.offline_until_us {
             return;
         }
         if env.now_us() >= self.next_report_us {
             self.report(env);
         }
-        if !self.keeping {
-            self.follow(env);
+        if !self.is_writing {
+            self.poll(env);
         }
     }
 
-    // ---- what it says to the primary
+    // ---- requests to the primary
 
-    fn say(&self, asks: SubscriberRequest, env: &mut Env) {
+    /// Sends the request, in the packet's field `asks`, to the node that the subscriber believes to be the primary.
+    fn send_to_primary(&self, request: SubscriberRequest, env: &mut Env) {
         let from = Endpoint::Subscriber(self.number);
         let shard = self.shard;
         env.send(
             from,
             Endpoint::Node(self.primary),
-            Packet::Subscriber { shard, asks },
+            Packet::Subscriber {
+                shard,
+                asks: request,
+            },
         );
     }
 
-    /// It is there, and said this.
+    /// Renews the registration, whose time to live is `keep`, and repeats all votes.
     fn report(&mut self, env: &mut Env) {
         self.next_report_us = env.now_us() + REPORT_US;
-        if !std::mem::take(&mut self.heard) {
-            self.primary = self.dice.index(self.nodes);
+        if !std::mem::take(&mut self.has_response) {
+            self.primary = self.rng.index(self.nodes);
         }
         let registration = Registration {
             name: format!("u{}", self.number + 1),
             scope: self.scope.clone(),
-            keep: KEEP,
+            keep: REGISTRATION_TTL,
         };
-        self.say(SubscriberRequest::Subscribe(self.id, registration), env);
-        for ((update, opened), refusal) in &self.answers {
-            self.answer(*update, *opened, refusal.clone(), env);
+        self.send_to_primary(SubscriberRequest::Subscribe(self.id, registration), env);
+        for ((update, opened), refusal) in &self.votes {
+            self.send_vote(*update, *opened, refusal.clone(), env);
         }
     }
 
-    fn answer(
+    fn send_vote(
         &self,
         update: RequestId,
         opened: LogPosition,
@@ -217,85 +226,92 @@ impl Subscriber {
             opened,
             refusal,
         };
-        self.say(SubscriberRequest::Answer(answer), env);
+        self.send_to_primary(SubscriberRequest::Answer(answer), env);
     }
 
     pub fn on_answered(&mut self, answer: Result<SubscriberReply, Failure>, env: &Env) {
-        self.heard = true;
+        self.has_response = true;
         if let Err(failure) = answer {
-            let named = failure.metadata.get("primary");
-            let named = named.and_then(|node| node.parse::<NodeId>().ok());
-            self.primary = match named.and_then(|node| env.endpoint(node)) {
+            let primary = failure.metadata.get("primary");
+            let primary = primary.and_then(|node| node.parse::<NodeId>().ok());
+            self.primary = match primary.and_then(|node| env.endpoint(node)) {
                 Some(Endpoint::Node(node)) => node,
-                _ => self.dice.index(self.nodes),
+                _ => self.rng.index(self.nodes),
             };
             self.next_report_us = env.now_us() + REPORT_US / 10;
         }
     }
 
-    // ---- what it asks for
+    // ---- polling for changes
 
-    fn follow(&mut self, env: &mut Env) {
-        if self.dice.permille(30) {
-            self.node = self.dice.index(self.nodes);
+    fn poll(&mut self, env: &mut Env) {
+        if self.rng.permille(30) {
+            self.node = self.rng.index(self.nodes);
         }
-        self.asked += 1;
-        let has = self.machine.has();
+        self.polls += 1;
+        // `has` returns the log position and scope of the subscriber's newest state.
+        let current = self.machine.has();
         let request = FollowRequest {
-            number: self.asked,
+            number: self.polls,
             shard: self.shard,
             scope: self.scope.clone(),
-            has: has.map(|(at, scope)| (at, scope.clone())),
+            state: current.map(|(at, scope)| (at, scope.clone())),
             accepted: self.accepted,
         };
         let from = Endpoint::Subscriber(self.number);
         env.send(from, self.server(), Packet::Follow(request));
     }
 
-    /// Most of the time a relay, where there are some.
+    /// Returns the server to poll, which is usually a relay if there are any.
     fn server(&self) -> Endpoint {
-        let period = self.asked as usize / 20 + self.number;
+        let period = self.polls as usize / 20 + self.number;
         match period % (self.relays + 1) {
             relay if relay < self.relays => Endpoint::Relay(relay),
             _ => Endpoint::Node(self.node),
         }
     }
 
+    /// Handles the response to a poll.
     pub fn on_followed(&mut self, answer: FollowAnswer, env: &mut Env) {
-        let is_own = self.alive && answer.number > self.asked_before_start;
-        let in_time = is_own && answer.number == self.asked && !self.keeping;
-        if !in_time || env.now_us() < self.deaf_until_us {
+        let is_own = self.alive && answer.number > self.polls_before_start;
+        let in_time = is_own && answer.number == self.polls && !self.is_writing;
+        if !in_time || env.now_us() < self.offline_until_us {
             return;
         }
-        // What it asks next begins where this ends.
-        self.asked += 1;
+        // The next poll starts from this response, so duplicates of it must be ignored.
+        self.polls += 1;
         if answer.cut_off {
-            self.begin_anew();
+            self.reset();
         }
         let open = answer.open.iter().map(|open| (open.update, open.opened));
         let open: Vec<_> = open.collect();
+        // The accepted update was decided at the log position `through`. `applied` is true if it took effect.
         if let Some((through, applied)) = answer.outcome {
             let accepted = self.accepted.take();
-            let (update, opened) = accepted.expect("it asked for the outcome");
-            self.answers.remove(&(update, opened));
+            let (update, opened) = accepted.expect("the request named an update");
+            self.votes.remove(&(update, opened));
             let action = self.machine.settled(update, through, applied);
-            return self.act(action.expect("it was accepted here"), env);
+            return self.run_actions(action.expect("this subscriber accepted the update"), env);
         }
-        self.answers.retain(|said, _| open.contains(said));
+        // Here and below, `name` identifies an open update: its request id and the position of its opening record.
+        self.votes.retain(|name, _| open.contains(name));
+        // `whole` marks a full state, as opposed to a delta.
         if answer.part.whole || (self.accepted.is_some() && !self.accepted_is_in(&open)) {
             self.machine.disconnected();
             self.accepted = None;
         }
+        // `told` passes the received part of a state to the state machine.
         match self.machine.told(answer.part) {
             Ok(None) => {}
-            Ok(action) => return self.act(action, env),
+            Ok(action) => return self.run_actions(action, env),
             Err(breach) => return report_breach(Endpoint::Subscriber(self.number), &breach, env),
         }
         for offer in answer.open {
             let name = (offer.update, offer.opened);
-            if !self.answers.contains_key(&name) {
+            if !self.votes.contains_key(&name) {
                 let action = self.machine.offered(offer);
-                return self.act(action.expect("it has the state before it"), env);
+                return self
+                    .run_actions(action.expect("the subscriber has the preceding state"), env);
             }
         }
     }
@@ -305,28 +321,30 @@ impl Subscriber {
             .is_some_and(|accepted| open.contains(&accepted))
     }
 
-    /// A forced promotion cut off what it has.
-    fn begin_anew(&mut self) {
+    /// Resets the position after a forced promotion has discarded records that the subscriber had.
+    fn reset(&mut self) {
         let saved = self.machine.saved().clone();
         let newest = State {
             at: LogPosition::ZERO,
             ..saved.newest
         };
         self.machine = Machine::new(self.scope.clone(), Saved { newest, ..saved });
-        (self.accepted, self.shown) = (None, LogPosition::ZERO);
+        (self.accepted, self.delivered) = (None, LogPosition::ZERO);
     }
 
-    // ---- what the machine wants
+    // ---- the state machine's actions
 
-    fn act(&mut self, mut action: Option<Action<Values>>, env: &mut Env) {
+    /// Runs the action and those that follow from it. `Keep` requests a durable write, `Show` delivers a state to the
+    /// application, and `Answer` is a vote on an open update.
+    fn run_actions(&mut self, mut action: Option<Action<Values>>, env: &mut Env) {
         while let Some(next) = action.take() {
             match next {
                 Action::Check(state) => {
-                    let verdict = self.judge(&state);
+                    let verdict = self.validate(&state);
                     action = Some(self.machine.checked(verdict));
                 }
-                Action::Keep(_) => self.keep(env),
-                Action::Show(state) => self.show(&state, env),
+                Action::Keep(_) => self.persist(env),
+                Action::Show(state) => self.deliver(&state, env),
                 Action::Answer {
                     update,
                     opened,
@@ -335,18 +353,18 @@ impl Subscriber {
                     if declined.is_none() {
                         self.accepted = Some((update, opened));
                     }
-                    self.answers.insert((update, opened), declined.clone());
-                    self.answer(update, opened, declined, env);
+                    self.votes.insert((update, opened), declined.clone());
+                    self.send_vote(update, opened, declined, env);
                 }
             }
         }
     }
 
-    /// The application rejects what bears its mark.
-    fn judge(&self, state: &State<Values>) -> Result<(), String> {
-        let mark = format!("!{}", self.number);
+    /// Models the application, which rejects values that carry its marker.
+    fn validate(&self, state: &State<Values>) -> Result<(), String> {
+        let marker = format!("!{}", self.number);
         let rejects = |value: &Value| match value {
-            Value::Data(data) => String::from_utf8_lossy(data).contains(&mark),
+            Value::Data(data) => String::from_utf8_lossy(data).contains(&marker),
             Value::Counter(_) => false,
         };
         let mut values = state
@@ -354,56 +372,58 @@ impl Subscriber {
             .iter()
             .flat_map(|(_, values)| &values.components);
         match values.any(|(_, value)| rejects(value)) {
-            true => Err(format!("{mark} is not for u{}", self.number + 1)),
+            true => Err(format!("{marker} is not for u{}", self.number + 1)),
             false => Ok(()),
         }
     }
 
-    fn keep(&mut self, env: &mut Env) {
-        self.keeping = true;
-        let delay = self.dice.between(200, 30_000);
+    fn persist(&mut self, env: &mut Env) {
+        self.is_writing = true;
+        let delay = self.rng.between(200, 30_000);
         let (subscriber, run) = (self.number, self.run);
-        self.after(delay, DistributionEvent::Kept { subscriber, run }, env);
+        self.after(delay, DistributionEvent::Persisted { subscriber, run }, env);
     }
 
-    pub fn on_kept(&mut self, run: u64, env: &mut Env) {
+    pub fn on_persisted(&mut self, run: u64, env: &mut Env) {
         if run != self.run || !self.alive {
             return;
         }
-        self.keeping = false;
+        self.is_writing = false;
+        // `kept` notifies the state machine that the write is durable.
         let action = self.machine.kept();
         self.disk = self.machine.saved().clone();
         if let Some(Action::Answer { opened, .. }) = &action {
             env.invariants.on_accepted(self.shard, *opened, self.id);
         }
-        self.act(action, env);
+        self.run_actions(action, env);
     }
 
-    /// I10, I12: it is the committed log at that record, and never an older one than before.
-    fn show(&mut self, state: &State<Values>, env: &mut Env) {
+    /// Delivers a state to the application. The state must match the committed log at its position (I10), and not
+    /// precede the last state (I12).
+    fn deliver(&mut self, state: &State<Values>, env: &mut Env) {
         let (number, at) = (self.number + 1, state.at);
         let objects = state.objects.iter();
         let count = objects.filter(|(key, _)| self.scope.holds(key)).count();
         env.note(format_args!("u{number} shows {at}, {count} objects"));
         check_state(self.shard, &self.scope, state, env);
-        if at < self.shown {
-            let what = format!("u{number} shows {at} after {}", self.shown);
+        if at < self.delivered {
+            let what = format!("u{number} shows {at} after {}", self.delivered);
             env.check(Err(understudy_protocol::invariants::Violation {
                 invariant: "I12",
                 what,
             }));
         }
-        self.shown = at;
+        self.delivered = at;
     }
 
-    /// What it lacks of the state at the primary.
-    pub fn missing(&self, at: LogPosition) -> Option<String> {
-        let has = self.machine.saved().newest.at;
+    /// Reports how the subscriber lags behind the primary's position `at`, if it does.
+    pub fn pending_reason(&self, at: LogPosition) -> Option<String> {
+        let position = self.machine.saved().newest.at;
         let number = self.number + 1;
-        if !self.alive || self.keeping || has != at {
-            return Some(format!("u{number} has {has}, the primary {at}"));
+        if !self.alive || self.is_writing || position != at {
+            return Some(format!("u{number} has {position}, the primary {at}"));
         }
         let is_shown = self.machine.shows_newest() || self.machine.rejected().is_some();
-        (!is_shown).then(|| format!("u{number} does not show {has}"))
+        (!is_shown).then(|| format!("u{number} does not show {position}"))
     }
 }

@@ -1,70 +1,73 @@
-//! Carrying out a plan: each fault begins, lasts and ends; faults overlap. What cannot be done is skipped and said so.
+//! Executes a fault plan: starts each fault and undoes it when its time is over. Faults may overlap. An impossible
+//! fault is skipped, which the trace shows.
 
 use super::forced_promotion::ForcedPromotion;
 use super::{Fault, FaultKind};
 use crate::sim::event::Event;
 use crate::sim::network::{Endpoint, Noise};
-use crate::sim::setup::AGAIN;
+use crate::sim::setup::RECREATED;
 use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ShardId};
 use understudy_protocol::tables::{Command, ShardRow};
 
-/// Some records are sent in this time.
+/// A partition long enough for a replica to miss some records.
 const GAP_US: u64 = 200_000;
 
-/// What undoes a fault when its time is over.
+/// The action that ends a fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Undo {
     StartNodes(Vec<usize>),
     StartManager(usize),
     ResumeNode(usize),
     ResumeManager(usize),
-    Mend(Vec<(Endpoint, Endpoint)>),
-    /// And then these links lose so much, until everything heals.
-    MendAndLose(Vec<(Endpoint, Endpoint)>, Vec<(Endpoint, Endpoint)>, u32),
-    /// And then that manager leads.
-    MendAndElect(Vec<(Endpoint, Endpoint)>, usize),
-    Quiet(Noise),
-    Steady(Vec<(Endpoint, Endpoint)>),
-    KeepInUse(usize),
+    Reconnect(Vec<(Endpoint, Endpoint)>),
+    /// Reconnects the first links. The second links then lose this permille of their packets until the cluster heals.
+    ReconnectLossy(Vec<(Endpoint, Endpoint)>, Vec<(Endpoint, Endpoint)>, u32),
+    /// Reconnects the links and makes this manager the leader.
+    ReconnectAndElect(Vec<(Endpoint, Endpoint)>, usize),
+    RemoveNoise(Noise),
+    RemoveLoss(Vec<(Endpoint, Endpoint)>),
+    Undrain(usize),
     Unhang(usize),
     StartOldMachine(usize),
-    MakeRoom(usize),
+    FreeSpace(usize),
     SpeedUp(Endpoint, Endpoint, u64),
     Reopen(usize),
     All(Vec<Undo>),
-    /// And then all other copies of the shard die, and a person forces the one that is left.
-    MendAndForce(Vec<(Endpoint, Endpoint)>, ForcedPromotion),
-    /// With empty disks, when they are gone for good.
+    /// Reconnects the links. Then the shard's other replicas crash, and the operator forces the promotion of the
+    /// remaining one.
+    ReconnectAndForce(Vec<(Endpoint, Endpoint)>, ForcedPromotion),
+    /// Starts the nodes, with empty disks if the fault loses their stores.
     StartOrLose(Vec<usize>, ForcedPromotion),
 }
 
 impl Simulation {
-    /// A fault that was planned. None begins any more when all has healed, nor one of another future.
-    pub(in crate::sim) fn fault_is_due(&mut self, number: usize) {
+    /// Starts a planned fault, unless the cluster has healed or the run has switched to an alternative future with its
+    /// own faults.
+    pub(in crate::sim) fn on_fault_due(&mut self, number: usize) {
         if !self.healed && number >= self.first_fault {
-            self.fault_begins(number);
+            self.start_fault(number);
         }
     }
 
-    /// A fault of this moment.
-    pub(in crate::sim) fn strike(&mut self, lasts_us: u64, what: FaultKind) {
+    /// Starts an unplanned fault now.
+    pub(in crate::sim) fn inject(&mut self, lasts_us: u64, what: FaultKind) {
         let number = self.plan.faults.len();
         self.plan.faults.push(Fault {
             at_us: self.env.now_us(),
             lasts_us,
             what,
         });
-        self.fault_begins(number);
+        self.start_fault(number);
     }
 
-    fn fault_begins(&mut self, number: usize) {
+    fn start_fault(&mut self, number: usize) {
         let Fault { lasts_us, what, .. } = self.plan.faults[number].clone();
         self.env.note(format_args!(
             "FAULT {number} for {} ms: {what:?}",
             lasts_us / 1_000
         ));
-        match self.begin(number, what) {
+        match self.apply_fault(number, what) {
             Some(undo) => {
                 self.faults_done += 1;
                 self.expect_failover(number);
@@ -72,7 +75,7 @@ impl Simulation {
                 self.env.after(lasts_us, Event::FaultEnds { fault: number });
             }
             None => {
-                // It may have been carried out all the same.
+                // The fault may still have had an effect.
                 self.expected.clear();
                 self.env
                     .note(format_args!("FAULT {number} leaves nothing to undo"));
@@ -80,21 +83,22 @@ impl Simulation {
         }
     }
 
-    pub(in crate::sim) fn fault_ends(&mut self, number: usize) {
+    pub(in crate::sim) fn end_fault(&mut self, number: usize) {
         if let Some(undo) = self.undos.remove(&number) {
             self.env.note(format_args!("FAULT {number} ENDS"));
-            let then = match &undo {
-                Undo::MendAndForce(_, forcing) => Some(forcing.clone()),
+            let promotion = match &undo {
+                Undo::ReconnectAndForce(_, forcing) => Some(forcing.clone()),
                 _ => None,
             };
-            self.end(number, undo);
-            if let Some(forcing) = then {
-                self.leave_alone(number, forcing);
+            self.finish_fault(number, undo);
+            if let Some(forcing) = promotion {
+                self.crash_others(number, forcing);
             }
         }
     }
 
-    fn begin(&mut self, number: usize, what: FaultKind) -> Option<Undo> {
+    /// Applies the fault. Returns the action that ends it, or `None` if there is nothing to undo.
+    fn apply_fault(&mut self, number: usize, what: FaultKind) -> Option<Undo> {
         match what {
             FaultKind::CrashNode { node, seen } => self.crash(vec![node], seen),
             FaultKind::NodeLosesPower { node } => {
@@ -113,7 +117,7 @@ impl Simulation {
             }
             FaultKind::TransferLeadership => {
                 self.managers.transfer_leadership(&mut self.env);
-                self.disturbances.election(self.env.now_us());
+                self.disturbances.on_election(self.env.now_us());
                 self.faults_done += 1;
                 None
             }
@@ -126,9 +130,9 @@ impl Simulation {
                 let rows = self.managers.tables().shards().values();
                 let primaries = rows.into_iter().filter_map(|row| row.primary);
                 let mut nodes = primaries.filter_map(|p| self.env.hosts.get(&p.node).copied());
-                let node = nodes.find(|node| self.hosts[*node].follows_another())?;
+                let node = nodes.find(|node| self.hosts[*node].has_predecessor())?;
                 self.hosts[node].pause();
-                self.agent_repeats_itself(node, true);
+                self.repeat_exit_report(node, true);
                 Some(Undo::ResumeNode(node))
             }
             FaultKind::PauseLeader => {
@@ -144,7 +148,7 @@ impl Simulation {
             }
             FaultKind::Halves { first } => self.halve(&first),
             FaultKind::OneWay { from, to } => {
-                self.cut(vec![(Endpoint::Node(from), Endpoint::Node(to))])
+                self.partition_one_way(vec![(Endpoint::Node(from), Endpoint::Node(to))])
             }
             FaultKind::SlowLink { from, to, delay_us } => {
                 let (from, to) = (Endpoint::Node(from), Endpoint::Node(to));
@@ -153,7 +157,7 @@ impl Simulation {
             }
             FaultKind::DiskFull { node } => {
                 self.hosts[node].fill_disk();
-                Some(Undo::MakeRoom(node))
+                Some(Undo::FreeSpace(node))
             }
             FaultKind::PowerCut => {
                 let nodes = self.crash((0..self.hosts.len()).collect(), false)?;
@@ -178,16 +182,16 @@ impl Simulation {
                 if !self.may_lose_store(node) {
                     return None;
                 }
-                self.gives_up(CopyId { store, ..copy });
+                self.declare_store_lost(CopyId { store, ..copy });
                 self.faults_done += 1;
                 None
             }
             FaultKind::MadeAgain => {
-                let name = AGAIN.to_string();
+                let name = RECREATED.to_string();
                 let delete = Command::DeleteNamespace { name };
                 self.managers.command(delete, &mut self.env);
-                let make = self.env.world.cluster.again();
-                self.managers.command(make, &mut self.env);
+                let create = self.env.world.cluster.recreated_namespace();
+                self.managers.command(create, &mut self.env);
                 self.faults_done += 1;
                 None
             }
@@ -195,13 +199,13 @@ impl Simulation {
                 let node = self.primary_of(shard)?;
                 let others = (0..self.hosts.len()).filter(|other| *other != node);
                 let pairs = others.map(|other| (Endpoint::Node(node), Endpoint::Node(other)));
-                self.cut_both(pairs.collect())
+                self.partition(pairs.collect())
             }
             FaultKind::NodesFromManagers { nodes } => {
                 let managers = self.managers.count();
-                let each =
+                let links_of =
                     |node| (0..managers).map(move |m| (Endpoint::Node(node), Endpoint::Manager(m)));
-                self.cut_both(nodes.into_iter().flat_map(each).collect())
+                self.partition(nodes.into_iter().flat_map(links_of).collect())
             }
             FaultKind::LeaderWithPrimary { shard, returns } => {
                 let manager = self.managers.leader()?;
@@ -211,8 +215,10 @@ impl Simulation {
                 let servers = self.endpoints().into_iter();
                 let others = servers.filter(|p| !inside(p) && !matches!(p, Endpoint::Client(_)));
                 let pairs = others.flat_map(|other| [(leader, other), (primary, other)]);
-                match self.cut_both(pairs.collect())? {
-                    Undo::Mend(pairs) if returns => Some(Undo::MendAndElect(pairs, manager)),
+                match self.partition(pairs.collect())? {
+                    Undo::Reconnect(pairs) if returns => {
+                        Some(Undo::ReconnectAndElect(pairs, manager))
+                    }
                     undo => Some(undo),
                 }
             }
@@ -221,13 +227,16 @@ impl Simulation {
                 loss_permille,
             } => {
                 let managers = self.managers.count();
-                let each = |node| {
+                let links_of = |node| {
                     (0..managers).flat_map(move |m| {
                         let (node, manager) = (Endpoint::Node(node), Endpoint::Manager(m));
                         [(node, manager), (manager, node)]
                     })
                 };
-                self.let_lose(nodes.into_iter().flat_map(each).collect(), loss_permille)
+                self.make_lossy(
+                    nodes.into_iter().flat_map(links_of).collect(),
+                    loss_permille,
+                )
             }
             FaultKind::Flicker {
                 shard,
@@ -236,23 +245,26 @@ impl Simulation {
                 let primary = Endpoint::Node(self.primary_of(shard)?);
                 let nodes = (0..self.hosts.len()).map(Endpoint::Node);
                 let managers = self.managers.count();
-                let each = |node| (0..managers).map(move |m| (node, Endpoint::Manager(m)));
-                let pairs: Vec<(Endpoint, Endpoint)> = nodes.flat_map(each).collect();
-                let of_primary = each(primary).flat_map(|(node, m)| [(node, m), (m, node)]);
+                let links_of = |node| (0..managers).map(move |m| (node, Endpoint::Manager(m)));
+                let pairs: Vec<(Endpoint, Endpoint)> = nodes.flat_map(links_of).collect();
+                let of_primary = links_of(primary).flat_map(|(node, m)| [(node, m), (m, node)]);
                 let links = of_primary.collect();
-                match self.cut_both(pairs)? {
-                    Undo::Mend(pairs) => Some(Undo::MendAndLose(pairs, links, loss_permille)),
+                match self.partition(pairs)? {
+                    Undo::Reconnect(pairs) => {
+                        Some(Undo::ReconnectLossy(pairs, links, loss_permille))
+                    }
                     undo => Some(undo),
                 }
             }
             FaultKind::Drain { node } => {
                 self.drain(node, true);
-                Some(Undo::KeepInUse(node))
+                Some(Undo::Undrain(node))
             }
             FaultKind::ManagersApart => {
                 let count = self.managers.count();
-                let each = |m| (0..m).map(move |n| (Endpoint::Manager(m), Endpoint::Manager(n)));
-                self.cut_both((0..count).flat_map(each).collect())
+                let links_of =
+                    |m| (0..m).map(move |n| (Endpoint::Manager(m), Endpoint::Manager(n)));
+                self.partition((0..count).flat_map(links_of).collect())
             }
             FaultKind::Noise {
                 loss_permille,
@@ -265,7 +277,7 @@ impl Simulation {
                     delay_max_us,
                 };
                 self.env.network.add_noise(noise);
-                Some(Undo::Quiet(noise))
+                Some(Undo::RemoveNoise(noise))
             }
             FaultKind::DiskFails { node } => {
                 self.hosts[node].disk.fail();
@@ -274,7 +286,7 @@ impl Simulation {
             }
             FaultKind::DiskHangs { node } => {
                 self.hosts[node].disk.hang();
-                self.agent_repeats_itself(node, false);
+                self.repeat_exit_report(node, false);
                 Some(Undo::Unhang(node))
             }
             FaultKind::StoreFails { node } => {
@@ -301,8 +313,8 @@ impl Simulation {
             }
             FaultKind::LogDiffers { shard, node } => {
                 let (from, shard) = (self.primary_of(shard)?, self.shard(shard));
-                self.hosts[node].process.as_mut()?.let_log_differ(shard);
-                self.strike(GAP_US, FaultKind::OneWay { from, to: node });
+                self.hosts[node].process.as_mut()?.corrupt_checksum(shard);
+                self.inject(GAP_US, FaultKind::OneWay { from, to: node });
                 None
             }
             FaultKind::LossyNode {
@@ -311,7 +323,7 @@ impl Simulation {
             } => {
                 let others = (0..self.hosts.len()).filter(|other| *other != node);
                 let links = others.map(|other| (Endpoint::Node(other), Endpoint::Node(node)));
-                self.let_lose(links.collect(), loss_permille)
+                self.make_lossy(links.collect(), loss_permille)
             }
             FaultKind::Transfer { shard } => {
                 let shard = self.shard(shard);
@@ -321,7 +333,7 @@ impl Simulation {
             }
             FaultKind::NoManagers { paused } => {
                 let all = 0..self.managers.count();
-                let each = |manager| match paused {
+                let stop = |manager| match paused {
                     true => {
                         self.managers.pause(manager);
                         Undo::ResumeManager(manager)
@@ -331,7 +343,7 @@ impl Simulation {
                         Undo::StartManager(manager)
                     }
                 };
-                Some(Undo::All(all.map(each).collect()))
+                Some(Undo::All(all.map(stop).collect()))
             }
             FaultKind::NeitherLease { shard } => {
                 let row = self.managers.tables().shard(self.shard(shard))?;
@@ -340,15 +352,15 @@ impl Simulation {
                 let witness = *self.env.hosts.get(&witness.node)?;
                 let managers = (0..self.managers.count()).map(Endpoint::Manager);
                 let pairs = managers.map(|manager| (Endpoint::Node(primary), manager));
-                let cut = self.cut_both(pairs.collect())?;
+                let partition = self.partition(pairs.collect())?;
                 let crash = self.crash(vec![witness], false)?;
-                Some(Undo::All(vec![cut, crash]))
+                Some(Undo::All(vec![partition, crash]))
             }
             FaultKind::LeftAlone {
                 shard,
                 away_us,
                 lose,
-            } => self.leave_behind(shard, away_us, lose),
+            } => self.isolate_survivor(shard, away_us, lose),
             FaultKind::ForcedBeside { shard } => self.force_beside(number, shard),
             FaultKind::LoseStore { node } => {
                 if !self.may_lose_store(node) {
@@ -361,9 +373,9 @@ impl Simulation {
         }
     }
 
-    fn end(&mut self, number: usize, undo: Undo) {
+    fn finish_fault(&mut self, number: usize, undo: Undo) {
         self.check_failover(number);
-        self.disturbances.note_end(&undo, self.env.now_us());
+        self.disturbances.on_fault_end(&undo, self.env.now_us());
         self.undo(undo);
     }
 
@@ -379,57 +391,57 @@ impl Simulation {
             Undo::StartManager(manager) => self.managers.restart(manager, &mut self.env),
             Undo::ResumeNode(node) => self.hosts[node].resume(&mut self.env),
             Undo::ResumeManager(manager) => self.managers.resume(manager, &mut self.env),
-            Undo::MendAndLose(pairs, links, loss_permille) => {
-                self.undo(Undo::Mend(pairs));
+            Undo::ReconnectLossy(pairs, links, loss_permille) => {
+                self.undo(Undo::Reconnect(pairs));
                 for (one, other) in links {
                     let loss = Some(loss_permille);
                     self.env.network.set_flaky(one, other, loss);
                 }
             }
-            Undo::MendAndElect(pairs, manager) => {
-                self.undo(Undo::Mend(pairs));
+            Undo::ReconnectAndElect(pairs, manager) => {
+                self.undo(Undo::Reconnect(pairs));
                 self.managers.make_leader(manager, &mut self.env);
             }
             Undo::StartOrLose(nodes, forcing) => {
-                self.lose_for_good(&nodes, &forcing);
+                self.destroy_stores(&nodes, &forcing);
                 self.undo(Undo::StartNodes(nodes));
             }
-            Undo::Mend(pairs) | Undo::MendAndForce(pairs, _) => {
+            Undo::Reconnect(pairs) | Undo::ReconnectAndForce(pairs, _) => {
                 for (from, to) in pairs {
-                    self.env.network.mend(from, to);
+                    self.env.network.reconnect(from, to);
                 }
             }
-            Undo::Steady(pairs) => {
+            Undo::RemoveLoss(pairs) => {
                 for (one, other) in pairs {
                     self.env.network.set_flaky(one, other, None);
                 }
             }
-            Undo::KeepInUse(node) => self.drain(node, false),
-            Undo::Quiet(noise) => self.env.network.take_noise(noise),
+            Undo::Undrain(node) => self.drain(node, false),
+            Undo::RemoveNoise(noise) => self.env.network.remove_noise(noise),
             Undo::StartOldMachine(node) => {
                 if self.may_lose_store(node) {
                     self.hosts[node].start_old_machine(&mut self.env);
                 }
             }
-            Undo::MakeRoom(node) => self.hosts[node].make_room(),
+            Undo::FreeSpace(node) => self.hosts[node].free_space(),
             Undo::SpeedUp(from, to, delay_us) => self.env.network.speed_up(from, to, delay_us),
             Undo::Unhang(node) => self.hosts[node].unhang(&mut self.env),
             Undo::Reopen(node) => self.hosts[node].reopen(&mut self.env),
         }
     }
 
-    /// All faults end now, and the network is good.
+    /// Ends all faults and repairs the network.
     pub(in crate::sim) fn heal(&mut self) {
         self.env.note(format_args!("HEAL"));
         for (number, undo) in std::mem::take(&mut self.undos) {
-            self.end(number, undo);
+            self.finish_fault(number, undo);
         }
         self.env.network.heal();
         for host in &mut self.hosts {
             host.disk.slow_us = 0;
             host.process.iter_mut().for_each(|process| process.heal());
         }
-        self.nothing_is_slow_any_more();
+        self.end_slow_phase();
         self.healed = true;
     }
 
@@ -442,15 +454,16 @@ impl Simulation {
         self.env.hosts.get(&row.primary?.node).copied()
     }
 
-    /// The last full copy of a shard is never destroyed: nothing could converge after that without a person.
+    /// Returns whether the node's store may be destroyed. A shard's last complete replica never is, because the cluster
+    /// could not converge without the operator.
     pub(in crate::sim) fn may_lose_store(&self, node: usize) -> bool {
-        // With the last witness and the primary gone nobody could tell that the primary's lease is over.
-        let witnessed = |row: &ShardRow| {
+        // With the primary and its last witness gone, no process could confirm that the primary's lease has ended.
+        let has_witness = |row: &ShardRow| {
             let mut witnesses = row.witnesses.iter();
             row.witnesses.is_empty() || witnesses.any(|copy| self.is_elsewhere(*copy, node))
         };
         let rows = self.managers.tables().shards().values();
-        rows.into_iter().all(witnessed) && self.others_can_lead(node)
+        rows.into_iter().all(has_witness) && self.others_can_lead(node)
     }
 
     fn is_elsewhere(&self, copy: CopyId, node: usize) -> bool {
@@ -458,23 +471,26 @@ impl Simulation {
         host.is_some_and(|host| *host != node && self.hosts[*host].store == copy.store)
     }
 
-    /// Whether each shard has another copy that may be promoted.
+    /// Returns whether every shard has a replica on another node that may be promoted.
     pub(in crate::sim) fn others_can_lead(&self, node: usize) -> bool {
-        // With a minimum of one the set may be about to shrink to the very copy that is lost: then nobody may be promoted.
-        let alone = |row: &ShardRow| row.min_in_sync == Some(1);
+        // With a minimum of one, the in-sync set may be about to shrink to the lost replica, and then none could be
+        // promoted.
+        let min_is_one = |row: &ShardRow| row.min_in_sync == Some(1);
         let host_of = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
         let process = self.hosts[node].process.as_ref();
         self.managers.tables().shards().iter().all(|(shard, row)| {
-            let free = !alone(row) && !Simulation::waits_for(row, host_of, node);
-            // Its last heartbeat may be on its way, and the managers know no better than to grant what it asks.
-            let stays = |copy: &CopyId| process.is_none_or(|it| !it.gives_up(*shard, *copy));
-            let mut candidates = row.candidates().filter(stays);
-            free && candidates.any(|copy| self.is_elsewhere(copy, node))
+            let is_safe = !min_is_one(row) && !Simulation::promotion_needs(row, host_of, node);
+            // The node's last heartbeat may still be in flight, and the managers would grant its request to demote a
+            // replica.
+            let not_demoted =
+                |copy: &CopyId| process.is_none_or(|it| !it.is_demoting(*shard, *copy));
+            let mut candidates = row.candidates().filter(not_demoted);
+            is_safe && candidates.any(|copy| self.is_elsewhere(copy, node))
         })
     }
 
-    /// A person's wish may get lost with a leader; it is repeated until the tables show it.
-    pub(in crate::sim) fn keep_all_in_use(&mut self) {
+    /// Cancels all drains. A command can be lost with a leader, so this is repeated until the tables show the result.
+    pub(in crate::sim) fn undrain_all(&mut self) {
         let drained: Vec<usize> = (0..self.hosts.len())
             .filter(|node| {
                 let copy = self.env.copy_at(*node);
@@ -495,13 +511,13 @@ impl Simulation {
         }
     }
 
-    pub(in crate::sim) fn crash(&mut self, nodes: Vec<usize>, seen: bool) -> Option<Undo> {
+    pub(in crate::sim) fn crash(&mut self, nodes: Vec<usize>, reported: bool) -> Option<Undo> {
         for node in &nodes {
             let host = &mut self.hosts[*node];
             host.held_down += 1;
             let died = host.kill(&mut self.env);
-            if died && seen {
-                self.agent_saw_exit(*node);
+            if died && reported {
+                self.schedule_exit_report(*node);
             }
         }
         (!nodes.is_empty()).then_some(Undo::StartNodes(nodes))
@@ -514,15 +530,15 @@ impl Simulation {
 
     fn pause(&mut self, node: usize) -> Option<Undo> {
         self.hosts[node].pause();
-        self.agent_repeats_itself(node, false);
+        self.repeat_exit_report(node, false);
         Some(Undo::ResumeNode(node))
     }
 
-    fn let_lose(&mut self, links: Vec<(Endpoint, Endpoint)>, permille: u32) -> Option<Undo> {
+    fn make_lossy(&mut self, links: Vec<(Endpoint, Endpoint)>, permille: u32) -> Option<Undo> {
         for (from, to) in &links {
             self.env.network.set_flaky(*from, *to, Some(permille));
         }
-        Some(Undo::Steady(links))
+        Some(Undo::RemoveLoss(links))
     }
 
     fn endpoints(&self) -> Vec<Endpoint> {
@@ -538,7 +554,7 @@ impl Simulation {
             .into_iter()
             .filter(|other| *other != endpoint);
         let pairs = others.map(|other| (endpoint, other)).collect();
-        self.cut_both(pairs)
+        self.partition(pairs)
     }
 
     fn halve(&mut self, first: &[usize]) -> Option<Undo> {
@@ -552,11 +568,11 @@ impl Simulation {
                 }
             }
         }
-        self.cut_both(pairs)
+        self.partition(pairs)
     }
 
-    pub(in crate::sim) fn cut_both(&mut self, pairs: Vec<(Endpoint, Endpoint)>) -> Option<Undo> {
-        self.cut(
+    pub(in crate::sim) fn partition(&mut self, pairs: Vec<(Endpoint, Endpoint)>) -> Option<Undo> {
+        self.partition_one_way(
             pairs
                 .into_iter()
                 .flat_map(|(one, other)| [(one, other), (other, one)])
@@ -564,10 +580,13 @@ impl Simulation {
         )
     }
 
-    pub(in crate::sim) fn cut(&mut self, pairs: Vec<(Endpoint, Endpoint)>) -> Option<Undo> {
+    pub(in crate::sim) fn partition_one_way(
+        &mut self,
+        pairs: Vec<(Endpoint, Endpoint)>,
+    ) -> Option<Undo> {
         for (from, to) in &pairs {
-            self.env.network.cut(*from, *to);
+            self.env.network.disconnect(*from, *to);
         }
-        (!pairs.is_empty()).then_some(Undo::Mend(pairs))
+        (!pairs.is_empty()).then_some(Undo::Reconnect(pairs))
     }
 }

@@ -1,47 +1,51 @@
-//! Faults that begin just after something happened: what a rule decided a moment ago is not everywhere yet, and then somebody dies.
+//! Follow-up faults, which start right after a protocol event (a *moment*), while a new decision has not reached every
+//! process.
 //!
-//! A world has one reaction to each kind of moment, so that the same chain comes again and again. A reaction may hit the primary, its disk,
-//! another copy and the managers at once.
+//! A world has at most one reaction to each kind of moment, so the same chain of faults repeats. A reaction can hit the
+//! primary, its disk, another replica and the managers at once.
 
 use super::{Fault, FaultKind};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::event::Event;
 use crate::sim::simulation::{START_US, Simulation};
 use understudy_proto::{CopyId, ProcessId, ShardId};
 
-/// What just happened.
+/// A kind of protocol event that can trigger follow-up faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
-    /// A primary moved its commit point, or a lazy one answered. It counts only while nothing is broken: it begins a chain.
+    /// A primary advanced its commit point, or a lazy primary acknowledged a write. This starts a chain, so it counts
+    /// only while no fault is active.
     Acknowledged,
-    /// The same for the first time without a copy that has left the in-sync set.
+    /// The first commit after a replica has left the in-sync set.
     CommitsWithFewer,
     Promoted,
-    /// A primary asks the managers to let a copy be a secondary, or a member of the in-sync set.
+    /// A primary sends the managers a request to make a replica a secondary or a member of the in-sync set.
     Asked,
-    /// The copy became one.
+    /// A replica became a secondary or a member of the in-sync set.
     Entered,
+    /// A replica left the secondaries or the in-sync set.
     Left,
-    /// A copy asks for the next part of a full copy or a delta.
+    /// A replica requests the next part of a full copy or a delta.
     Stages,
-    /// A manager leads.
+    /// A manager was elected leader.
     Elected,
+    /// A node's process started.
     Started,
 }
 
-/// A moment, where it was.
+/// A moment, with the shard and node at which it occurred.
 #[derive(Clone, Copy, Debug)]
-pub struct Happened {
+pub struct Trigger {
     pub what: Moment,
     pub shard: Option<ShardId>,
     pub node: Option<usize>,
 }
 
-/// What follows, for the shard's primary and one of its other copies.
+/// One follow-up fault, aimed at the shard's primary, one of its other replicas, or the managers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Blow {
     PrimaryDies,
-    /// With what it was about to send.
+    /// The primary's packets in flight are lost too.
     PrimaryLosesPower,
     PrimaryPauses,
     PrimaryIsCutOff,
@@ -50,23 +54,28 @@ enum Blow {
     PrimaryDiskIsFull,
     OtherDies,
     OtherPauses,
-    /// What the primary sends to the other is lost.
+    /// Packets from the primary to the other replica are lost.
     OtherIsDeaf,
+    /// Packets from the other replica to the primary are lost.
     OtherIsMute,
     OtherIsSlow,
     OtherDiskHangs,
     OtherDiskIsFull,
     OtherLosesStore,
+    /// The other replica reads corrupt data.
     OtherBreaks,
+    /// The other replica turns out to have a different log.
     OtherDiffers,
+    /// Many packets to the other replica are lost.
     OtherHearsLittle,
     PrimaryLosesManagers,
     ManagersPause,
     LeaderDies,
 }
 
-/// Whom a reaction may hit, and how. What stands twice is drawn twice as often.
-const PARTIES: [&[Blow]; 4] = {
+/// The possible faults for each target: the primary, its disk, another replica, the managers. A repeated entry is drawn
+/// twice as often.
+const BLOWS_BY_TARGET: [&[Blow]; 4] = {
     use Blow::*;
     [
         &[
@@ -102,8 +111,8 @@ const PARTIES: [&[Blow]; 4] = {
     ]
 };
 
-/// For each moment, in thousandths: how many worlds react to it, and how many of their reactions hit each of the parties. Those are hit most
-/// who alone know what happened, or who are to learn of it.
+/// For each moment, in permille: the share of worlds that react to it, and the chance that the reaction hits each
+/// target. The chance is highest for the process that alone knows of the event, or that has yet to learn of it.
 const MOMENTS: [(Moment, u32, [u32; 4]); 9] = [
     (Moment::Acknowledged, 1_000, [350, 200, 750, 350]),
     (Moment::CommitsWithFewer, 700, [900, 100, 200, 100]),
@@ -116,126 +125,127 @@ const MOMENTS: [(Moment, u32, [u32; 4]); 9] = [
     (Moment::Started, 200, [500, 100, 500, 300]),
 ];
 
-/// After a reaction has begun, its moment counts again so much later.
-const AGAIN_US: u64 = 500_000;
+/// The minimum time between two reactions to the same kind of moment.
+const COOLDOWN_US: u64 = 500_000;
 
 #[derive(Clone, Debug)]
 pub struct FollowUps {
     reactions: Vec<Reaction>,
-    /// No more than so many follow in a run.
+    /// The maximum number of reactions in one run.
     most: u32,
 }
 
 #[derive(Clone, Debug)]
 struct Reaction {
     after: Moment,
-    /// How often it follows, in thousandths.
+    /// The chance, in permille, that the moment triggers the reaction.
     chance: u32,
     blows: Vec<Blow>,
-    /// How long, at most, each of them waits and lasts.
+    /// The maximum delay and the maximum duration of each fault.
     waits_us: u64,
     lasts_us: u64,
 }
 
 impl FollowUps {
-    pub fn draw(dice: &mut Dice) -> FollowUps {
+    pub fn draw(rng: &mut SeededRng) -> FollowUps {
         let mut reactions = Vec::new();
-        for (after, share, hit) in MOMENTS {
-            let reaction = Reaction::draw(dice, after, hit);
-            reactions.extend(dice.permille(share).then_some(reaction));
+        for (after, share, hit_chances) in MOMENTS {
+            let reaction = Reaction::draw(rng, after, hit_chances);
+            reactions.extend(rng.permille(share).then_some(reaction));
         }
-        let most = dice.between(5, 40) as u32;
+        let most = rng.between(5, 40) as u32;
         FollowUps { reactions, most }
     }
 }
 
 impl Reaction {
-    fn draw(dice: &mut Dice, after: Moment, hit: [u32; 4]) -> Reaction {
+    fn draw(rng: &mut SeededRng, after: Moment, hit_chances: [u32; 4]) -> Reaction {
         let mut blows = Vec::new();
         while blows.is_empty() {
-            for (party, share) in PARTIES.iter().zip(hit) {
-                let blow = *dice.pick(party);
-                blows.extend(dice.permille(share).then_some(blow));
+            for (choices, share) in BLOWS_BY_TARGET.iter().zip(hit_chances) {
+                let blow = *rng.pick(choices);
+                blows.extend(rng.permille(share).then_some(blow));
             }
         }
         let chances = match after {
-            // Writes are many, the others few.
+            // Writes are frequent, and the other moments are rare.
             Moment::Acknowledged => [30, 100],
             _ => [400, 1_000],
         };
         Reaction {
             after,
-            chance: *dice.pick(&chances),
+            chance: *rng.pick(&chances),
             blows,
-            waits_us: *dice.pick(&[1, 1, 1, 3_000, 30_000, 300_000]),
-            lasts_us: *dice.pick(&[300_000, 1_500_000, 3_000_000, 5_000_000]),
+            waits_us: *rng.pick(&[1, 1, 1, 3_000, 30_000, 300_000]),
+            lasts_us: *rng.pick(&[300_000, 1_500_000, 3_000_000, 5_000_000]),
         }
     }
 }
 
-/// How it goes on in one run.
+/// The state of the follow-up faults during one run.
 #[derive(Debug)]
-pub struct FollowUpDice {
-    dice: Dice,
-    /// What was reacted to, and when.
-    done: Vec<(Moment, u64)>,
+pub struct FollowUpState {
+    rng: SeededRng,
+    /// The moments that triggered a reaction so far, with their times.
+    fired: Vec<(Moment, u64)>,
 }
 
-impl FollowUpDice {
-    pub fn new(seed: u64) -> FollowUpDice {
-        let dice = Dice::new(seed, Purpose::FollowUps, 0);
-        let done = Vec::new();
-        FollowUpDice { dice, done }
+impl FollowUpState {
+    pub fn new(seed: u64) -> FollowUpState {
+        let rng = SeededRng::new(seed, Purpose::FollowUps, 0);
+        let fired = Vec::new();
+        FollowUpState { rng, fired }
     }
 }
 
 impl Simulation {
-    pub(in crate::sim) fn follow_up(&mut self, happened: Happened) {
-        let Some(reaction) = self.reaction_to(happened.what).cloned() else {
+    pub(in crate::sim) fn follow_up(&mut self, trigger: Trigger) {
+        let Some(reaction) = self.reaction_to(trigger.what).cloned() else {
             return;
         };
-        if !self.follow_ups.dice.permille(reaction.chance) {
+        if !self.follow_ups.rng.permille(reaction.chance) {
             return;
         }
         let now_us = self.env.now_us();
-        self.follow_ups.done.push((happened.what, now_us));
-        let Some(target) = self.aim(happened) else {
+        self.follow_ups.fired.push((trigger.what, now_us));
+        let Some(target) = self.pick_target(trigger) else {
             return;
         };
         for blow in reaction.blows {
-            let dice = &mut self.follow_ups.dice;
-            let waits_us = dice.below(reaction.waits_us);
-            let lasts_us = dice.between(reaction.lasts_us / 3, reaction.lasts_us);
-            let what = target.fault(blow, dice);
-            self.plan_fault(waits_us, lasts_us, what);
+            let rng = &mut self.follow_ups.rng;
+            let delay_us = rng.below(reaction.waits_us);
+            let lasts_us = rng.between(reaction.lasts_us / 3, reaction.lasts_us);
+            let what = target.fault(blow, rng);
+            self.plan_fault(delay_us, lasts_us, what);
         }
     }
 
-    /// If it is its time.
+    /// Returns the world's reaction to the moment, if it may fire now.
     fn reaction_to(&self, moment: Moment) -> Option<&Reaction> {
-        let (ups, done) = (self.env.world.follow_ups.as_ref()?, &self.follow_ups.done);
+        let (config, fired) = (self.env.world.follow_ups.as_ref()?, &self.follow_ups.fired);
         let now_us = self.env.now_us();
-        let just_now = |(what, at_us): &(Moment, u64)| *what == moment && now_us < at_us + AGAIN_US;
-        let calm = moment != Moment::Acknowledged || self.undos.is_empty();
-        let more = !self.healed && done.len() < ups.most as usize;
-        let due = now_us >= START_US && calm && more && !done.iter().any(just_now);
-        let mut reactions = ups.reactions.iter();
+        let is_recent =
+            |(what, at_us): &(Moment, u64)| *what == moment && now_us < at_us + COOLDOWN_US;
+        let is_allowed = moment != Moment::Acknowledged || self.undos.is_empty();
+        let has_budget = !self.healed && fired.len() < config.most as usize;
+        let due = now_us >= START_US && is_allowed && has_budget && !fired.iter().any(is_recent);
+        let mut reactions = config.reactions.iter();
         reactions.find(|reaction| due && reaction.after == moment)
     }
 
-    /// At the shard where it happened, or at any.
-    fn aim(&mut self, happened: Happened) -> Option<Target> {
-        let any = self.follow_ups.dice.index(self.layout.shards as usize) as u32;
-        let shard = happened.shard.unwrap_or(self.shard(any));
+    /// Picks the target in the trigger's shard, or in a random shard if the trigger has none.
+    fn pick_target(&mut self, trigger: Trigger) -> Option<Target> {
+        let random = self.follow_ups.rng.index(self.layout.shards as usize) as u32;
+        let shard = trigger.shard.unwrap_or(self.shard(random));
         let row = self.managers.tables().shard(shard)?;
         let host = |copy: CopyId| self.env.hosts.get(&copy.node).copied();
         let primary = row.primary.map(ProcessId::copy).and_then(host)?;
         let copies = row.copies().filter_map(host);
         let others: Vec<usize> = copies.filter(|other| *other != primary).collect();
-        let dice = &mut self.follow_ups.dice;
-        // The copy that it is about, or any other.
-        let there = happened.node.filter(|node| *node != primary);
-        let other = there.or((!others.is_empty()).then(|| *dice.pick(&others)));
+        let rng = &mut self.follow_ups.rng;
+        // The trigger's replica is preferred over a random one.
+        let affected = trigger.node.filter(|node| *node != primary);
+        let other = affected.or((!others.is_empty()).then(|| *rng.pick(&others)));
         Some(Target {
             shard: (shard.0 - self.layout.first_shard.0) as u32,
             primary,
@@ -243,20 +253,20 @@ impl Simulation {
         })
     }
 
-    /// A fault that was not in the plan before.
-    pub(in crate::sim) fn plan_fault(&mut self, waits_us: u64, lasts_us: u64, what: FaultKind) {
+    /// Adds a fault to the plan, to start after `delay_us`.
+    pub(in crate::sim) fn plan_fault(&mut self, delay_us: u64, lasts_us: u64, what: FaultKind) {
         let fault = self.plan.faults.len();
-        let at_us = self.env.now_us() + waits_us;
+        let at_us = self.env.now_us() + delay_us;
         self.plan.faults.push(Fault {
             at_us,
             lasts_us,
             what,
         });
-        self.env.after(waits_us, Event::FaultBegins { fault });
+        self.env.after(delay_us, Event::FaultBegins { fault });
     }
 }
 
-/// A shard, and the nodes of two of its copies.
+/// A shard, with the nodes of its primary and of one other replica.
 struct Target {
     shard: u32,
     primary: usize,
@@ -264,9 +274,9 @@ struct Target {
 }
 
 impl Target {
-    fn fault(&self, blow: Blow, dice: &mut Dice) -> FaultKind {
+    fn fault(&self, blow: Blow, rng: &mut SeededRng) -> FaultKind {
         let (shard, primary, other) = (self.shard, self.primary, self.other);
-        let seen = dice.permille(300);
+        let seen = rng.permille(300);
         let one_way = |from, to| FaultKind::OneWay { from, to };
         let dies = |node| FaultKind::CrashNode { node, seen };
         match blow {
@@ -284,7 +294,7 @@ impl Target {
             Blow::OtherIsSlow => FaultKind::SlowLink {
                 from: primary,
                 to: other,
-                delay_us: dice.between(20_000, 1_500_000),
+                delay_us: rng.between(20_000, 1_500_000),
             },
             Blow::OtherDiskHangs => FaultKind::DiskHangs { node: other },
             Blow::OtherDiskIsFull => FaultKind::DiskFull { node: other },
@@ -297,7 +307,7 @@ impl Target {
             Blow::OtherDiffers => FaultKind::LogDiffers { shard, node: other },
             Blow::OtherHearsLittle => FaultKind::LossyNode {
                 node: other,
-                loss_permille: dice.between(600, 900) as u32,
+                loss_permille: rng.between(600, 900) as u32,
             },
             Blow::PrimaryLosesManagers => FaultKind::NodesFromManagers {
                 nodes: vec![primary],

@@ -1,10 +1,10 @@
-//! The person of the simulation who forces promotions: looks now and then at a shard whose primary is away, and makes the
-//! copy primary that is left, whatever the others had.
+//! The simulated operator who forces promotions. The operator periodically checks a shard whose primary is down, and
+//! promotes the remaining replica even if the others had more records.
 //!
-//! That the old primary's process is stopped the person says only of one that is.
+//! The operator declares the old primary's process stopped only if it really is.
 
 use super::apply::Undo;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::event::Event;
 use crate::sim::lasting::BrokenNode;
 use crate::sim::network::Endpoint;
@@ -12,24 +12,24 @@ use crate::sim::simulation::Simulation;
 use understudy_proto::{CopyId, ProcessId, ShardId};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow};
 
-/// Between two looks.
-const LOOK_US: u64 = 400_000;
+/// The interval between the operator's checks.
+const POLL_US: u64 = 400_000;
 
-/// What is to become of a shard that a person forces.
+/// The plan for a forced promotion.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForcedPromotion {
     pub shard: ShardId,
-    /// The host of the copy that is chosen.
-    pub left: usize,
-    /// How long the others are away.
+    /// The host of the replica to promote.
+    pub survivor: usize,
+    /// The downtime of the other replicas.
     pub away_us: u64,
-    /// Their stores are gone for good, too.
+    /// True if their stores are lost too.
     pub lose: bool,
 }
 
 impl Simulation {
-    /// First one copy is left behind, then all others die.
-    pub(in crate::sim) fn leave_behind(
+    /// Starts the first half of the fault `LeftAlone`: partitions one replica, so that it falls behind.
+    pub(in crate::sim) fn isolate_survivor(
         &mut self,
         shard: u32,
         away_us: u64,
@@ -37,43 +37,43 @@ impl Simulation {
     ) -> Option<Undo> {
         let shard = self.shard(shard);
         let row = self.managers.tables().shard(shard)?;
-        let left = *self.env.hosts.get(&row.secondaries.last()?.node)?;
-        let others = (0..self.hosts.len()).filter(|other| *other != left);
+        let survivor = *self.env.hosts.get(&row.secondaries.last()?.node)?;
+        let others = (0..self.hosts.len()).filter(|other| *other != survivor);
         let pairs = others.flat_map(|other| {
-            let (one, other) = (Endpoint::Node(left), Endpoint::Node(other));
+            let (one, other) = (Endpoint::Node(survivor), Endpoint::Node(other));
             [(one, other), (other, one)]
         });
         let forcing = ForcedPromotion {
             shard,
-            left,
+            survivor,
             away_us,
             lose,
         };
-        match self.cut(pairs.collect())? {
-            Undo::Mend(pairs) => Some(Undo::MendAndForce(pairs, forcing)),
+        match self.partition_one_way(pairs.collect())? {
+            Undo::Reconnect(pairs) => Some(Undo::ReconnectAndForce(pairs, forcing)),
             undo => Some(undo),
         }
     }
 
-    /// The second half of that fault.
-    pub(in crate::sim) fn leave_alone(&mut self, number: usize, forcing: ForcedPromotion) {
+    /// Starts the second half of the fault `LeftAlone`: crashes all other replicas.
+    pub(in crate::sim) fn crash_others(&mut self, number: usize, forcing: ForcedPromotion) {
         let row = self.managers.tables().shard(forcing.shard);
-        let full: Vec<CopyId> = row
-            .map(|row| row.full_copies().collect())
+        let complete: Vec<CopyId> = row
+            .map(|row| row.complete_copies().collect())
             .unwrap_or_default();
-        let hosts = full
+        let hosts = complete
             .iter()
             .filter_map(|copy| self.env.hosts.get(&copy.node));
         let nodes: Vec<usize> = hosts
             .copied()
-            .filter(|host| *host != forcing.left)
+            .filter(|host| *host != forcing.survivor)
             .collect();
         if self.crash(nodes.clone(), false).is_none() {
             return;
         }
-        let (left, shard) = (forcing.left + 1, forcing.shard);
+        let (survivor, shard) = (forcing.survivor + 1, forcing.shard);
         self.env.note(format_args!(
-            "FAULT {number} leaves n{left} alone with s{shard}"
+            "FAULT {number} leaves n{survivor} alone with s{shard}"
         ));
         let away_us = forcing.away_us;
         self.undos
@@ -81,38 +81,39 @@ impl Simulation {
         self.env.after(away_us, Event::FaultEnds { fault: number });
         self.forced_promotions.insert(number, forcing);
         self.env
-            .after(LOOK_US, Event::ConsiderForcing { fault: number });
+            .after(POLL_US, Event::ConsiderForcing { fault: number });
     }
 
-    /// The primary loses sight of the managers and keeps its witnesses; a person who thinks that it is gone forces another copy.
+    /// Partitions the primary from the managers but not from its witnesses. The operator believes that it is gone, and
+    /// promotes another replica.
     pub(in crate::sim) fn force_beside(&mut self, number: usize, shard: u32) -> Option<Undo> {
         let (index, shard) = (shard, self.shard(shard));
         let row = self.managers.tables().shard(shard)?;
-        let left = *self.env.hosts.get(&row.secondaries.last()?.node)?;
+        let survivor = *self.env.hosts.get(&row.secondaries.last()?.node)?;
         let primary = self.primary_of(index)?;
         let managers = (0..self.managers.count()).map(Endpoint::Manager);
         let pairs = managers.map(|manager| (Endpoint::Node(primary), manager));
         let forcing = ForcedPromotion {
             shard,
-            left,
+            survivor,
             away_us: 0,
             lose: false,
         };
         self.forced_promotions.insert(number, forcing);
         self.env
-            .after(LOOK_US, Event::ConsiderForcing { fault: number });
-        self.cut_both(pairs.collect())
+            .after(POLL_US, Event::ConsiderForcing { fault: number });
+        self.partition(pairs.collect())
     }
 
-    /// The stores of those that were away are gone, as far as every shard can bear it.
-    pub(in crate::sim) fn lose_for_good(&mut self, nodes: &[usize], forcing: &ForcedPromotion) {
-        let done = |world: &Simulation| {
+    /// Destroys the stores of the crashed nodes, as far as every shard can survive that.
+    pub(in crate::sim) fn destroy_stores(&mut self, nodes: &[usize], forcing: &ForcedPromotion) {
+        let is_promoted = |world: &Simulation| {
             let row = world.managers.tables().shard(forcing.shard);
-            let copy = world.env.copy_at(forcing.left);
+            let copy = world.env.copy_at(forcing.survivor);
             row.is_some_and(|row| row.begun.is_none() && row.primary.map(ProcessId::copy) == copy)
         };
         for node in nodes {
-            if forcing.lose && done(self) && self.may_lose_store(*node) {
+            if forcing.lose && is_promoted(self) && self.may_lose_store(*node) {
                 self.hosts[*node].lose_store(self.env.seed, &mut self.env);
             }
         }
@@ -123,13 +124,13 @@ impl Simulation {
             return;
         };
         if !self.undos.contains_key(&fault) {
-            // What was away comes back.
+            // The fault has ended, so the missing nodes come back.
             self.forced_promotions.remove(&fault);
             return;
         }
-        self.env.after(LOOK_US, Event::ConsiderForcing { fault });
-        let wish = self.wish(fault, &forcing);
-        if let Some((revision, forced)) = wish {
+        self.env.after(POLL_US, Event::ConsiderForcing { fault });
+        let promotion = self.promotion_to_force(fault, &forcing);
+        if let Some((revision, forced)) = promotion {
             let shard = forcing.shard;
             self.env
                 .note(format_args!("A PERSON forces s{shard} {forced:?}"));
@@ -142,7 +143,7 @@ impl Simulation {
         }
     }
 
-    fn wish(
+    fn promotion_to_force(
         &self,
         fault: usize,
         forcing: &ForcedPromotion,
@@ -152,15 +153,15 @@ impl Simulation {
         if row.forcing().is_some() || self.is_up(primary) {
             return None;
         }
-        let process = self.hosts[forcing.left].process.as_ref()?;
+        let process = self.hosts[forcing.survivor].process.as_ref()?;
         let copy = process.id()?.copy();
-        if !row.full_copies().any(|other| other == copy) || primary.copy() == copy {
+        if !row.complete_copies().any(|other| other == copy) || primary.copy() == copy {
             return None;
         }
         let least = process.replica(forcing.shard)?.report().durable;
-        let mut dice = Dice::new(self.env.seed, Purpose::ForcedFaults, 1 + fault as u64);
-        let says = dice.permille(700);
-        let stopped = (says && !self.runs(primary)).then_some(primary);
+        let mut rng = SeededRng::new(self.env.seed, Purpose::ForcedFaults, 1 + fault as u64);
+        let declares = rng.permille(700);
+        let stopped = (declares && !self.is_running(primary)).then_some(primary);
         let forced = Forced {
             copy,
             least,
@@ -169,17 +170,19 @@ impl Simulation {
         Some((row.revision, forced))
     }
 
-    /// Where a primary's store and those of all its witnesses are gone, only a person can say that its lease is over. The row may have
-    /// lost its other witnesses after these stores were destroyed.
-    pub(in crate::sim) fn say_that_lost_primaries_stopped(&mut self) {
+    /// Declares each primary stopped whose store is gone along with the stores of all its witnesses. Only the operator
+    /// can end such a lease. The case can arise because the managers may remove a shard's other witnesses after these
+    /// stores were destroyed.
+    pub(in crate::sim) fn declare_lost_primaries_stopped(&mut self) {
         let shards: Vec<ShardId> = self.managers.tables().shards().keys().copied().collect();
         for shard in shards {
-            self.say_that_lost_primary_stopped(shard, None);
+            self.declare_primary_stopped(shard, None);
         }
     }
 
-    /// The same for one shard, perhaps beside a node that stays broken. False: it needs no person.
-    pub(in crate::sim) fn say_that_lost_primary_stopped(
+    /// Does the same for one shard, optionally taking a permanently broken node into account. Returns false if the
+    /// shard does not need the operator.
+    pub(in crate::sim) fn declare_primary_stopped(
         &mut self,
         shard: ShardId,
         broken: Option<BrokenNode>,
@@ -206,22 +209,25 @@ impl Simulation {
         row: &ShardRow,
         broken: Option<BrokenNode>,
     ) -> Option<Forced> {
-        let waits = row.begun.is_some() && !row.primary_is_stopped() && !row.witnesses.is_empty();
-        let primary = row.primary.filter(|it| waits && !self.runs(*it))?;
+        let is_blocked =
+            row.begun.is_some() && !row.primary_is_stopped() && !row.witnesses.is_empty();
+        let primary = row
+            .primary
+            .filter(|it| is_blocked && !self.is_running(*it))?;
         let host_of = |copy: CopyId| self.hosts.iter().find(|host| host.store == copy.store);
         let silent = broken.filter(|it| it.is_silent).map(|it| it.node);
         let may_answer = |copy| host_of(copy).is_some_and(|host| Some(host.number) != silent);
-        let mut bound = row.witnesses.iter().copied().chain([primary.copy()]);
-        if bound.any(may_answer) {
+        let mut lease_parties = row.witnesses.iter().copied().chain([primary.copy()]);
+        if lease_parties.any(may_answer) {
             return None;
         }
         let broken = broken.map(|it| it.node);
-        let left = row.candidates().filter_map(|copy| {
+        let remaining = row.candidates().filter_map(|copy| {
             let host = host_of(copy).filter(|host| Some(host.number) != broken)?;
             let replica = host.process.as_ref()?.replica(shard)?;
             Some((replica.report().durable, copy))
         });
-        let (least, copy) = left.max()?;
+        let (least, copy) = remaining.max()?;
         Some(Forced {
             copy,
             least,
@@ -229,20 +235,20 @@ impl Simulation {
         })
     }
 
-    /// As the tables know it.
+    /// Returns whether the managers' tables list the process as up.
     fn is_up(&self, process: ProcessId) -> bool {
         let node = self.managers.tables().node(process.node);
         node.is_some_and(|node| node.process() == process && node.state != NodeState::Down)
     }
 
-    fn runs(&self, process: ProcessId) -> bool {
+    fn is_running(&self, process: ProcessId) -> bool {
         let host = self.env.hosts.get(&process.node);
         let process_there = host.and_then(|host| self.hosts[*host].process.as_ref());
         process_there.and_then(|there| there.id()) == Some(process)
     }
 
-    /// Nobody may lose the one copy that a forced promotion waits for.
-    pub(in crate::sim) fn waits_for(
+    /// Returns whether a forced promotion waits for the replica on `node`, which must not be destroyed then.
+    pub(in crate::sim) fn promotion_needs(
         row: &ShardRow,
         host_of: impl Fn(CopyId) -> Option<usize>,
         node: usize,

@@ -1,7 +1,8 @@
-//! Faults as data: a plan drawn from the seed before there is a world, so that the same plan can be tried on another.
+//! Faults as data. A plan is drawn from the seed before the cluster exists, so the same plan can be run on another
+//! cluster.
 //!
-//! A plan names nodes, managers and shards by number and knows nothing else. What cannot be done when its time comes
-//! (the node is down already) is skipped by the world that carries it out (`apply`, and `forced_promotion` for what a person does).
+//! A plan names nodes, managers and shards only by index. `apply` executes it, and skips a fault that is impossible
+//! when it is due, for example because the node is already down. `forced_promotion` models the operator's actions.
 
 mod apply;
 mod follow_up;
@@ -10,13 +11,13 @@ mod lost_stores;
 mod plan;
 
 pub use apply::Undo;
-pub use follow_up::{FollowUpDice, FollowUps, Happened, Moment};
+pub use follow_up::{FollowUpState, FollowUps, Moment, Trigger};
 pub use forced_promotion::ForcedPromotion;
 pub use plan::{ClusterSize, FaultMix, FaultPlan};
 
 use serde::{Deserialize, Serialize};
 
-/// One fault: when, for how long, what.
+/// One fault with its start time and duration.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Fault {
     pub at_us: u64,
@@ -27,32 +28,32 @@ pub struct Fault {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultKind {
-    /// The process dies, with everything that was not synced, and starts again afterwards. `seen`: its agent reports it.
+    /// The process crashes, loses unsynced data, and restarts afterwards. With `seen`, its agent reports the exit.
     CrashNode {
         node: usize,
         seen: bool,
     },
-    /// The same, and what it sent and has not arrived yet is lost.
+    /// Like `CrashNode`, but the node's packets in flight are lost too.
     NodeLosesPower {
         node: usize,
     },
-    /// Whichever node is the shard's primary at that time dies.
+    /// The shard's current primary crashes.
     CrashPrimary {
         shard: u32,
         seen: bool,
     },
-    /// Several nodes at once.
+    /// Several nodes crash at once.
     CrashNodes {
         nodes: Vec<usize>,
     },
     CrashManager {
         manager: usize,
     },
-    /// Whichever manager leads at that time dies.
+    /// The current leader of the managers crashes.
     CrashLeader,
-    /// The leader gives its leadership away.
+    /// The leader transfers its leadership.
     TransferLeadership,
-    /// The process does not run, its clock does; what is sent to it waits.
+    /// The process is paused while its clock keeps running. Packets for it are queued.
     PauseNode {
         node: usize,
     },
@@ -60,7 +61,7 @@ pub enum FaultKind {
         shard: u32,
     },
     PauseLeader,
-    /// Nobody reaches the node and it reaches nobody.
+    /// The node is partitioned from all other endpoints.
     IsolateNode {
         node: usize,
     },
@@ -68,132 +69,133 @@ pub enum FaultKind {
         manager: usize,
     },
     IsolateLeader,
-    /// The nodes of each list reach each other only; managers and clients stay with the first.
+    /// A partition between the nodes in `first` and the others. Managers and clients stay on the side of `first`.
     Halves {
         first: Vec<usize>,
     },
-    /// What `from` sends to `to` is lost; the other way works.
+    /// Packets from `from` to `to` are lost. The other direction works.
     OneWay {
         from: usize,
         to: usize,
     },
-    /// What `from` sends to `to` takes so much longer.
+    /// Packets from `from` to `to` are delayed by `delay_us`.
     SlowLink {
         from: usize,
         to: usize,
         delay_us: u64,
     },
-    /// The node's disk is full, and its process says so.
+    /// The node's disk is full, and its process reports that.
     DiskFull {
         node: usize,
     },
-    /// Every node and every manager dies at once.
+    /// All nodes and managers crash at once.
     PowerCut,
-    /// The node's machine is replaced by an empty one. Then somebody starts the old one again, in its place.
+    /// The node's machine is replaced by an empty one. Afterwards the old machine is started again in its place.
     OldMachine {
         node: usize,
     },
-    /// A person deletes a namespace and makes it again.
+    /// The operator deletes a namespace and recreates it under the same name.
     MadeAgain,
-    /// A person takes the node's store for lost, or names that of `other` by mistake, and finds out later.
+    /// The operator wrongly declares the node's store lost, or names the store of `other` by mistake, and notices
+    /// later.
     GivesUp {
         node: usize,
         other: Option<usize>,
     },
-    /// The shard's primary reaches clients and managers, not the other nodes.
+    /// The shard's primary reaches clients and managers, but no other node.
     PrimaryAlone {
         shard: u32,
     },
-    /// These nodes and the managers do not reach each other.
+    /// These nodes are partitioned from the managers.
     NodesFromManagers {
         nodes: Vec<usize>,
     },
-    /// The leader and the shard's primary reach each other and the clients, nobody else. `returns`: the old leader is
-    /// elected again when it is over, before it applied what it missed.
+    /// The leader and the shard's primary reach only each other and the clients. With `returns`, the old leader is
+    /// re-elected when the fault ends, before it has applied the entries that it missed.
     LeaderWithPrimary {
         shard: u32,
         returns: bool,
     },
-    /// Much of what these nodes and the managers send each other is lost.
+    /// The links between these nodes and the managers lose many packets.
     Flaky {
         nodes: Vec<usize>,
         loss_permille: u32,
     },
-    /// No node reaches the managers, longer than a lease; then all do, but much is lost between the shard's primary and them:
-    /// it comes back while its failover is under way.
+    /// All nodes are partitioned from the managers for longer than a lease. Afterwards only the primary's links to them
+    /// stay lossy, so the primary reappears while its failover is in progress.
     Flicker {
         shard: u32,
         loss_permille: u32,
     },
-    /// A person wants the node empty, and changes his mind afterwards.
+    /// The operator drains the node, and later cancels the drain.
     Drain {
         node: usize,
     },
-    /// The managers do not reach each other.
+    /// The managers are partitioned from each other.
     ManagersApart,
-    /// A bad network everywhere.
+    /// The whole network loses, duplicates and delays packets.
     Noise {
         loss_permille: u32,
         repeat_permille: u32,
         delay_max_us: u64,
     },
-    /// Writes to the disk fail and the process ends.
+    /// A disk write fails, and the process exits.
     DiskFails {
         node: usize,
     },
-    /// The disk takes nothing for a while.
+    /// The disk stalls for a while.
     DiskHangs {
         node: usize,
     },
-    /// A person moves the shard's primary elsewhere.
+    /// The operator moves the shard's primary to another replica.
     Transfer {
         shard: u32,
     },
-    /// The node's data folder is gone: it comes back with a new store.
+    /// The node's data directory is lost, and the node restarts with a new store.
     LoseStore {
         node: usize,
     },
-    /// All managers die, or do not run, for longer than a lease.
+    /// All managers crash or are paused for longer than a lease.
     NoManagers {
         paused: bool,
     },
-    /// The shard's primary reaches no manager, and one of its witnesses is dead: it has no lease, and the others hear it all
-    /// the same.
+    /// The shard's primary reaches no manager, and one of its witnesses is down. So it has no lease, although the other
+    /// replicas still hear it.
     NeitherLease {
         shard: u32,
     },
-    /// A primary whose predecessor on its node died stands still, just when that one's end is told once more.
+    /// A primary whose predecessor on the same node crashed is paused just when the predecessor's exit report is
+    /// repeated.
     PauseSuccessor,
-    /// The disk takes no writes any more, and the process on it lives on to say so; then it is restarted on a good one.
+    /// The disk stops taking writes, and the process stays up to report that. Afterwards it restarts on a working disk.
     StoreFails {
         node: usize,
     },
-    /// A copy of the shard, its primary's or another one, finds on its disk what nobody wrote, so many times, and its process
-    /// lives on.
+    /// The shard's primary or one of its secondaries reads corrupt data `times` times, and its process stays up.
     CopyBreaks {
         shard: u32,
         primary: bool,
         times: u32,
     },
-    /// The node's copy misses some records of the shard's primary, asks for them, and turns out to have another log.
+    /// The node's replica misses some of the primary's records, requests them, and turns out to have a different log.
     LogDiffers {
         shard: u32,
         node: usize,
     },
-    /// Much of what the other nodes send to the node is lost.
+    /// Many packets from the other nodes to this node are lost.
     LossyNode {
         node: usize,
         loss_permille: u32,
     },
-    /// One copy of the shard is cut off from the others and falls behind; when that is over the others die, for so long, and a
-    /// person forces the promotion of the one that is left. `lose`: they come back with empty disks.
+    /// One replica of the shard is partitioned and falls behind. Then the others crash for `away_us`, and the operator
+    /// forces the promotion of the remaining one. With `lose`, the others come back with empty disks.
     LeftAlone {
         shard: u32,
         away_us: u64,
         lose: bool,
     },
-    /// The shard's primary reaches no manager and serves on with its witnesses, and a person who thinks that it is gone forces
-    /// another copy, without saying that it is stopped.
+    /// The shard's primary reaches no manager and keeps serving on its witnesses' lease. The operator believes that it
+    /// is gone, and forces the promotion of another replica without declaring the primary stopped.
     ForcedBeside {
         shard: u32,
     },

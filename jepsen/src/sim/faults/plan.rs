@@ -1,32 +1,32 @@
-//! Drawing a plan: which faults, when, how long. Each seed draws its own weights, so that some runs have one kind of
-//! fault only and others all of them at once.
+//! Draws a fault plan: the kinds, start times and durations of the faults. Each seed draws its own weights (swarm
+//! testing), so some runs have only one kind of fault and others have all kinds.
 
 use super::{Fault, FaultKind};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use serde::{Deserialize, Serialize};
 
-/// What there is to break.
+/// The size of the cluster that a plan targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterSize {
     pub nodes: usize,
     pub managers: usize,
     pub shards: u32,
-    /// Faults begin inside this time.
+    /// Faults begin within this time.
     pub phase_us: u64,
 }
 
-/// All faults of a run, by the time of their beginning.
+/// All faults of a run, ordered by start time.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FaultPlan {
     pub faults: Vec<Fault>,
 }
 
-/// Which faults a plan has.
+/// The kinds and number of faults in a plan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FaultMix {
-    /// Any kinds, of any length.
+    /// Faults of any kind and duration.
     Usual,
-    /// A few kinds, so many times, and at most so long.
+    /// `count` faults of a few kinds, each lasting at most `longest_us`.
     Few {
         weights: [u32; ALL_KINDS],
         count: u64,
@@ -41,20 +41,20 @@ impl FaultMix {
         longest_us: 0,
     };
 
-    pub fn draw(dice: &mut Dice) -> FaultMix {
+    pub fn draw(rng: &mut SeededRng) -> FaultMix {
         let mut weights = [0; ALL_KINDS];
-        for _ in 0..dice.between(1, 5) {
-            weights[dice.index(ALL_KINDS)] += dice.between(1, 5) as u32;
+        for _ in 0..rng.between(1, 5) {
+            weights[rng.index(ALL_KINDS)] += rng.between(1, 5) as u32;
         }
         FaultMix::Few {
             weights,
-            count: *dice.pick(&[0, 4, 12, 30]),
-            longest_us: *dice.pick(&[100_000, 700_000, 2_500_000, 9_000_000]),
+            count: *rng.pick(&[0, 4, 12, 30]),
+            longest_us: *rng.pick(&[100_000, 700_000, 2_500_000, 9_000_000]),
         }
     }
 
-    /// Whether it has people who give up stores.
-    pub fn gives_up(&self) -> bool {
+    /// Returns whether the mix includes an operator who declares stores lost.
+    pub fn declares_stores_lost(&self) -> bool {
         match self {
             FaultMix::Usual => false,
             FaultMix::Few { weights, .. } => weights[GIVES_UP] > 0,
@@ -63,17 +63,18 @@ impl FaultMix {
 }
 
 const KINDS: usize = 26;
-/// With those that come only where there are few.
+/// Includes the kinds that occur only in `FaultMix::Few`.
 const ALL_KINDS: usize = KINDS + 4;
+/// The index of `FaultKind::GivesUp` among the weights.
 const GIVES_UP: usize = 29;
-/// Fewer would not reach the interesting orders of events. Some of the planned cannot be done when their time comes, so
-/// there are a few more.
+/// Fewer faults would not reach the interesting interleavings. Some planned faults are impossible when they are due, so
+/// a few more are planned.
 const FAULTS_MIN: u64 = 5;
 const FAULTS_PLANNED_MIN: usize = 8;
 const FAULTS_MAX: u64 = 14;
 
-/// In one seed of so many there is one fault only, so that what it must not do can be told from what others did.
-const ALONE_EVERY: u64 = 64;
+/// A few seeds in each period of this length have a single fault, so that its effects can be checked in isolation.
+const SINGLE_FAULT_PERIOD: u64 = 64;
 
 impl FaultPlan {
     pub fn draw(seed: u64, mix: &FaultMix, size: ClusterSize) -> FaultPlan {
@@ -84,13 +85,13 @@ impl FaultPlan {
                 count,
                 longest_us,
             } => {
-                let mut dice = Dice::new(seed, Purpose::Faults, 0);
-                let mut one = |_| {
-                    let fault = draw(&mut dice, size, weights);
-                    let lasts_us = dice.between(1_000, *longest_us);
+                let mut rng = SeededRng::new(seed, Purpose::Faults, 0);
+                let mut draw_one = |_| {
+                    let fault = draw(&mut rng, size, weights);
+                    let lasts_us = rng.between(1_000, *longest_us);
                     Fault { lasts_us, ..fault }
                 };
-                let mut faults: Vec<Fault> = (0..*count).map(&mut one).collect();
+                let mut faults: Vec<Fault> = (0..*count).map(&mut draw_one).collect();
                 faults.sort_by_key(|fault| fault.at_us);
                 FaultPlan { faults }
             }
@@ -98,91 +99,89 @@ impl FaultPlan {
     }
 
     fn usual(seed: u64, size: ClusterSize) -> FaultPlan {
-        if let Some(plan) = FaultPlan::alone(seed, size) {
+        if let Some(plan) = FaultPlan::single_fault(seed, size) {
             return plan;
         }
-        let mut dice = Dice::new(seed, Purpose::Faults, 0);
+        let mut rng = SeededRng::new(seed, Purpose::Faults, 0);
         let mut weights = [0; KINDS];
         for weight in &mut weights {
-            *weight = if dice.permille(400) {
+            *weight = if rng.permille(400) {
                 0
             } else {
-                dice.between(1, 10) as u32
+                rng.between(1, 10) as u32
             };
         }
         weights[0] += 1;
-        let count = dice.between(FAULTS_MIN, FAULTS_MAX);
-        let mut faults: Vec<Fault> = (0..count)
-            .map(|_| draw(&mut dice, size, &weights))
-            .collect();
-        // From dice of their own: a plan with enough stays as it was.
-        let mut more = Dice::new(seed, Purpose::MoreFaults, 0);
+        let count = rng.between(FAULTS_MIN, FAULTS_MAX);
+        let mut faults: Vec<Fault> = (0..count).map(|_| draw(&mut rng, size, &weights)).collect();
+        // A separate stream leaves plans that already have enough faults unchanged.
+        let mut extra_rng = SeededRng::new(seed, Purpose::MoreFaults, 0);
         while faults.len() < FAULTS_PLANNED_MIN {
-            faults.push(draw(&mut more, size, &weights));
+            faults.push(draw(&mut extra_rng, size, &weights));
         }
-        let mut dice = Dice::new(seed, Purpose::LeaseFaults, 0);
-        if dice.permille(300) {
-            faults.push(no_managers(&mut dice, size));
+        let mut rng = SeededRng::new(seed, Purpose::LeaseFaults, 0);
+        if rng.permille(300) {
+            faults.push(no_managers(&mut rng, size));
         }
-        if dice.permille(200) {
-            let shard = dice.below(u64::from(size.shards)) as u32;
+        if rng.permille(200) {
+            let shard = rng.below(u64::from(size.shards)) as u32;
             faults.push(Fault {
-                at_us: dice.below(size.phase_us),
-                lasts_us: dice.between(3_000_000, 9_000_000),
+                at_us: rng.below(size.phase_us),
+                lasts_us: rng.between(3_000_000, 9_000_000),
                 what: FaultKind::NeitherLease { shard },
             });
         }
         faults.extend(pause_of_a_successor(seed, size));
-        let mut dice = Dice::new(seed, Purpose::StoreFaults, 0);
-        if dice.permille(300) {
+        let mut rng = SeededRng::new(seed, Purpose::StoreFaults, 0);
+        if rng.permille(300) {
             faults.push(Fault {
-                at_us: dice.below(size.phase_us),
-                lasts_us: dice.between(500_000, 6_000_000),
+                at_us: rng.below(size.phase_us),
+                lasts_us: rng.between(500_000, 6_000_000),
                 what: FaultKind::StoreFails {
-                    node: dice.index(size.nodes),
+                    node: rng.index(size.nodes),
                 },
             });
         }
-        let mut dice = Dice::new(seed, Purpose::StoreFaults, 1);
-        if dice.permille(250) {
-            for _ in 0..dice.between(1, 3) {
-                faults.push(copy_breaks(&mut dice, size));
+        let mut rng = SeededRng::new(seed, Purpose::StoreFaults, 1);
+        if rng.permille(250) {
+            for _ in 0..rng.between(1, 3) {
+                faults.push(copy_breaks(&mut rng, size));
             }
         }
-        let mut dice = Dice::new(seed, Purpose::ForcedFaults, 0);
-        if dice.permille(250) {
-            faults.push(left_alone(&mut dice, size));
+        let mut rng = SeededRng::new(seed, Purpose::ForcedFaults, 0);
+        if rng.permille(250) {
+            faults.push(left_alone(&mut rng, size));
         }
-        if dice.permille(100) {
-            faults.push(forced_beside(&mut dice, size));
+        if rng.permille(100) {
+            faults.push(forced_beside(&mut rng, size));
         }
         faults.sort_by_key(|fault| fault.at_us);
         FaultPlan { faults }
     }
 
-    fn alone(seed: u64, size: ClusterSize) -> Option<FaultPlan> {
-        let mut dice = Dice::new(seed, Purpose::LeaseFaults, 1);
-        let fault = match seed % ALONE_EVERY {
+    fn single_fault(seed: u64, size: ClusterSize) -> Option<FaultPlan> {
+        let mut rng = SeededRng::new(seed, Purpose::LeaseFaults, 1);
+        let fault = match seed % SINGLE_FAULT_PERIOD {
             57 => Fault {
-                at_us: dice.between(500_000, 2_000_000),
-                ..no_managers(&mut dice, size)
+                at_us: rng.between(500_000, 2_000_000),
+                ..no_managers(&mut rng, size)
             },
             58 => Fault {
-                at_us: dice.below(500_000),
+                at_us: rng.below(500_000),
                 lasts_us: size.phase_us,
                 what: FaultKind::NeitherLease {
-                    shard: dice.below(u64::from(size.shards)) as u32,
+                    shard: rng.below(u64::from(size.shards)) as u32,
                 },
             },
             59 | 60 => Fault {
-                at_us: dice.below(500_000),
-                ..left_alone(&mut dice, size)
+                at_us: rng.below(500_000),
+                ..left_alone(&mut rng, size)
             },
             61 => Fault {
-                at_us: dice.below(500_000),
-                ..forced_beside(&mut dice, size)
+                at_us: rng.below(500_000),
+                ..forced_beside(&mut rng, size)
             },
-            62 => copy_breaks(&mut dice, size),
+            62 => copy_breaks(&mut rng, size),
             _ => return None,
         };
         let faults = vec![fault];
@@ -190,71 +189,73 @@ impl FaultPlan {
     }
 }
 
-fn copy_breaks(dice: &mut Dice, size: ClusterSize) -> Fault {
+fn copy_breaks(rng: &mut SeededRng, size: ClusterSize) -> Fault {
     Fault {
-        at_us: dice.below(size.phase_us),
+        at_us: rng.below(size.phase_us),
         lasts_us: 0,
         what: FaultKind::CopyBreaks {
-            shard: dice.below(u64::from(size.shards)) as u32,
-            primary: dice.permille(500),
-            times: dice.between(1, 3) as u32,
+            shard: rng.below(u64::from(size.shards)) as u32,
+            primary: rng.permille(500),
+            times: rng.between(1, 3) as u32,
         },
     }
 }
 
-fn no_managers(dice: &mut Dice, size: ClusterSize) -> Fault {
+fn no_managers(rng: &mut SeededRng, size: ClusterSize) -> Fault {
     Fault {
-        at_us: dice.below(size.phase_us),
-        lasts_us: dice.between(1_500_000, 6_000_000),
+        at_us: rng.below(size.phase_us),
+        lasts_us: rng.between(1_500_000, 6_000_000),
         what: FaultKind::NoManagers {
-            paused: dice.permille(500),
+            paused: rng.permille(500),
         },
     }
 }
 
-/// From dice of its own, like the agents. It takes a process that died and came back, so it comes late.
+/// Draws a `PauseSuccessor` fault from a separate random stream. The fault needs a process that has crashed and
+/// restarted, so it starts late.
 fn pause_of_a_successor(seed: u64, size: ClusterSize) -> Option<Fault> {
-    let mut dice = Dice::new(seed, Purpose::Agents, 2);
-    dice.permille(400).then(|| Fault {
-        at_us: dice.between(size.phase_us / 3, size.phase_us),
-        lasts_us: dice.between(20_000, 1_500_000),
+    let mut rng = SeededRng::new(seed, Purpose::Agents, 2);
+    rng.permille(400).then(|| Fault {
+        at_us: rng.between(size.phase_us / 3, size.phase_us),
+        lasts_us: rng.between(20_000, 1_500_000),
         what: FaultKind::PauseSuccessor,
     })
 }
 
-/// The first half ends after that time; the second begins then.
-fn left_alone(dice: &mut Dice, size: ClusterSize) -> Fault {
+/// Draws a `LeftAlone` fault. `lasts_us` covers only its first half, the partition. The second half, the crash of the
+/// other replicas, begins when the first ends.
+fn left_alone(rng: &mut SeededRng, size: ClusterSize) -> Fault {
     Fault {
-        at_us: dice.below(size.phase_us / 2),
-        lasts_us: dice.between(300_000, 2_500_000),
+        at_us: rng.below(size.phase_us / 2),
+        lasts_us: rng.between(300_000, 2_500_000),
         what: FaultKind::LeftAlone {
-            shard: dice.below(u64::from(size.shards)) as u32,
-            away_us: dice.between(3_500_000, 7_000_000),
-            lose: dice.permille(300),
+            shard: rng.below(u64::from(size.shards)) as u32,
+            away_us: rng.between(3_500_000, 7_000_000),
+            lose: rng.permille(300),
         },
     }
 }
 
-fn forced_beside(dice: &mut Dice, size: ClusterSize) -> Fault {
+fn forced_beside(rng: &mut SeededRng, size: ClusterSize) -> Fault {
     Fault {
-        at_us: dice.below(size.phase_us),
-        lasts_us: dice.between(3_000_000, 9_000_000),
+        at_us: rng.below(size.phase_us),
+        lasts_us: rng.between(3_000_000, 9_000_000),
         what: FaultKind::ForcedBeside {
-            shard: dice.below(u64::from(size.shards)) as u32,
+            shard: rng.below(u64::from(size.shards)) as u32,
         },
     }
 }
 
-fn draw(dice: &mut Dice, size: ClusterSize, weights: &[u32]) -> Fault {
-    // Half of them short, so that several come together; the others longer than a lease.
-    let lasts_us = match dice.below(4) {
-        0 => dice.between(20_000, 300_000),
-        1 => dice.between(300_000, 1_200_000),
-        2 => dice.between(1_200_000, 4_000_000),
-        _ => dice.between(1_500_000, 9_000_000),
+fn draw(rng: &mut SeededRng, size: ClusterSize, weights: &[u32]) -> Fault {
+    // Half of the faults are short, so that several coincide. The others last longer than a lease.
+    let lasts_us = match rng.below(4) {
+        0 => rng.between(20_000, 300_000),
+        1 => rng.between(300_000, 1_200_000),
+        2 => rng.between(1_200_000, 4_000_000),
+        _ => rng.between(1_500_000, 9_000_000),
     };
-    let at_us = dice.below(size.phase_us);
-    let what = draw_kind(dice, size, weights);
+    let at_us = rng.below(size.phase_us);
+    let what = draw_kind(rng, size, weights);
     Fault {
         at_us,
         lasts_us,
@@ -262,20 +263,20 @@ fn draw(dice: &mut Dice, size: ClusterSize, weights: &[u32]) -> Fault {
     }
 }
 
-fn draw_kind(dice: &mut Dice, size: ClusterSize, weights: &[u32]) -> FaultKind {
-    let node = dice.index(size.nodes);
-    let other = (node + 1 + dice.index(size.nodes - 1)) % size.nodes;
-    let manager = dice.index(size.managers);
-    let shard = dice.below(u64::from(size.shards)) as u32;
-    let seen = dice.permille(400);
-    let mut some: Vec<usize> = (0..size.nodes).filter(|_| dice.permille(500)).collect();
-    if some.is_empty() {
-        some.push(node);
+fn draw_kind(rng: &mut SeededRng, size: ClusterSize, weights: &[u32]) -> FaultKind {
+    let node = rng.index(size.nodes);
+    let other = (node + 1 + rng.index(size.nodes - 1)) % size.nodes;
+    let manager = rng.index(size.managers);
+    let shard = rng.below(u64::from(size.shards)) as u32;
+    let seen = rng.permille(400);
+    let mut subset: Vec<usize> = (0..size.nodes).filter(|_| rng.permille(500)).collect();
+    if subset.is_empty() {
+        subset.push(node);
     }
-    match dice.weighted(weights) {
+    match rng.weighted(weights) {
         0 => FaultKind::CrashNode { node, seen },
         1 => FaultKind::CrashPrimary { shard, seen },
-        2 => FaultKind::CrashNodes { nodes: some },
+        2 => FaultKind::CrashNodes { nodes: subset },
         3 => FaultKind::CrashManager { manager },
         4 => FaultKind::CrashLeader,
         5 => FaultKind::TransferLeadership,
@@ -286,21 +287,21 @@ fn draw_kind(dice: &mut Dice, size: ClusterSize, weights: &[u32]) -> FaultKind {
         10 => FaultKind::IsolateManager { manager },
         11 => FaultKind::IsolateLeader,
         12 => {
-            // All of them on one side would be no fault.
-            some.truncate(size.nodes - 1);
-            FaultKind::Halves { first: some }
+            // With all nodes on one side there would be no partition.
+            subset.truncate(size.nodes - 1);
+            FaultKind::Halves { first: subset }
         }
         13 => FaultKind::OneWay {
             from: node,
             to: other,
         },
         14 => FaultKind::PrimaryAlone { shard },
-        15 => FaultKind::NodesFromManagers { nodes: some },
+        15 => FaultKind::NodesFromManagers { nodes: subset },
         16 => FaultKind::ManagersApart,
         17 => FaultKind::Noise {
-            loss_permille: dice.between(0, 300) as u32,
-            repeat_permille: dice.between(0, 300) as u32,
-            delay_max_us: dice.between(1_000, 900_000),
+            loss_permille: rng.between(0, 300) as u32,
+            repeat_permille: rng.between(0, 300) as u32,
+            delay_max_us: rng.between(1_000, 900_000),
         },
         18 => FaultKind::DiskFails { node },
         19 => FaultKind::DiskHangs { node },
@@ -309,14 +310,14 @@ fn draw_kind(dice: &mut Dice, size: ClusterSize, weights: &[u32]) -> FaultKind {
             returns: seen,
         },
         21 => FaultKind::Flaky {
-            nodes: some,
-            loss_permille: dice.between(300, 950) as u32,
+            nodes: subset,
+            loss_permille: rng.between(300, 950) as u32,
         },
         22 => FaultKind::Drain { node },
         23 => FaultKind::LoseStore { node },
         24 => FaultKind::Flicker {
             shard,
-            loss_permille: dice.between(400, 750) as u32,
+            loss_permille: rng.between(400, 750) as u32,
         },
         26 => FaultKind::PowerCut,
         27 => FaultKind::OldMachine { node },
@@ -344,7 +345,7 @@ mod tests {
         for seed in 0..200 {
             let plan = FaultPlan::usual(seed, size);
             assert_eq!(plan, FaultPlan::usual(seed, size));
-            let alone = matches!(seed % ALONE_EVERY, 57..=62);
+            let alone = matches!(seed % SINGLE_FAULT_PERIOD, 57..=62);
             assert!(plan.faults.len() >= FAULTS_PLANNED_MIN || alone);
             assert!(plan.faults.is_sorted_by_key(|fault| fault.at_us));
             let empty = |fault: &Fault| match &fault.what {

@@ -1,7 +1,8 @@
-//! Managers with other tables than the cluster's: those that a recovery makes, and those from before it, which one node reaches.
+//! Managers whose tables differ from the cluster's: the new ones that a recovery creates, and the *former* ones from
+//! before the recovery, which a single node reaches.
 //!
-//! The former ones are a group that agrees at once, so one controller stands for them. Their leader ends when it hears that somebody has
-//! seen later tables.
+//! The former managers are modelled as one controller that commits instantly. Their leader exits when it learns that a
+//! node has seen newer tables.
 
 use super::{Managers, TICK_US};
 use crate::sim::env::{Env, wall_ms};
@@ -9,7 +10,7 @@ use crate::sim::event::{Event, Packet};
 use crate::sim::network::Endpoint;
 use understudy_proto::{RequestId, Sequence};
 use understudy_protocol::control::{Action, Controller, Input};
-use understudy_protocol::tables::recovery::{Seen, TablesVersion};
+use understudy_protocol::tables::recovery::{Freshness, TablesVersion};
 use understudy_protocol::tables::{Envelope, Tables};
 use understudy_protocol::time::Instant;
 
@@ -20,8 +21,8 @@ pub(super) struct Former {
 }
 
 impl Managers {
-    /// The tables in a manager's folder that has so many thousandths of the log.
-    pub fn folder(&mut self, permille: u64, env: &mut Env) -> Tables {
+    /// Returns the tables in a manager's data directory that holds the first `permille` of the log.
+    pub fn tables_at(&mut self, permille: u64, env: &mut Env) -> Tables {
         let commands = self.tables().applied() * permille / 1_000;
         let old = self
             .tables_check
@@ -32,7 +33,7 @@ impl Managers {
         }
     }
 
-    /// All were killed. New ones begin with these tables, as from a snapshot.
+    /// Starts new managers with `tables` as their snapshot. All old managers must have been killed.
     pub fn replace(&mut self, tables: Tables, env: &mut Env) {
         self.log.truncate(tables.applied() as usize);
         self.tables_check.begin_with(&tables, env);
@@ -42,10 +43,10 @@ impl Managers {
         }
     }
 
-    /// From now on the node's calls to managers go there.
+    /// Starts the former managers, and routes the node's manager calls to them.
     pub fn start_former(&mut self, tables: Tables, node: usize, env: &mut Env) {
         env.note(format_args!("FORMER MANAGERS START beside n{}", node + 1));
-        env.asks_former = Some(node);
+        env.former_node = Some(node);
         let controller = Controller::new(self.control.clone());
         self.former = Some(Former { tables, controller });
         let term = self.term;
@@ -55,7 +56,7 @@ impl Managers {
     }
 
     pub fn end_former(&mut self, env: &mut Env) {
-        (self.former, env.asks_former) = (None, None);
+        (self.former, env.former_node) = (None, None);
     }
 
     pub fn on_former_tick(&mut self, env: &mut Env) {
@@ -69,7 +70,8 @@ impl Managers {
         self.control_former(0, Input::Tick { wall_ms }, env);
     }
 
-    /// `seen`: the newest tables that the sender ever followed, which it tells with every call.
+    /// Handles a packet for the former managers. `seen` is the newest version of the tables that the sender has
+    /// followed, which it reports with every call.
     pub fn on_former_packet(
         &mut self,
         manager: usize,
@@ -77,7 +79,7 @@ impl Managers {
         packet: Packet,
         env: &mut Env,
     ) {
-        let outdated = |former: &mut Former| former.tables.judge(seen) != Seen::Known;
+        let outdated = |former: &mut Former| former.tables.freshness(seen) != Freshness::Known;
         if self.former.take_if(outdated).is_some() {
             env.note(format_args!("FORMER MANAGERS END"));
         }
@@ -86,7 +88,7 @@ impl Managers {
         }
     }
 
-    /// `manager`: at whose address they were asked.
+    /// Steps the former managers' controller. `manager` is the address at which they were called.
     fn control_former(&mut self, manager: usize, input: Input, env: &mut Env) {
         let Some(Former { tables, controller }) = &mut self.former else {
             return;
@@ -94,7 +96,7 @@ impl Managers {
         let mut actions = Vec::new();
         controller.step(Instant(env.now_us()), tables, input, &mut actions);
         for action in actions {
-            match (action, env.asks_former) {
+            match (action, env.former_node) {
                 (Action::Propose(command), _) => {
                     self.sequence += 1;
                     let (client, sequence) = (self.client, Sequence(self.sequence));
@@ -105,7 +107,7 @@ impl Managers {
                     let (from, to) = (Endpoint::Former(manager), Endpoint::Node(node));
                     env.send(from, to, Packet::HeartbeatAnswer(answer));
                 }
-                // They reach nobody else.
+                // The former managers reach no other node.
                 _ => {}
             }
         }

@@ -1,10 +1,11 @@
-//! The managers: real tables and real controllers over a modelled replicated log (`raft`).
+//! The simulated managers: the real tables and controllers on top of a modelled Raft log (`raft`). A *blank* entry is
+//! the no-op entry with which a new leader begins its term.
 
 mod former;
 mod raft;
 mod tables_check;
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::{Clock, Env, wall_ms};
 use crate::sim::event::{Event, Packet};
 use crate::sim::network::Endpoint;
@@ -25,22 +26,24 @@ pub struct Managers {
     members: Vec<Manager>,
     log: Vec<Envelope>,
     term: u64,
-    /// The true leader: it won the newest term and did not fall since.
+    /// The actual leader, which won the newest term and has not restarted since.
     leader: Option<usize>,
     election_after_us: u64,
     next_acked_us: u64,
-    dice: Dice,
+    rng: SeededRng,
     tables_check: TablesCheck,
     client: ClientId,
     sequence: u64,
     /// Commands that wait for a leader.
-    setup: Vec<Command>,
+    queued: Vec<Command>,
     control: ControlSettings,
-    /// How soon followers apply, in thousandths for each step.
+    /// The chance, in permille, that a follower applies entries in a Raft step.
     apply_permille: u32,
+    /// The maximum time until a new leader's blank entry commits.
     blank_max_us: u64,
-    /// When a leader last reached a quorum.
-    led_us: u64,
+    /// The last time at which a leader reached a quorum.
+    last_quorum_us: u64,
+    /// The managers from before a recovery, while they still run.
     former: Option<Former>,
 }
 
@@ -49,22 +52,26 @@ struct Manager {
     number: usize,
     clock: Clock,
     up: bool,
+    /// The number of starts so far. Events of earlier runs are ignored.
     run: u64,
+    /// The number of active faults that keep the manager down.
     held_down: u32,
+    /// The number of active faults that pause the manager.
     paused: u32,
-    waiting: VecDeque<Event>,
+    /// The events that arrived during a pause.
+    deferred: VecDeque<Event>,
     tables: Tables,
     controller: Controller,
-    /// The term in which it believes to lead.
+    /// The term in which this manager believes that it leads.
     leading: Option<u64>,
     blank_applied: bool,
     proposals: VecDeque<Envelope>,
-    /// A commit of its term is under way.
+    /// True while a commit of this manager's term is in progress.
     committing: bool,
-    /// Whom it was last told to lead.
-    told_leader: Option<usize>,
-    /// Who waits for the answer to a command.
-    askers: BTreeMap<RequestId, Endpoint>,
+    /// The leader that this manager last learned of.
+    known_leader: Option<usize>,
+    /// The endpoints that wait for the results of commands.
+    callers: BTreeMap<RequestId, Endpoint>,
 }
 
 impl Manager {
@@ -72,7 +79,7 @@ impl Manager {
         Endpoint::Manager(self.number)
     }
 
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.up && self.paused == 0
     }
 }
@@ -82,33 +89,33 @@ impl Managers {
         seed: u64,
         count: usize,
         log: Vec<Envelope>,
-        setup: Vec<Command>,
+        queued: Vec<Command>,
         election_timeout_max: Duration,
     ) -> Managers {
-        let mut dice = Dice::new(seed, Purpose::Managers, 0);
+        let mut rng = SeededRng::new(seed, Purpose::Managers, 0);
         let control = control_settings(seed, election_timeout_max);
-        let apply_permille = *dice.pick(&[30, 150, 600]);
-        let blank_max_us = *dice.pick(&[COMMIT_MAX_US, 150_000, 1_000_000]);
+        let apply_permille = *rng.pick(&[30, 150, 600]);
+        let blank_max_us = *rng.pick(&[COMMIT_MAX_US, 150_000, 1_000_000]);
         let members = (0..count)
             .map(|number| Manager {
                 number,
                 clock: Clock {
-                    offset_us: dice.below(1_000_000_000),
-                    drift_ppm: dice.below(9_000) as i64 - 4_500,
+                    offset_us: rng.below(1_000_000_000),
+                    drift_ppm: rng.below(9_000) as i64 - 4_500,
                 },
                 up: true,
                 run: 1,
                 held_down: 0,
                 paused: 0,
-                waiting: VecDeque::new(),
+                deferred: VecDeque::new(),
                 tables: Tables::default(),
                 controller: Controller::new(control.clone()),
                 leading: None,
                 blank_applied: false,
                 proposals: VecDeque::new(),
                 committing: false,
-                told_leader: None,
-                askers: BTreeMap::new(),
+                known_leader: None,
+                callers: BTreeMap::new(),
             })
             .collect();
         Managers {
@@ -118,15 +125,15 @@ impl Managers {
             leader: None,
             election_after_us: 0,
             next_acked_us: 0,
-            client: ClientId::from_parts(wall_ms(0), dice.wide() >> 54),
-            dice,
+            client: ClientId::from_parts(wall_ms(0), rng.next_u128() >> 54),
+            rng,
             tables_check: TablesCheck::default(),
             sequence: 0,
-            setup,
+            queued,
             control,
             apply_permille,
             blank_max_us,
-            led_us: 0,
+            last_quorum_us: 0,
             former: None,
         }
     }
@@ -146,26 +153,26 @@ impl Managers {
         self.members.len()
     }
 
-    /// The tables as committed.
+    /// Returns the committed tables.
     pub fn tables(&self) -> &Tables {
         let newest = self.members.iter().max_by_key(|m| m.tables.applied());
         &newest.expect("there are managers").tables
     }
 
-    /// How many commands are in the log.
+    /// Returns the number of commands in the log.
     pub fn commands(&self) -> usize {
         self.log.len()
     }
 
-    pub fn led_us(&self) -> u64 {
-        self.led_us
+    pub fn last_quorum_us(&self) -> u64 {
+        self.last_quorum_us
     }
 
     pub fn leader(&self) -> Option<usize> {
         self.leader
     }
 
-    fn control(&mut self, number: usize, input: Input, env: &mut Env) {
+    fn step_controller(&mut self, number: usize, input: Input, env: &mut Env) {
         let member = &mut self.members[number];
         let now: Instant = member.clock.read(env.now_us());
         let mut actions = Vec::new();
@@ -173,11 +180,11 @@ impl Managers {
             .controller
             .step(now, &member.tables, input, &mut actions);
         for action in actions {
-            self.carry_out(number, action, env);
+            self.execute(number, action, env);
         }
     }
 
-    fn carry_out(&mut self, number: usize, action: Action, env: &mut Env) {
+    fn execute(&mut self, number: usize, action: Action, env: &mut Env) {
         let from = Endpoint::Manager(number);
         let to = |id: NodeId, env: &Env| env.endpoint(id);
         match action {
@@ -211,9 +218,12 @@ impl Managers {
         if member.run != run || !member.up {
             return;
         }
-        env.after(TICK_US * env.ticks, Event::ManagerTick { manager, run });
+        env.after(
+            TICK_US * env.tick_factor,
+            Event::ManagerTick { manager, run },
+        );
         let wall_ms = wall_ms(env.now_us());
-        self.control(manager, Input::Tick { wall_ms }, env);
+        self.step_controller(manager, Input::Tick { wall_ms }, env);
     }
 
     pub fn on_packet(&mut self, manager: usize, from: Endpoint, packet: Packet, env: &mut Env) {
@@ -221,12 +231,16 @@ impl Managers {
             return;
         }
         match packet {
-            Packet::Heartbeat(request) => self.control(manager, Input::Heartbeat(request), env),
-            Packet::SealAnswer(answer) => self.control(manager, Input::SealAnswer(answer), env),
-            Packet::HandOverAnswer(answer) => {
-                self.control(manager, Input::HandOverAnswer(answer), env);
+            Packet::Heartbeat(request) => {
+                self.step_controller(manager, Input::Heartbeat(request), env)
             }
-            Packet::Exit(report) => self.control(manager, Input::ExitReport(report), env),
+            Packet::SealAnswer(answer) => {
+                self.step_controller(manager, Input::SealAnswer(answer), env)
+            }
+            Packet::HandOverAnswer(answer) => {
+                self.step_controller(manager, Input::HandOverAnswer(answer), env);
+            }
+            Packet::Exit(report) => self.step_controller(manager, Input::ExitReport(report), env),
             Packet::Propose { id, command } => self.on_propose(manager, from, id, command, env),
             Packet::Fetch { after } => {
                 let rows = rows_after(&self.members[manager].tables, after);
@@ -237,7 +251,7 @@ impl Managers {
                         after,
                         version: self.members[manager].tables.version(),
                         rows,
-                        ended: ended.map(|(client, _)| *client).collect(),
+                        ended_clients: ended.map(|(client, _)| *client).collect(),
                         feature_level: self.members[manager].tables.feature_level(),
                     };
                     env.send(Endpoint::Manager(manager), from, packet);
@@ -269,13 +283,13 @@ impl Managers {
             env.send(Endpoint::Manager(manager), from, Packet::NotLeading { id });
             return;
         }
-        member.askers.insert(id, from);
+        member.callers.insert(id, from);
         if member.proposals.iter().all(|proposal| proposal.id != id) {
             self.propose(manager, Some(id), command, env);
         }
     }
 
-    /// The primary first, then the secondaries.
+    /// Returns the hosts of the shard's primary and secondaries, the primary first.
     fn locate(&self, manager: usize, shard: ShardId, env: &Env) -> Vec<usize> {
         let row = self.members[manager].tables.shard(shard);
         let nodes = row.into_iter().flat_map(|row| {
@@ -298,23 +312,23 @@ impl Managers {
         env.note(format_args!("m{} DIES", number + 1));
         member.up = false;
         member.leading = None;
-        member.askers.clear();
-        member.waiting.clear();
-        // What the true leader proposed stays for its successor to find, or not.
+        member.callers.clear();
+        member.deferred.clear();
+        // The actual leader's proposals are kept, because some of them may survive in its successor's log.
         if self.leader != Some(number) {
             self.members[number].proposals.clear();
         }
     }
 
-    /// It starts again with the tables of a snapshot and the log after it.
+    /// Restarts a manager, which rebuilds its tables from a snapshot or by replaying the log.
     pub fn restart(&mut self, number: usize, env: &mut Env) {
-        let again = self.dice.permille(500);
+        let from_log = self.rng.permille(500);
         let member = &mut self.members[number];
         member.held_down = member.held_down.saturating_sub(1);
         if member.held_down > 0 || member.up {
             return;
         }
-        member.tables = match again {
+        member.tables = match from_log {
             true => self
                 .tables_check
                 .replay(&self.log[..member.tables.applied() as usize], env),
@@ -323,7 +337,7 @@ impl Managers {
         member.controller = Controller::new(self.control.clone());
         member.up = true;
         member.run += 1;
-        member.told_leader = None;
+        member.known_leader = None;
         member.proposals.clear();
         if self.leader == Some(number) {
             self.leader = None;
@@ -341,72 +355,72 @@ impl Managers {
         let member = &mut self.members[number];
         member.paused = member.paused.saturating_sub(1);
         if member.paused == 0 {
-            for event in std::mem::take(&mut member.waiting) {
+            for event in std::mem::take(&mut member.deferred) {
                 env.after(0, event);
             }
         }
     }
 
-    /// Whether the event has to wait because the manager is paused.
-    pub fn defers(&mut self, number: usize, event: &Event) -> bool {
+    /// Queues the event if the manager is paused, and returns whether it did.
+    pub fn defer_if_paused(&mut self, number: usize, event: &Event) -> bool {
         let member = &mut self.members[number];
         let paused = member.paused > 0;
         if paused {
-            member.waiting.push_back(event.clone());
+            member.deferred.push_back(event.clone());
         }
         paused
     }
 
-    /// The leader gives its leadership to another that reaches a quorum.
+    /// Transfers the leadership to another manager that reaches a quorum.
     pub fn transfer_leadership(&mut self, env: &mut Env) {
         let Some(old) = self.leader.filter(|l| self.has_quorum(*l, env)) else {
             return;
         };
-        self.control(old, Input::TransferringLeadership, env);
-        let able: Vec<usize> = (0..self.members.len())
+        self.step_controller(old, Input::TransferringLeadership, env);
+        let candidates: Vec<usize> = (0..self.members.len())
             .filter(|m| *m != old && self.has_quorum(*m, env))
             .collect();
-        // Nobody to take it: it stays silent until it is elected again.
-        let winner = if able.is_empty() {
+        // Without a successor, the old leader stays silent until it is elected again.
+        let winner = if candidates.is_empty() {
             old
         } else {
-            *self.dice.pick(&able)
+            *self.rng.pick(&candidates)
         };
         self.elect(winner, env);
     }
 
-    /// That manager wins the next election, if it can win one.
+    /// Elects this manager, if it reaches a quorum.
     pub fn make_leader(&mut self, manager: usize, env: &mut Env) {
         if self.leader != Some(manager) && self.has_quorum(manager, env) {
-            let blank_us = self.dice.between(200_000, 1_000_000);
+            let blank_us = self.rng.between(200_000, 1_000_000);
             self.elect_with(manager, blank_us, env);
         }
     }
 
-    /// A person wants the shard's primary elsewhere.
+    /// Requests a move of the shard's primary, as the operator would.
     pub fn transfer(&mut self, shard: ShardId, env: &mut Env) {
         let Some(leader) = self.leader else { return };
         let row = self.members[leader].tables.shard(shard);
         let targets: Vec<_> = row.map(|row| row.secondaries.clone()).unwrap_or_default();
         if !targets.is_empty() {
-            let target = *self.dice.pick(&targets);
-            self.control(leader, Input::TransferWanted { shard, target }, env);
+            let target = *self.rng.pick(&targets);
+            self.step_controller(leader, Input::TransferRequested { shard, target }, env);
         }
     }
 
-    /// What a person asks for: the leader gets it, or the next one does.
+    /// Submits an operator's command to the leader, or queues it for the next leader.
     pub fn command(&mut self, command: Command, env: &mut Env) {
         match self
             .leader
             .filter(|leader| self.members[*leader].leading == Some(self.term))
         {
             Some(leader) => self.propose(leader, None, command, env),
-            None => self.setup.push(command),
+            None => self.queued.push(command),
         }
     }
 
-    /// A command under the caller's id. Where nobody leads it is lost.
-    pub fn ask(&mut self, id: RequestId, command: Command, env: &mut Env) {
+    /// Submits a command under the caller's request id. The command is lost if there is no leader.
+    pub fn submit(&mut self, id: RequestId, command: Command, env: &mut Env) {
         if let Some(leader) = self.leader {
             self.propose(leader, Some(id), command, env);
         }
@@ -418,32 +432,49 @@ impl Managers {
 }
 
 fn control_settings(seed: u64, election_timeout_max: Duration) -> ControlSettings {
-    let usual = ControlSettings::default();
-    // In one world of four whatever is uneven for a moment is evened out.
+    let defaults = ControlSettings::default();
+    // In one world of four, even a brief imbalance triggers rebalancing.
     let eager = seed % 4 == 1;
-    // Where there are sites, primaries follow their writers within seconds instead of minutes.
+    // In worlds with sites, primaries follow their writers within seconds instead of minutes.
     let sites = Sites::draw(seed).is_some();
-    // Few faults last for the usual waits. In one world of two the leader reacts to broken links as early as the lease allows.
-    let for_links = |usual: Duration| usual.scale(seed % 2, 1);
+    // Few faults outlast the default delays, so in every second world the leader reacts to broken links as early as the
+    // lease allows.
+    let for_links = |defaults: Duration| defaults.scale(seed % 2, 1);
     let ms = Duration::from_millis;
     ControlSettings {
         election_timeout_max,
-        degraded_after: for_links(usual.degraded_after),
-        isolation_max: for_links(usual.isolation_max),
-        balance_after: if eager { ms(600) } else { usual.balance_after },
-        balance_pause: if eager { ms(50) } else { usual.balance_pause },
-        near_writers_share: if sites { 20 } else { usual.near_writers_share },
-        near_writers_margin: if sites { 5 } else { usual.near_writers_margin },
+        degraded_after: for_links(defaults.degraded_after),
+        isolation_max: for_links(defaults.isolation_max),
+        balance_after: if eager {
+            ms(600)
+        } else {
+            defaults.balance_after
+        },
+        balance_pause: if eager {
+            ms(50)
+        } else {
+            defaults.balance_pause
+        },
+        near_writers_share: if sites {
+            20
+        } else {
+            defaults.near_writers_share
+        },
+        near_writers_margin: if sites {
+            5
+        } else {
+            defaults.near_writers_margin
+        },
         near_writers_after: if sites {
             ms(200)
         } else {
-            usual.near_writers_after
+            defaults.near_writers_after
         },
-        near_writers_calm: if sites {
+        near_writers_cooldown: if sites {
             ms(600)
         } else {
-            usual.near_writers_calm
+            defaults.near_writers_cooldown
         },
-        ..usual
+        ..defaults
     }
 }

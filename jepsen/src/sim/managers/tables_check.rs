@@ -1,13 +1,14 @@
-//! What is checked whenever a command is applied to the managers' tables: once for what it says, at every manager for
-//! being the same (I11: managers that applied the same log hold equal tables, also over a restart).
+//! The checks that run whenever a command is applied to the managers' tables. Its effect is validated once, and every
+//! manager must get the same result (I11: managers that applied the same log have equal tables, also across restarts).
 //!
 //! # Why I11 holds
 //!
-//! Tables change only in `Tables::apply`, which gets the command and the tables and nothing else: no clock, no random number, no setting of
-//! its process. So equal logs make equal tables. Raft agrees on the log, and a command is answered once a majority has it. A later
-//! version's rule counts only from the feature level on that came with it, and the level is in the tables: managers of two versions come to
-//! the same. A repeated command finds its first answer by its id. An answer that is forgotten leaves the time of its client, or the client
-//! itself, and whoever is dated up to then is refused: nothing runs twice.
+//! Tables change only in `Tables::apply`, whose inputs are the command and the tables: no clock, random number or
+//! process setting. So equal logs give equal tables. Raft agrees on the log, and a command gets its response once a
+//! majority has it. A newer release's rule applies only from the feature level that introduced it, and the level is in
+//! the tables, so managers of two releases agree. A repeated command finds its first result by its id. When a result is
+//! evicted, the client's timestamp or the client itself is kept, and commands dated up to then are refused, so nothing
+//! runs twice.
 
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::faults::Moment;
@@ -24,16 +25,16 @@ use understudy_protocol::tables::{
 
 #[derive(Debug, Default)]
 pub struct TablesCheck {
-    /// What each command came to where it was applied first.
-    first: Vec<Applied>,
-    /// The highest epoch that each place had, by its namespace's name and its number there.
+    /// The result of each command at the manager that applied it first.
+    results: Vec<Applied>,
+    /// The highest epoch so far, by namespace name and shard index within the namespace.
     epochs: BTreeMap<(String, u64), (ShardId, Epoch)>,
-    /// What the log begins with: nothing, or what a recovery made.
+    /// The tables at the start of the log: empty, or the result of a recovery.
     snapshot: Tables,
 }
 
 impl TablesCheck {
-    /// Applies the command of the log at `at`, counted from 0.
+    /// Applies the command at the zero-based log index `at`.
     pub fn apply(
         &mut self,
         tables: &mut Tables,
@@ -42,25 +43,25 @@ impl TablesCheck {
         env: &mut Env,
     ) -> Applied {
         let index = at as u64 + 1;
-        if at < self.first.len() {
+        if at < self.results.len() {
             let applied = tables.apply(index, envelope);
-            if applied != self.first[at] {
+            if applied != self.results[at] {
                 let what = format!("the command {index} came to something else at another manager");
-                env.check(Err(broken(what)));
+                env.check(Err(violation(what)));
             }
             return applied;
         }
         let promotions = promotions(&envelope.command, tables);
         let stale = stale_rows(&envelope.command, tables);
         let applied = tables.apply(index, envelope);
-        self.first.push(applied.clone());
+        self.results.push(applied.clone());
         if let Command::DeclareStoreLost { copy } = &envelope.command
             && applied.answer.is_ok()
         {
-            env.invariants.on_given_up(*copy);
+            env.invariants.on_declared_lost(*copy);
         }
         if tables.may_use(Feature::StrictTables) {
-            env.check(hears_new_clients(envelope, &applied, env.now_us()));
+            env.check(check_new_client(envelope, &applied, env.now_us()));
         }
         for (shard, revision) in stale {
             if tables
@@ -68,14 +69,15 @@ impl TablesCheck {
                 .is_some_and(|row| row.revision != revision)
             {
                 let what = format!("a stale change of the row of shard {shard} was made");
-                env.check(Err(broken(what)));
+                env.check(Err(violation(what)));
             }
         }
-        self.on_first(tables, index, envelope, &applied, promotions, env);
+        self.check_changes(tables, index, envelope, &applied, promotions, env);
         applied
     }
 
-    fn on_first(
+    /// Checks the changes that a command made, when the first manager applies the command.
+    fn check_changes(
         &mut self,
         tables: &Tables,
         index: u64,
@@ -88,8 +90,8 @@ impl TablesCheck {
             return;
         }
         env.note(format_args!("TABLES {index} {}", brief(&envelope.command)));
-        if let Some(fault) = invariants::faults(tables).into_iter().next() {
-            env.check(Err(broken(fault)));
+        if let Some(fault) = invariants::violations(tables).into_iter().next() {
+            env.check(Err(violation(fault)));
         }
         for promotion in promotions {
             let row = tables.shard(promotion.shard);
@@ -104,24 +106,25 @@ impl TablesCheck {
                 env.invariants.on_deleted(*shard);
             }
             if let Changed::Shard(shard, entry) = &change.what {
-                env.check(self.begins_above(*shard, entry, tables));
+                env.check(self.check_epoch_grows(*shard, entry, tables));
                 on_row(*shard, entry, env);
             }
         }
     }
 
-    /// I3: a namespace that is made again uses no log position of the one before: programs may have kept them.
-    fn begins_above(&mut self, shard: ShardId, row: &ShardRow, tables: &Tables) -> Checked {
+    /// I3: a recreated namespace reuses no log position of its predecessor, because programs may have kept those
+    /// positions.
+    fn check_epoch_grows(&mut self, shard: ShardId, row: &ShardRow, tables: &Tables) -> Checked {
         let namespace = tables.namespace(row.namespace);
         let Some(namespace) = namespace.filter(|_| row.epoch > Epoch::ZERO) else {
             return Ok(());
         };
         let first = namespace.shard_ids().next().unwrap_or(shard);
-        let place = (namespace.name.clone(), shard.0 - first.0);
-        let before = self.epochs.insert(place, (shard, row.epoch));
-        let before = before.filter(|(other, epoch)| *other != shard && row.epoch <= *epoch);
-        let before = before.filter(|_| tables.may_use(Feature::StrictTables));
-        let Some((other, epoch)) = before else {
+        let key = (namespace.name.clone(), shard.0 - first.0);
+        let previous = self.epochs.insert(key, (shard, row.epoch));
+        let previous = previous.filter(|(other, epoch)| *other != shard && row.epoch <= *epoch);
+        let previous = previous.filter(|_| tables.may_use(Feature::StrictTables));
+        let Some((other, epoch)) = previous else {
             return Ok(());
         };
         let what = format!(
@@ -132,32 +135,32 @@ impl TablesCheck {
         Err(Violation { invariant, what })
     }
 
-    /// The log goes on from tables that a recovery made.
+    /// Continues the log from the tables that a recovery produced.
     pub fn begin_with(&mut self, tables: &Tables, env: &mut Env) {
-        self.first.truncate(tables.applied() as usize);
+        self.results.truncate(tables.applied() as usize);
         self.snapshot = tables.clone();
         for (shard, entry) in tables.shards() {
             on_row(*shard, entry, env);
         }
     }
 
-    /// The tables after a restart from a snapshot.
+    /// Returns the tables after a restart from a snapshot, and checks that they are unchanged.
     pub fn reload(&self, tables: &Tables, env: &mut Env) -> Tables {
         match Tables::decode(&tables.encode()) {
-            Ok(again) => {
-                if again != *tables {
-                    env.check(Err(broken("a snapshot gives other tables".to_string())));
+            Ok(decoded) => {
+                if decoded != *tables {
+                    env.check(Err(violation("a snapshot gives other tables".to_string())));
                 }
-                again
+                decoded
             }
             Err(error) => {
-                env.check(Err(broken(error.to_string())));
+                env.check(Err(violation(error.to_string())));
                 tables.clone()
             }
         }
     }
 
-    /// The tables after a restart from the log alone.
+    /// Returns the tables after a restart that replays the log.
     pub fn replay(&mut self, log: &[Envelope], env: &mut Env) -> Tables {
         let mut tables = self.snapshot.clone();
         for (at, envelope) in log.iter().enumerate().skip(tables.applied() as usize) {
@@ -169,27 +172,27 @@ impl TablesCheck {
 
 fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
     let (old, mut row) = (env.invariants.row(shard), row_of(entry));
-    // A recovery names a process that never was, until its failover has found a primary.
+    // A recovery names a placeholder process as primary until its failover has found a real one.
     if row
         .primary
         .is_some_and(|it| it.incarnation == Incarnation::ZERO)
     {
         row.primary = old.and_then(|old| old.primary);
     }
-    if let Some(what) = moment(old, &row) {
+    if let Some(kind) = moment(old, &row) {
         let entered = old.and_then(|old| row.secondaries.difference(&old.secondaries).next());
         let node = entered.and_then(|copy| env.hosts.get(&copy.node).copied());
-        env.happens(what, Some(shard), node);
+        env.trigger(kind, Some(shard), node);
     }
     env.note(format_args!("ROW s{shard} {}", brief_row(entry)));
     let checked = env.invariants.on_row(shard, row);
     env.check(checked);
-    if env.invariants.hangs_by_a_thread(shard) {
+    if env.invariants.primary_lacks_acked(shard) {
         env.near_miss_us = Some(env.now_us());
     }
 }
 
-fn broken(what: String) -> Violation {
+fn violation(what: String) -> Violation {
     Violation {
         invariant: "I11",
         what,
@@ -204,7 +207,7 @@ fn row_of(entry: &ShardRow) -> Row {
     Row {
         epoch: entry.epoch,
         primary: entry.primary,
-        listed: listed.collect(),
+        cut_stores: listed.collect(),
         secondaries: entry.secondaries.iter().copied().collect(),
         in_sync: entry.min_in_sync.map(|min| InSyncSet {
             members: entry.in_sync.clone(),
@@ -217,13 +220,13 @@ fn row_of(entry: &ShardRow) -> Row {
     }
 }
 
-/// A program that never asked before, and whose clock is right, is not taken for one that was forgotten.
-fn hears_new_clients(envelope: &Envelope, applied: &Applied, now_us: u64) -> Checked {
+/// Checks that a new program with a correct clock is not mistaken for a client whose results were evicted.
+fn check_new_client(envelope: &Envelope, applied: &Applied, now_us: u64) -> Checked {
     let age_ms = wall_ms(now_us).checked_sub(envelope.id.client.unix_ms());
-    let new =
+    let is_new =
         matches!(envelope.command, Command::Bind { .. }) && age_ms.is_some_and(|age| age < 5_000);
     match applied.answer {
-        Err(Refusal::Expired) if new => Err(Violation {
+        Err(Refusal::Expired) if is_new => Err(Violation {
             invariant: "I11",
             what: "the first command of a program whose clock is right is refused as expired"
                 .to_string(),
@@ -232,7 +235,7 @@ fn hears_new_clients(envelope: &Envelope, applied: &Applied, now_us: u64) -> Che
     }
 }
 
-/// What the change of a row is to whoever waits for the right moment.
+/// Classifies a change of a shard's row as a trigger for follow-up faults.
 fn moment(old: Option<&Row>, new: &Row) -> Option<Moment> {
     let old = old.filter(|old| old.primary.is_some())?;
     if old.epoch < new.epoch {
@@ -249,24 +252,24 @@ fn moment(old: Option<&Row>, new: &Row) -> Option<Moment> {
     }
 }
 
-/// The rows for which the command's only change names another revision than theirs: they have to stay as they are.
+/// Returns the rows whose only change in the command names a stale revision. These rows must stay unchanged.
 fn stale_rows(command: &Command, tables: &Tables) -> Vec<(ShardId, Revision)> {
     let Command::ChangeRows(changes) = command else {
         return Vec::new();
     };
     let stale = changes.iter().filter_map(|change| {
-        let only = changes
+        let is_only = changes
             .iter()
             .filter(|other| other.shard == change.shard)
             .count()
             == 1;
         let row = tables.shard(change.shard)?;
-        (only && row.revision != change.revision).then_some((change.shard, row.revision))
+        (is_only && row.revision != change.revision).then_some((change.shard, row.revision))
     });
     stale.collect()
 }
 
-/// A promotion that a command asks for, with the candidates as they were.
+/// A promotion that a command requests, with the candidates from before the command.
 struct Promotion {
     shard: ShardId,
     epoch: understudy_proto::Epoch,
@@ -318,7 +321,7 @@ fn promotion(change: &RowChange, tables: &Tables) -> Option<Promotion> {
     })
 }
 
-/// The rows that changed after a revision; `None`: nothing in the tables did.
+/// Returns the rows that changed after a revision, or `None` if nothing in the tables changed.
 pub fn rows_after(tables: &Tables, after: Revision) -> Option<Vec<(ShardId, ShardRow)>> {
     let rows = tables.shards().iter();
     let changed = rows.filter(|(_, row)| row.revision > after);

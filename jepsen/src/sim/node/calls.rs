@@ -1,4 +1,4 @@
-//! What clients ask of a process, and its answers, each checked against the invariants before it goes out.
+//! Handles client calls at a node's process. Each response is checked against the invariants before it is sent.
 
 use super::platform::{Leases, Platform, context};
 use super::running::Running;
@@ -10,7 +10,7 @@ use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::consent::Consent;
 use understudy_protocol::control::message::{Claim, HandOver};
-use understudy_protocol::fence::{fence as fence_of, is_fenced, tells_of_request};
+use understudy_protocol::fence::{fence as fence_of, has_outcome_of, is_fenced};
 use understudy_protocol::record::Record;
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{self, Caller, DurabilityLevel, Input, WriteAnswer};
@@ -20,10 +20,10 @@ use understudy_protocol::store::StoreError;
 use understudy_protocol::tables::Refusal;
 use understudy_protocol::time::{Duration, Instant};
 
-/// How long the copies may take to have a fence.
-const FENCE_LIMIT: Duration = Duration::from_millis(1_000);
+/// The timeout for replicating a fence, the record that keeps a request id from ever running.
+const FENCE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Who waits for what a copy works on.
+/// A call that waits for a replica's response.
 #[derive(Clone, Debug)]
 pub enum PendingCall {
     Client {
@@ -31,7 +31,7 @@ pub enum PendingCall {
         call: u64,
         shard: ShardId,
         request: Box<Request>,
-        /// Of a fence: how many secondaries have to have it.
+        /// For a fence, the number of secondaries that must have it.
         fence: Option<u32>,
     },
     Subscriber {
@@ -63,12 +63,12 @@ impl Running {
         (request, copies, deadline, consent): (Request, u32, Instant, Option<Consent>),
         platform: &mut Platform,
     ) {
-        self.control.active(request.id.client);
+        self.control.mark_active(request.id.client);
         if consent.is_none() {
             let invariants = &mut platform.env.invariants;
             invariants.on_attempt(self.id.copy(), shard, &request);
         }
-        let caller = self.caller(PendingCall::Client {
+        let caller = self.add_call(PendingCall::Client {
             endpoint: from,
             call,
             shard,
@@ -86,13 +86,15 @@ impl Running {
             consent,
         });
         if !self.step(shard, input, platform) {
-            let failure = self.not_here(shard);
+            let failure = self.not_primary(shard);
             self.reply(caller, Err(failure), platform);
         }
     }
 
-    /// A day after a client id has ended, all servers forget it. A node then tries to register the id again, and the managers refuse it as
-    /// too old. No run lasts a day, so half of the ended ids count as forgotten at once. The other half reaches the shard.
+    /// Returns the refusal for a client that the servers have forgotten, if this client counts as one. A day after a
+    /// client's session has ended, all servers forget its id. A node then tries to register the id again, and the
+    /// managers refuse it as too old. No run lasts a day, so half of the ended ids count as forgotten at once. The
+    /// other half reaches the shard.
     fn refuse_forgotten(&self, client: ClientId, platform: &Platform) -> Option<Failure> {
         if !self.clients.ended.contains(&client) || client.0 & 1 == 0 {
             return None;
@@ -105,7 +107,7 @@ impl Running {
         Some(after_registration(refusal.into(), true))
     }
 
-    /// A read that may wait until the copy is fresh enough.
+    /// Handles a read that may wait until the replica is fresh enough.
     pub fn on_fresh_read(
         &mut self,
         from: Endpoint,
@@ -114,7 +116,7 @@ impl Running {
         (keys, freshness, deadline): (Vec<bytes::Bytes>, Freshness, Instant),
         platform: &mut Platform,
     ) {
-        let caller = self.caller(PendingCall::Read {
+        let caller = self.add_call(PendingCall::Read {
             endpoint: from,
             call,
             shard,
@@ -129,19 +131,19 @@ impl Running {
         });
         if !self.step(shard, input, platform) {
             self.pending_calls.remove(&caller);
-            let answer = Err(self.not_here(shard));
+            let answer = Err(self.not_primary(shard));
             platform.send(from, Packet::Answered { call, answer });
         }
     }
 
-    /// A bounded read comes just when the copy has ceased to be the primary. No client waits for the answer.
-    pub fn read_at_once(&mut self, shard: ShardId, platform: &mut Platform) {
+    /// Issues a bounded read just as the replica stops being primary. No client waits for the response.
+    pub fn probe_read(&mut self, shard: ShardId, platform: &mut Platform) {
         let freshness = Freshness::Bounded(Duration::from_millis(1_000));
         let read = (Vec::new(), freshness, platform.now());
         self.on_fresh_read(Endpoint::Client(0), 0, shard, read, platform);
     }
 
-    /// As the service of a real node does that tells outcomes.
+    /// Handles an outcome query as the service of a real node does.
     pub fn on_query_outcome(
         &mut self,
         from: Endpoint,
@@ -150,10 +152,10 @@ impl Running {
         fence: bool,
         platform: &mut Platform,
     ) {
-        let (found, nothing) = self
+        let (found, absent) = self
             .find_request(shard, id, platform)
             .unwrap_or((true, false));
-        if !fence || !nothing || found {
+        if !fence || !absent || found {
             let status = if found {
                 RequestStatus::Found
             } else {
@@ -165,14 +167,14 @@ impl Running {
         let row = self.rows.get(&shard);
         let copies = row.map_or(0, |row| row.secondaries.len() as u32);
         let request = fence_of(id);
-        let caller = self.caller(PendingCall::Client {
+        let caller = self.add_call(PendingCall::Client {
             endpoint: from,
             call,
             shard,
             request: Box::new(request.clone()),
             fence: Some(copies),
         });
-        let deadline = platform.now() + FENCE_LIMIT;
+        let deadline = platform.now() + FENCE_TIMEOUT;
         let input = Input::Write(effect::Write {
             caller,
             request,
@@ -183,7 +185,8 @@ impl Running {
         self.step(shard, input, platform);
     }
 
-    /// Whether the request is here or may have been forgotten; and whether this is the primary and its log has nothing of it.
+    /// Returns two flags: the request is here or may have been forgotten, and this replica is the primary and has no
+    /// trace of it.
     fn find_request(
         &self,
         shard: ShardId,
@@ -194,24 +197,24 @@ impl Running {
             return Ok((false, false));
         };
         let leases = Leases(&self.control);
-        let context = context(platform, &leases, &self.clients, &self.pace);
-        let (mut found, mut nothing) = (false, false);
+        let context = context(platform, &leases, &self.clients, &self.links);
+        let (mut found, mut absent) = (false, false);
         if replica.check_primary(&context).is_ok() {
-            nothing = match replica.durable_dedup(&context, id)? {
+            absent = match replica.durable_dedup(&context, id)? {
                 Some(entry) => is_fenced(&entry),
-                None => !replica.is_forgotten(&context, id)?,
+                None => !replica.may_have_expired(&context, id)?,
             };
-            found = !nothing;
+            found = !absent;
         }
         let orphans = platform.disk.store.orphans(shard, None, usize::MAX)?;
         found |= orphans.items.iter().any(|orphan| {
             let record = Record::decode(&orphan.record.bytes);
-            record.is_ok_and(|(record, _)| tells_of_request(&record, id))
+            record.is_ok_and(|(record, _)| has_outcome_of(&record, id))
         });
-        Ok((found, nothing))
+        Ok((found, absent))
     }
 
-    pub fn not_here(&self, shard: ShardId) -> Failure {
+    pub fn not_primary(&self, shard: ShardId) -> Failure {
         let failure = Failure::no(Reason::NotPrimary, "no copy of the shard is here");
         match self.rows.get(&shard).and_then(|row| row.primary) {
             Some(primary) => failure.with("primary", primary.node.to_string()),
@@ -219,7 +222,7 @@ impl Running {
         }
     }
 
-    pub fn caller(&mut self, pending: PendingCall) -> Caller {
+    pub fn add_call(&mut self, pending: PendingCall) -> Caller {
         self.last_caller += 1;
         let caller = Caller(self.last_caller);
         self.pending_calls.insert(caller, pending);
@@ -234,10 +237,10 @@ impl Running {
         platform: &mut Platform,
     ) -> Result<CallResult, Failure> {
         let Some(replica) = self.copies.get(shard) else {
-            return Err(self.not_here(shard));
+            return Err(self.not_primary(shard));
         };
         let leases = Leases(&self.control);
-        let context = context(platform, &leases, &self.clients, &self.pace);
+        let context = context(platform, &leases, &self.clients, &self.links);
         let answer = replica.read(&context, keys, level)?;
         if level == ReadLevel::Primary {
             replica.check_primary(&context)?;
@@ -245,13 +248,13 @@ impl Running {
         let report = replica.report();
         let (id, now) = (self.id, platform.now());
         if level == ReadLevel::Primary {
-            let holds = report
+            let has_lease = report
                 .serving
-                .is_some_and(|epoch| self.holds(shard, epoch, now));
+                .is_some_and(|epoch| self.has_lease(shard, epoch, now));
             let checked = platform
                 .env
                 .invariants
-                .on_served(id, shard, report.serving, holds);
+                .on_served(id, shard, report.serving, has_lease);
             platform.env.check(checked);
         }
         self.check_read(
@@ -288,22 +291,22 @@ impl Running {
         };
         if let Ok(answer) = &answer {
             if as_primary {
-                let (serving, holds) = self.served_as;
+                let (serving, has_lease) = self.served_as;
                 let checked = platform
                     .env
                     .invariants
-                    .on_served(self.id, shard, serving, holds);
+                    .on_served(self.id, shard, serving, has_lease);
                 platform.env.check(checked);
             }
-            let upto_us = match &freshness {
+            let cutoff_us = match &freshness {
                 Freshness::Session(_) => None,
                 Freshness::Bounded(staleness) => {
-                    // The age that the answer tells is a promise, too.
+                    // The age reported in the response is a guarantee too.
                     let age = answer.age.map_or(*staleness, |age| age.min(*staleness));
-                    Some(may_miss_after(platform.env.now_us(), age))
+                    Some(staleness_cutoff(platform.env.now_us(), age))
                 }
             };
-            self.check_read(shard, &keys, answer, as_primary, upto_us, platform);
+            self.check_read(shard, &keys, answer, as_primary, cutoff_us, platform);
         }
         let answer = answer.map(|answer| CallResult::Read {
             token: answer.token,
@@ -312,20 +315,20 @@ impl Running {
         platform.send(endpoint, Packet::Answered { call, answer });
     }
 
-    /// What any read that this process answered has to be true of.
+    /// Checks the invariants that hold for every read that this process serves.
     fn check_read(
         &self,
         shard: ShardId,
         keys: &[bytes::Bytes],
         answer: &ReadAnswer,
         as_primary: bool,
-        upto_us: Option<u64>,
+        cutoff_us: Option<u64>,
         platform: &mut Platform,
     ) {
         let invariants = &platform.env.invariants;
-        let fresh = invariants.on_fresh_read(self.id, shard, keys, answer, upto_us);
-        let row = self.copies.get(shard).and_then(Replica::assignment);
-        let committed = match row.is_some_and(|row| row.in_sync.is_some()) {
+        let fresh = invariants.on_fresh_read(self.id, shard, keys, answer, cutoff_us);
+        let assignment = self.copies.get(shard).and_then(Replica::assignment);
+        let committed = match assignment.is_some_and(|row| row.in_sync.is_some()) {
             true => {
                 let objects: Vec<_> = keys.iter().cloned().zip(answer.objects.clone()).collect();
                 invariants.on_committed_read(self.id, shard, as_primary, answer.token, &objects)
@@ -334,7 +337,7 @@ impl Running {
         };
         platform.env.check(fresh);
         platform.env.check(committed);
-        // Whatever a primary has is the best that can be had.
+        // A primary may serve corrupt data, because no better replica is available.
         if self.copies.claim(shard).is_none() {
             platform.env.check(self.damage.check_read(self.id, shard));
         }
@@ -372,22 +375,22 @@ impl Running {
             && !answer.duplicate
         {
             let site = sites.of_client(client, platform.env.now_us());
-            self.copies.wrote(shard, &site, platform.now());
+            self.copies.count_write(shard, &site, platform.now());
         }
         if let Ok(answer) = &answer {
-            let (serving, holds) = self.served_as;
+            let (serving, has_lease) = self.served_as;
             let checked = platform
                 .env
                 .invariants
-                .on_served(self.id, shard, serving, holds);
+                .on_served(self.id, shard, serving, has_lease);
             platform.env.check(checked);
             let checked = platform
                 .env
                 .invariants
                 .on_answer(self.id, shard, &request, answer);
             platform.env.check(checked);
-            let row = self.copies.get(shard).and_then(Replica::assignment);
-            let secondaries = row.map_or(&[][..], |row| &row.secondaries[..]);
+            let assignment = self.copies.get(shard).and_then(Replica::assignment);
+            let secondaries = assignment.map_or(&[][..], |assignment| &assignment.secondaries[..]);
             let counted = platform
                 .env
                 .invariants
@@ -397,7 +400,7 @@ impl Running {
                 let node = Some(platform.node);
                 platform
                     .env
-                    .happens(Moment::Acknowledged, Some(shard), node);
+                    .trigger(Moment::Acknowledged, Some(shard), node);
             }
             let now_us = platform.env.now_us();
             platform
@@ -423,9 +426,9 @@ impl Running {
     }
 }
 
-/// A copy counts on its own clock, which may be slower than the world's by the drift. An age says nothing of what is acknowledged in the
-/// very moment from which it counts.
-fn may_miss_after(now_us: u64, staleness: Duration) -> u64 {
+/// Returns the time after which acknowledged writes may be missing from a read with this staleness. The bound allows
+/// for the replica's clock drift, and excludes writes acknowledged at the very instant from which the age counts.
+fn staleness_cutoff(now_us: u64, staleness: Duration) -> u64 {
     let longest = staleness.scale(1_010, 1_000);
     now_us.saturating_sub(longest.0 + 1)
 }

@@ -1,7 +1,8 @@
-//! Copies whose disk shows what nobody wrote while their process lives on, and whether they are trusted after that.
+//! Injects corruption into replicas whose process stays up, and checks that they are not trusted afterwards.
 //!
-//! The damage stays in the contents that had it. Until a full copy takes their place nobody but a primary answers from them, and no
-//! failover is offered them as long as a sound copy may take over.
+//! A *generation* is one version of a replica's stored contents, and a full copy starts a new one. Corruption stays
+//! with the affected generation. Until a full copy replaces it, only a primary may serve reads from it, and the replica
+//! does not offer itself in a failover while a healthy one could take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, ProcessId, ShardId};
@@ -13,18 +14,18 @@ use understudy_protocol::store::{Contents, Generation, StoreError};
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::time::{Duration, Instant};
 
-/// So many heartbeat intervals others may take over before a damaged copy offers itself.
-const OTHERS_MAY_INTERVALS: u64 = 50;
+/// The number of heartbeat intervals for which a corrupt replica lets others take over before it offers itself.
+const HOLD_BACK_INTERVALS: u64 = 50;
 
-/// The damage that one process met.
+/// The corruption injected into one process.
 #[derive(Debug, Default)]
 pub struct Damage {
-    /// Copies whose next reads find some, in so many steps.
-    coming: BTreeMap<ShardId, u32>,
-    found: BTreeMap<ShardId, DamagedContents>,
-    /// When each copy last broke, by the world's clock.
+    /// The replicas whose reads will fail, each with the number of failures left.
+    scheduled: BTreeMap<ShardId, u32>,
+    detected: BTreeMap<ShardId, DamagedContents>,
+    /// The simulated time at which each replica last failed.
     last_us: BTreeMap<ShardId, u64>,
-    /// Copies whose logs have another checksum than they should.
+    /// The replicas that report a wrong log checksum.
     differing: BTreeSet<ShardId>,
 }
 
@@ -35,19 +36,20 @@ struct DamagedContents {
 }
 
 impl Damage {
-    /// The next reads of that copy find what nobody wrote: it breaks so many times.
+    /// Makes the replica's next reads find corrupt data, until it has failed `times` times.
     pub fn schedule(&mut self, shard: ShardId, times: u32) {
-        *self.coming.entry(shard).or_default() += times;
+        *self.scheduled.entry(shard).or_default() += times;
     }
 
-    /// All faults end. A damaged primary goes on though reads fail, so it would never have broken often enough.
+    /// Cancels further failures of corrupt replicas. A corrupt primary keeps running despite failed reads, so it would
+    /// never use them up.
     pub fn heal(&mut self) {
-        self.coming
-            .retain(|shard, _| !self.found.contains_key(shard));
+        self.scheduled
+            .retain(|shard, _| !self.detected.contains_key(shard));
     }
 
-    /// The copy's next primary finds that its log differs, and lets it take a full copy.
-    pub fn let_differ(&mut self, shard: ShardId) {
+    /// Falsifies the replica's log checksum, so that its primary makes it take a full copy.
+    pub fn corrupt_checksum(&mut self, shard: ShardId) {
         self.differing.insert(shard);
     }
 
@@ -58,62 +60,64 @@ impl Damage {
         subscribe.checksum ^= u64::from(self.differing.contains(&shard));
     }
 
-    /// What the reads of a step of that copy fail with, and of its opening.
+    /// Returns the error with which the replica's reads and its reopening fail, if any.
     pub fn read_error(&self, shard: ShardId) -> Option<StoreError> {
         let error = || StoreError::Corrupt("a block that nobody wrote".to_string());
-        self.coming.contains_key(&shard).then(error)
+        self.scheduled.contains_key(&shard).then(error)
     }
 
-    /// An operation that needs what cannot be read is not run: that is no difference between two copies.
+    /// Drops the reports of operations that could not run because their input was unreadable. That is no divergence
+    /// between replicas.
     pub fn drop_differences(&self, shard: ShardId, effects: &mut Vec<Effect>) {
-        let not_run = |effect: &Effect| {
-            let what = Difference::NotTaken;
-            matches!(effect, Effect::Differs { what: found, .. } if *found == what)
+        let is_rejected = |effect: &Effect| {
+            let what = Difference::Rejected;
+            matches!(effect, Effect::Differs { difference: found, .. } if *found == what)
         };
-        if self.coming.contains_key(&shard) {
-            effects.retain(|effect| !not_run(effect));
+        if self.scheduled.contains_key(&shard) {
+            effects.retain(|effect| !is_rejected(effect));
         }
     }
 
-    /// The copy met it in a step, or could not be opened.
+    /// Records that the replica hit the corruption in a step, or could not be opened.
     pub fn on_broken(&mut self, shard: ShardId, copy: &Replica, now: Instant, now_us: u64) {
-        if let Some(times) = self.coming.get_mut(&shard) {
+        if let Some(times) = self.scheduled.get_mut(&shard) {
             *times -= 1;
         }
-        self.coming.retain(|_, times| *times > 0);
-        let found = DamagedContents {
+        self.scheduled.retain(|_, times| *times > 0);
+        let damaged = DamagedContents {
             generation: copy.meta().live.generation,
             since: now,
         };
-        self.found.entry(shard).or_insert(found);
+        self.detected.entry(shard).or_insert(damaged);
         self.last_us.insert(shard, now_us);
     }
 
-    /// After each step of the copy: other contents, and none, have no damage.
+    /// Clears the corruption once the replica's contents have been replaced or deleted. Called after each step.
     pub fn on_step(&mut self, shard: ShardId, copy: &Replica) {
         let contents = &copy.meta().live;
-        let found = self.found.get(&shard);
-        let gone = |found: &DamagedContents| {
-            found.generation != contents.generation || *contents == Contents::default()
+        let damaged = self.detected.get(&shard);
+        let is_replaced = |damaged: &DamagedContents| {
+            damaged.generation != contents.generation || *contents == Contents::default()
         };
-        if found.is_some_and(gone) {
-            self.found.remove(&shard);
-            self.coming.remove(&shard);
+        if damaged.is_some_and(is_replaced) {
+            self.detected.remove(&shard);
+            self.scheduled.remove(&shard);
         }
     }
 
-    pub fn is_in(&self, shard: ShardId) -> bool {
-        self.found.contains_key(&shard)
+    pub fn affects(&self, shard: ShardId) -> bool {
+        self.detected.contains_key(&shard)
     }
 
-    /// Whether the copy is damaged, or was since then.
-    pub fn was_in(&self, shard: ShardId, since_us: u64) -> bool {
-        self.is_in(shard) || self.last_us.get(&shard).is_some_and(|at| *at > since_us)
+    /// Returns whether the replica is corrupt, or has been since `since_us`.
+    pub fn affected_since(&self, shard: ShardId, since_us: u64) -> bool {
+        self.affects(shard) || self.last_us.get(&shard).is_some_and(|at| *at > since_us)
     }
 
-    /// A copy says that it is damaged. That costs a full copy, and perhaps the shard its only candidate.
+    /// Checks that a replica which reports corruption really is corrupt. A false report costs a full copy, and possibly
+    /// the shard's only candidate.
     pub fn check_broken(&self, process: ProcessId, shard: ShardId, error: &StoreError) -> Checked {
-        match self.coming.contains_key(&shard) || self.is_in(shard) {
+        match self.scheduled.contains_key(&shard) || self.affects(shard) {
             true => Ok(()),
             false => Err(Violation {
                 invariant: "DAMAGE",
@@ -122,15 +126,15 @@ impl Damage {
         }
     }
 
-    /// A copy that is no primary answered a read.
+    /// Checks a read that a non-primary replica has served.
     pub fn check_read(&self, process: ProcessId, shard: ShardId) -> Checked {
-        match self.is_in(shard) {
-            true => wrong(process, shard, "answers a read"),
+        match self.affects(shard) {
+            true => violation(process, shard, "answers a read"),
             false => Ok(()),
         }
     }
 
-    /// A copy was sealed, and may be promoted by its own word.
+    /// Checks a sealed replica that reports itself as promotable.
     pub fn check_offer(
         &self,
         process: ProcessId,
@@ -139,20 +143,20 @@ impl Damage {
         interval: Duration,
         now: Instant,
     ) -> Checked {
-        let Some(found) = self.found.get(&shard) else {
+        let Some(damaged) = self.detected.get(&shard) else {
             return Ok(());
         };
         let me = process.copy();
         let others = row.is_some_and(|row| has_others(row, me));
-        let others_may = interval.scale(OTHERS_MAY_INTERVALS, 1);
-        match others && now.since(found.since) < others_may {
-            true => wrong(process, shard, "offers itself for a promotion"),
+        let hold_back = interval.scale(HOLD_BACK_INTERVALS, 1);
+        match others && now.since(damaged.since) < hold_back {
+            true => violation(process, shard, "offers itself for a promotion"),
             false => Ok(()),
         }
     }
 }
 
-/// Whether somebody else may take over.
+/// Returns whether another replica could take over.
 fn has_others(row: &ShardRow, me: CopyId) -> bool {
     match row.is_in_sync() {
         true => row.in_sync.iter().any(|copy| *copy != me),
@@ -160,7 +164,7 @@ fn has_others(row: &ShardRow, me: CopyId) -> bool {
     }
 }
 
-fn wrong(process: ProcessId, shard: ShardId, what: &str) -> Checked {
+fn violation(process: ProcessId, shard: ShardId, what: &str) -> Checked {
     Err(Violation {
         invariant: "DAMAGE",
         what: format!("shard {shard}: {process} found damage in its copy, and {what}"),

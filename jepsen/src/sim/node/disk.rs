@@ -1,14 +1,14 @@
-//! One node's disk: the in-memory twin of the store, with a sync that takes time, hangs or fails.
+//! A node's simulated disk: an in-memory store whose syncs take time, hang or fail.
 //!
-//! Batches become durable one by one in the order in which they were written, so that every state in between is seen by
-//! the checks; a crash keeps the oldest of the unsynced ones, as many as chance wants.
+//! Batches become durable one by one in write order, so the checks see every intermediate state. A crash keeps a random
+//! prefix of the unsynced batches.
 
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::collections::VecDeque;
 use understudy_proto::CopyId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::{Batch, Room};
+use understudy_protocol::store::{Batch, DiskSpace};
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::testing::MemoryStore;
 
@@ -17,40 +17,40 @@ use crate::sim::env::Env;
 #[derive(Debug)]
 pub struct Disk {
     pub store: MemoryStore,
-    dice: Dice,
+    rng: SeededRng,
     unsynced: VecDeque<Batch>,
     syncing: bool,
     hung: u32,
     sync_min_us: u64,
     sync_max_us: u64,
-    /// Longer than that while it is slow; zero: it is not.
+    /// The longest sync time while the disk is slow, or zero if it is not slow.
     pub slow_us: u64,
-    /// When the last sync ended, or when there was nothing to sync.
+    /// The last time at which a sync ended or there was nothing to sync.
     pub progressed_us: u64,
-    /// Batches that are durable and of which the process was not told yet.
-    pub untold: usize,
-    /// The newest tables that a process of this folder followed.
-    pub seen: TablesVersion,
+    /// The number of durable batches that have not been reported to the process yet.
+    pub unreported: usize,
+    /// The newest version of the tables that a process on this data directory has followed.
+    pub tables_version: TablesVersion,
 }
 
 impl Disk {
     pub fn new(seed: u64, node: usize) -> Disk {
-        let mut dice = Dice::new(seed, Purpose::Disks, node as u64);
+        let mut rng = SeededRng::new(seed, Purpose::Disks, node as u64);
         // One disk in six is slow.
-        let slow = if dice.permille(160) { 20 } else { 1 };
-        let sync_min_us = dice.between(50, 1_000);
+        let slow = if rng.permille(160) { 20 } else { 1 };
+        let sync_min_us = rng.between(50, 1_000);
         Disk {
             store: MemoryStore::new(),
-            sync_max_us: sync_min_us + dice.between(100, 8_000) * slow,
+            sync_max_us: sync_min_us + rng.between(100, 8_000) * slow,
             sync_min_us,
             slow_us: 0,
-            dice,
+            rng,
             unsynced: VecDeque::new(),
             syncing: false,
             hung: 0,
             progressed_us: 0,
-            untold: 0,
-            seen: TablesVersion::default(),
+            unreported: 0,
+            tables_version: TablesVersion::default(),
         }
     }
 
@@ -60,23 +60,23 @@ impl Disk {
         Ok(())
     }
 
-    /// The managers allow what that level has. An answer that was overtaken allows less.
+    /// Stores the feature level that the managers allow. A reordered older response cannot lower it.
     pub fn keep_feature_level(&mut self, level: FeatureLevel) {
         self.store.feature_level = self.store.feature_level.max(level);
     }
 
-    /// Begins a sync of all that waits: after how long it is done, and how many batches it takes.
+    /// Starts a sync of all unsynced batches. Returns its duration and the number of batches.
     pub fn begin_sync(&mut self) -> Option<(u64, usize)> {
         if self.syncing || self.hung > 0 || self.unsynced.is_empty() {
             return None;
         }
         self.syncing = true;
         let longest_us = self.sync_max_us.max(self.slow_us);
-        let takes = self.dice.between(self.sync_min_us, longest_us);
-        Some((takes, self.unsynced.len()))
+        let duration_us = self.rng.between(self.sync_min_us, longest_us);
+        Some((duration_us, self.unsynced.len()))
     }
 
-    /// The sync is done, unless the disk hangs: then it never is, for this process.
+    /// Completes a sync and returns the batches that became durable. If the disk hangs, the sync has no effect.
     pub fn end_sync(&mut self, copy: CopyId, batches: usize, env: &mut Env) -> Vec<Batch> {
         if self.hung > 0 {
             self.syncing = false;
@@ -84,13 +84,13 @@ impl Disk {
         }
         self.syncing = false;
         self.progressed_us = env.now_us();
-        let batches = (0..batches).filter_map(|_| self.keep_oldest(copy, env));
+        let batches = (0..batches).filter_map(|_| self.persist_oldest(copy, env));
         let durable: Vec<Batch> = batches.collect();
-        self.untold += durable.len();
+        self.unreported += durable.len();
         durable
     }
 
-    fn keep_oldest(&mut self, copy: CopyId, env: &mut Env) -> Option<Batch> {
+    fn persist_oldest(&mut self, copy: CopyId, env: &mut Env) -> Option<Batch> {
         let batch = self.unsynced.pop_front()?;
         self.store.sync_upto(1);
         let checked = env.invariants.on_durable(copy, &batch, &self.store);
@@ -98,12 +98,12 @@ impl Disk {
         Some(batch)
     }
 
-    /// The process dies. What it wrote without a sync may have reached the disk or not.
+    /// Simulates a crash: a random prefix of the unsynced batches survives.
     pub fn crash(&mut self, copy: Option<CopyId>, env: &mut Env) {
-        let kept = self.dice.index(self.unsynced.len() + 1);
+        let kept = self.rng.index(self.unsynced.len() + 1);
         if let Some(copy) = copy {
             for _ in 0..kept {
-                self.keep_oldest(copy, env);
+                self.persist_oldest(copy, env);
             }
         }
         let lost = self.unsynced.len();
@@ -115,7 +115,7 @@ impl Disk {
         self.unsynced.clear();
         self.store.crash(0);
         self.syncing = false;
-        self.untold = 0;
+        self.unreported = 0;
     }
 
     pub fn hang(&mut self) {
@@ -126,18 +126,18 @@ impl Disk {
         self.hung = self.hung.saturating_sub(1);
     }
 
-    /// Whatever fault it had is over.
-    pub fn mend(&mut self) {
+    /// Ends all faults of the disk.
+    pub fn repair(&mut self) {
         self.hung = 0;
         self.slow_us = 0;
-        self.store.room = Room::Enough;
+        self.store.disk_space = DiskSpace::Enough;
     }
 
     pub fn fail(&mut self) {
         self.store.fail_next_write(Reason::StorageFailed);
     }
 
-    /// Whether a synced write was taken within that time; a disk with nothing to do could take one.
+    /// Returns whether a sync has completed within `interval_us`. An idle disk counts as making progress.
     pub fn makes_progress(&mut self, now_us: u64, interval_us: u64) -> bool {
         if self.unsynced.is_empty() && self.hung == 0 {
             self.progressed_us = now_us;

@@ -1,5 +1,6 @@
-//! What a copy tells subscribers of its committed log: what changed in their scope, what waits for consent there, and what became of
-//! what they accepted. What subscribers say to the primary goes to the copy.
+//! A node's side of the simulated distribution. Any replica serves subscribers from its committed log: the changes in
+//! their scope, the updates that wait for consent, and the outcome of an accepted update. Requests for the primary are
+//! passed to the replica.
 
 use super::calls::PendingCall;
 use super::platform::{Leases, Platform, context};
@@ -17,26 +18,26 @@ use understudy_protocol::consent::{ConsentEvent, OPEN_PREFIX, OpenUpdate};
 use understudy_protocol::object::Object;
 use understudy_protocol::record::Record;
 use understudy_protocol::record::conflict::is_reserved;
-use understudy_protocol::shard::branch::holds;
+use understudy_protocol::shard::branch::contains;
 use understudy_protocol::shard::effect::{Caller, Input, SubscriberCall};
 use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberRequest};
 use understudy_protocol::shard::{LogView, ReadLevel, Replica};
 use understudy_protocol::store::Stored;
 
 impl Running {
-    // ---- what subscribers say to the primary
+    // ---- subscribers' requests to the primary
 
     pub fn on_subscriber(
         &mut self,
         from: Endpoint,
         shard: ShardId,
-        asks: SubscriberRequest,
+        request: SubscriberRequest,
         platform: &mut Platform,
     ) {
-        let caller = self.caller(PendingCall::Subscriber { endpoint: from });
-        let input = Input::Subscriber(SubscriberCall { caller, asks });
+        let caller = self.add_call(PendingCall::Subscriber { endpoint: from });
+        let input = Input::Subscriber(SubscriberCall { caller, request });
         if !self.step(shard, input, platform) {
-            let failure = self.not_here(shard);
+            let failure = self.not_primary(shard);
             self.on_subscriber_answered(caller, Err(failure), platform);
         }
     }
@@ -52,9 +53,9 @@ impl Running {
         }
     }
 
-    // ---- what they ask of any copy
+    // ---- polls, which any replica serves
 
-    /// Who gets no answer asks again, perhaps another node.
+    /// Serves a poll if possible. A subscriber that gets no response polls again, possibly at another node.
     pub fn on_follow(&self, from: Endpoint, request: FollowRequest, platform: &mut Platform) {
         if let Some(answer) = self.follow(&request, platform) {
             platform.send(from, Packet::Followed(Box::new(answer)));
@@ -64,8 +65,8 @@ impl Running {
     fn follow(&self, request: &FollowRequest, platform: &Platform) -> Option<FollowAnswer> {
         let replica = self.copies.get(request.shard)?;
         replica.check_readable().ok()?;
-        if platform.disk.untold > 0 {
-            // The disk has more than the copy knows of.
+        if platform.disk.unreported > 0 {
+            // The disk is ahead of what the replica knows to be durable.
             return None;
         }
         let view = replica.log_view();
@@ -76,7 +77,7 @@ impl Running {
             view,
             request,
         };
-        reader.answer()
+        reader.response()
     }
 }
 
@@ -89,17 +90,17 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn answer(&self) -> Option<FollowAnswer> {
+    fn response(&self) -> Option<FollowAnswer> {
         let (through, scope) = (self.view.durable, &self.request.scope);
-        let has = self.request.has.as_ref();
-        if has.is_some_and(|(at, _)| *at > through) {
-            // This copy is behind.
+        let current = self.request.state.as_ref();
+        if current.is_some_and(|(at, _)| *at > through) {
+            // This replica is behind the subscriber.
             return None;
         }
-        let is_here = |at: LogPosition| holds(&self.view.epoch_starts, through, at);
-        let cut_off = has.is_some_and(|(at, _)| !is_here(*at));
-        let reaches = |at: LogPosition| !cut_off && at >= self.view.base;
-        let since = has.filter(|(at, had)| reaches(*at) && had == scope);
+        let is_in_log = |at: LogPosition| contains(&self.view.epoch_starts, through, at);
+        let cut_off = current.is_some_and(|(at, _)| !is_in_log(*at));
+        let is_retained = |at: LogPosition| !cut_off && at >= self.view.base;
+        let since = current.filter(|(at, old_scope)| is_retained(*at) && old_scope == scope);
         let answer = |part, outcome| FollowAnswer {
             number: self.request.number,
             part,
@@ -108,20 +109,20 @@ impl Reader<'_> {
             cut_off,
         };
         let mut answer = match since {
-            None => answer(self.whole()?, None),
+            None => answer(self.snapshot()?, None),
             Some((at, _)) => {
                 let records = self.records_after(*at)?;
                 if let Some(outcome) = self.outcome(&records) {
-                    return Some(answer(self.part(), Some(outcome)));
+                    return Some(answer(self.empty_part(), Some(outcome)));
                 }
                 answer(self.changes(&records)?, None)
             }
         };
-        answer.open = self.open()?;
+        answer.open = self.open_updates()?;
         Some(answer)
     }
 
-    fn part(&self) -> Part<Values> {
+    fn empty_part(&self) -> Part<Values> {
         Part {
             through: self.view.durable,
             objects: Vec::new(),
@@ -137,14 +138,15 @@ impl Reader<'_> {
         let from = at.version.next();
         let store = &self.platform.disk.store;
         let records = store.records(shard, generation, from, usize::MAX).ok()?;
-        let known = records
+        let durable = records
             .iter()
-            .filter(|record| record.pair <= self.view.durable);
-        let decoded = known.map(|record| Record::decode(&record.bytes).ok());
+            .filter(|record| record.position <= self.view.durable);
+        let decoded = durable.map(|record| Record::decode(&record.bytes).ok());
         decoded.map(|read| read.map(|(record, _)| record)).collect()
     }
 
-    /// What became of the update that the subscriber accepted, when nothing else of its scope changed before.
+    /// Returns the outcome of the update that the subscriber accepted, unless something else in its scope changed
+    /// before.
     fn outcome(&self, records: &[Record]) -> Option<(LogPosition, bool)> {
         let accepted = self.request.accepted?;
         for record in records {
@@ -155,9 +157,9 @@ impl Reader<'_> {
             })) = ConsentEvent::of(record)
                 && (update, opened) == accepted
             {
-                return Some((record.pair, applied));
+                return Some((record.position, applied));
             }
-            if !written(record, &self.request.scope).is_empty() {
+            if !written_keys(record, &self.request.scope).is_empty() {
                 return None;
             }
         }
@@ -167,26 +169,26 @@ impl Reader<'_> {
     fn changes(&self, records: &[Record]) -> Option<Part<Values>> {
         let keys = records
             .iter()
-            .flat_map(|record| written(record, &self.request.scope));
+            .flat_map(|record| written_keys(record, &self.request.scope));
         let keys: BTreeSet<Bytes> = keys.collect();
-        let mut part = self.part();
+        let mut part = self.empty_part();
         self.read(keys.into_iter().collect(), &mut part)?;
         Some(part)
     }
 
-    fn whole(&self) -> Option<Part<Values>> {
+    fn snapshot(&self) -> Option<Part<Values>> {
         let keys = self.objects(&[])?.into_iter().map(|(key, _)| key);
-        let wanted = |key: &Bytes| !is_reserved(key) && self.request.scope.holds(key);
-        let mut part = self.part();
+        let in_scope = |key: &Bytes| !is_reserved(key) && self.request.scope.holds(key);
+        let mut part = self.empty_part();
         part.whole = true;
-        self.read(keys.filter(wanted).collect(), &mut part)?;
+        self.read(keys.filter(in_scope).collect(), &mut part)?;
         Some(part)
     }
 
-    /// As the copy shows them.
+    /// Reads the keys through the replica and adds them to `part`.
     fn read(&self, keys: Vec<Bytes>, part: &mut Part<Values>) -> Option<()> {
         let (running, leases) = (self.running, Leases(&self.running.control));
-        let context = context(self.platform, &leases, &running.clients, &running.pace);
+        let context = context(self.platform, &leases, &running.clients, &running.links);
         let read = self.replica.read(&context, &keys, ReadLevel::Any).ok()?;
         for (key, object) in keys.into_iter().zip(read.objects) {
             match object {
@@ -197,13 +199,13 @@ impl Reader<'_> {
         Some(())
     }
 
-    /// What waits for consent, of what concerns the subscriber.
-    fn open(&self) -> Option<Vec<Offer<Values>>> {
+    /// Returns the updates in the subscriber's scope that wait for consent.
+    fn open_updates(&self) -> Option<Vec<Offer<Values>>> {
         let mut open = Vec::new();
         for (key, object) in self.objects(OPEN_PREFIX)? {
-            let (update, kept) = OpenUpdate::of_object(&key, &object).ok()?;
+            let (update, stored) = OpenUpdate::of_object(&key, &object).ok()?;
             let scope = &self.request.scope;
-            let changes = kept
+            let changes = stored
                 .objects
                 .into_iter()
                 .filter(|(key, _)| !is_reserved(key) && scope.holds(key));
@@ -236,8 +238,8 @@ impl Reader<'_> {
     }
 }
 
-/// Keys in the scope that the record changes.
-fn written(record: &Record, scope: &Scope) -> Vec<Bytes> {
+/// Returns the keys in the scope that the record changes.
+fn written_keys(record: &Record, scope: &Scope) -> Vec<Bytes> {
     let writes = record.changes().iter().filter(|change| change.is_write());
     let keys = writes.map(|change| &change.key);
     keys.filter(|key| !is_reserved(key) && scope.holds(key))

@@ -1,11 +1,11 @@
-//! One machine of a data node: its clock, its disk, and the process on it, if one runs.
+//! The machine of a data node: its clock, its disk, and its process if one runs.
 //!
-//! The process lives in `process.rs`; here are its starts and ends, and what waits for it while it is paused.
+//! The process itself is in `process.rs`. This file starts and kills it, and queues its events while it is paused.
 
 use super::disk::Disk;
 use super::platform::Platform;
 use super::process::Process;
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use crate::sim::env::{Clock, Env};
 use crate::sim::event::{Event, NodeEvent, Packet};
 use crate::sim::faults::Moment;
@@ -13,12 +13,12 @@ use crate::sim::network::Endpoint;
 use std::collections::VecDeque;
 use understudy_proto::{CopyId, StoreId};
 use understudy_protocol::control::message::ExitReport;
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 
-/// Ticks of a replica come at least this often.
+/// The interval between the ticks of a process.
 pub const TICK_US: u64 = 20_000;
 
-/// What may still be written to a full disk, so that room can be made.
+/// The bytes that a full disk still accepts, so that space can be freed.
 const LEFT_BYTES: u64 = 10;
 
 #[derive(Debug)]
@@ -28,46 +28,46 @@ pub struct Host {
     pub disk: Disk,
     pub store: StoreId,
     pub process: Option<Process>,
-    /// What was there before the machine was replaced.
+    /// The store and disk from before the machine was replaced.
     old: Option<(StoreId, Disk)>,
-    /// Whether an agent takes wishes about the process.
+    /// True if the machine has an agent that accepts restart requests.
     pub agent: bool,
-    /// How the last process was known, for the agent's report of its end.
-    last: Option<ExitReport>,
+    /// The exit report of the last process that ended.
+    last_exit: Option<ExitReport>,
     runs: u64,
-    /// Faults that keep the process from starting.
+    /// The number of active faults that keep the process from starting.
     pub held_down: u32,
-    /// Without it nothing arrives that the machine sent before.
+    /// False after a power loss, which drops the machine's packets in flight.
     pub has_power: bool,
     paused: u32,
-    waiting: VecDeque<Event>,
-    dice: Dice,
+    deferred: VecDeque<Event>,
+    rng: SeededRng,
     managers: usize,
 }
 
 impl Host {
     pub fn new(seed: u64, number: usize, managers: usize) -> Host {
-        let mut dice = Dice::new(seed, Purpose::Hosts, number as u64);
+        let mut rng = SeededRng::new(seed, Purpose::Hosts, number as u64);
         let clock = Clock {
-            offset_us: dice.below(1_000_000_000),
-            // The allowance is 1 % between two machines; each has less than half of it.
-            drift_ppm: dice.below(9_000) as i64 - 4_500,
+            offset_us: rng.below(1_000_000_000),
+            // The protocol allows a drift of 1 % between two machines, so each drifts by less than half of that.
+            drift_ppm: rng.below(9_000) as i64 - 4_500,
         };
         Host {
             number,
             clock,
             disk: Disk::new(seed, number),
-            store: StoreId(dice.wide() | 1),
+            store: StoreId(rng.next_u128() | 1),
             process: None,
             old: None,
-            agent: Dice::new(seed, Purpose::Agents, 0).permille(500),
-            last: None,
+            agent: SeededRng::new(seed, Purpose::Agents, 0).permille(500),
+            last_exit: None,
             runs: 0,
             held_down: 0,
             has_power: true,
             paused: 0,
-            waiting: VecDeque::new(),
-            dice,
+            deferred: VecDeque::new(),
+            rng,
             managers,
         }
     }
@@ -81,7 +81,7 @@ impl Host {
         process.id().map(|id| id.copy())
     }
 
-    /// The process starts, unless one runs or a fault holds it down.
+    /// Starts a process, unless one is running or a fault holds it down.
     pub fn start(&mut self, env: &mut Env) {
         if self.process.is_some() || self.held_down > 0 {
             return;
@@ -95,11 +95,11 @@ impl Host {
             false => String::new(),
         };
         let (number, managers, now_us) = (self.number, self.managers, env.now_us());
-        let dice = &mut self.dice;
-        let process = Process::start(number, run, self.store, managers, agent, now_us, dice);
+        let rng = &mut self.rng;
+        let process = Process::start(number, run, self.store, managers, agent, now_us, rng);
         self.process = Some(process);
         self.after(0, NodeEvent::Tick, env);
-        env.happens(Moment::Started, None, Some(self.number));
+        env.trigger(Moment::Started, None, Some(self.number));
     }
 
     fn after(&self, delay_us: u64, what: NodeEvent, env: &mut Env) {
@@ -107,7 +107,7 @@ impl Host {
         env.after(delay_us, Event::Node { node, run, what });
     }
 
-    /// The process is told to stop, and does not come back by itself.
+    /// Requests a graceful shutdown. The process does not restart by itself.
     pub fn stop(&mut self, env: &mut Env) {
         self.held_down += 1;
         env.note(format_args!("{} IS TOLD TO STOP", self.endpoint()));
@@ -122,31 +122,31 @@ impl Host {
         }
     }
 
-    /// The process dies at once.
+    /// Kills the process. Returns false if none was running.
     pub fn kill(&mut self, env: &mut Env) -> bool {
         let copy = self.copy();
         let Some(process) = self.process.take() else {
             return false;
         };
         env.note(format_args!("{} DIES", self.endpoint()));
-        self.last = Some(process.exit_report());
+        self.last_exit = Some(process.exit_report());
         self.disk.crash(copy, env);
-        self.waiting.clear();
+        self.deferred.clear();
         true
     }
 
-    /// What an agent on the machine tells of the process that died last.
+    /// Returns the agent's report about the last process that ended.
     pub fn exit_report(&self) -> Option<ExitReport> {
-        self.last.clone()
+        self.last_exit.clone()
     }
 
-    /// Whether a process runs, and one before it registered and died.
-    pub fn follows_another(&self) -> bool {
-        let before = self.last.as_ref().and_then(|report| report.process);
-        self.process.is_some() && before.is_some()
+    /// Returns whether a process is running whose predecessor had registered.
+    pub fn has_predecessor(&self) -> bool {
+        let previous = self.last_exit.as_ref().and_then(|report| report.process);
+        self.process.is_some() && previous.is_some()
     }
 
-    /// A paused process dies like any other, and its successor runs.
+    /// Kills the process and ends any pause, so that its successor runs.
     pub fn kill_even_if_paused(&mut self, env: &mut Env) -> bool {
         self.paused = 0;
         self.kill(env)
@@ -156,11 +156,11 @@ impl Host {
         self.paused += 1;
     }
 
-    /// What waited happens now, in order.
+    /// Ends one pause. After the last one, the queued events are delivered in order.
     pub fn resume(&mut self, env: &mut Env) {
         self.paused = self.paused.saturating_sub(1);
         if self.paused == 0 {
-            for event in std::mem::take(&mut self.waiting) {
+            for event in std::mem::take(&mut self.deferred) {
                 env.after(0, event);
             }
         }
@@ -170,8 +170,8 @@ impl Host {
         self.paused > 0
     }
 
-    pub fn wait_with(&mut self, event: Event) {
-        self.waiting.push_back(event);
+    pub fn defer(&mut self, event: Event) {
+        self.deferred.push_back(event);
     }
 
     pub fn on_packet(&mut self, from: Endpoint, packet: Packet, env: &mut Env) {
@@ -185,7 +185,7 @@ impl Host {
             env: &mut *env,
         };
         process.on_packet(from, packet, &mut platform);
-        self.settle(env);
+        self.after_event(env);
     }
 
     pub fn on_event(&mut self, run: u64, what: NodeEvent, env: &mut Env) {
@@ -201,15 +201,15 @@ impl Host {
         match what {
             NodeEvent::Tick => {
                 process.on_tick(&mut platform);
-                self.after(TICK_US * env.ticks, NodeEvent::Tick, env);
+                self.after(TICK_US * env.tick_factor, NodeEvent::Tick, env);
             }
             NodeEvent::Persisted { shard, number } => {
-                platform.disk.untold -= 1;
+                platform.disk.unreported -= 1;
                 process.on_persisted(shard, number, &mut platform);
             }
             NodeEvent::Synced { batches } => self.on_synced(batches, env),
         }
-        self.settle(env);
+        self.after_event(env);
     }
 
     fn on_synced(&mut self, batches: usize, env: &mut Env) {
@@ -221,7 +221,7 @@ impl Host {
                 batch.shard,
                 batch.number
             ));
-            // The driver's threads hear of it a little later, in order.
+            // The data threads are notified slightly later, in order.
             let what = NodeEvent::Persisted {
                 shard: batch.shard,
                 number: batch.number,
@@ -230,33 +230,33 @@ impl Host {
         }
     }
 
-    /// After each stimulus: what was written is synced together, and a process that cannot go on ends.
-    fn settle(&mut self, env: &mut Env) {
+    /// Runs after each event: starts one sync for all writes, and restarts a process that has to exit.
+    fn after_event(&mut self, env: &mut Env) {
         if let Some((delay, batches)) = self.disk.begin_sync() {
             self.after(delay, NodeEvent::Synced { batches }, env);
         }
-        if self.process.as_ref().is_some_and(Process::has_to_end) {
+        if self.process.as_ref().is_some_and(Process::must_exit) {
             self.kill(env);
             env.after(500_000, Event::StartNode { node: self.number });
         }
     }
 
-    /// A hung disk takes up its work again.
+    /// Lets a hung disk resume.
     pub fn unhang(&mut self, env: &mut Env) {
         self.disk.unhang();
-        self.settle(env);
+        self.after_event(env);
     }
 
-    /// The disk has no room for more than a little.
+    /// Leaves almost no free space on the disk.
     pub fn fill_disk(&mut self) {
-        self.disk.store.room = Room::Short { left: LEFT_BYTES };
+        self.disk.store.disk_space = DiskSpace::Short { left: LEFT_BYTES };
     }
 
-    pub fn make_room(&mut self) {
-        self.disk.store.room = Room::Enough;
+    pub fn free_space(&mut self) {
+        self.disk.store.disk_space = DiskSpace::Enough;
     }
 
-    /// The disk takes no writes any more, and the process says so.
+    /// Makes the disk stop taking writes, and the process report that.
     pub fn fail_store(&mut self) {
         self.disk.hang();
         if let Some(process) = &mut self.process {
@@ -264,26 +264,26 @@ impl Host {
         }
     }
 
-    /// A new process on a disk that takes writes.
+    /// Restarts the process on a working disk.
     pub fn reopen(&mut self, env: &mut Env) {
         self.kill(env);
         self.disk.unhang();
         self.start(env);
     }
 
-    /// The data folder is gone; the next start makes a new one.
+    /// Replaces the data directory with an empty one, which has a new store id.
     pub fn lose_store(&mut self, seed: u64, env: &mut Env) {
         self.kill(env);
         let disk = Disk::new(seed.wrapping_add(self.runs), self.number);
-        let store = StoreId(self.dice.wide() | 1);
+        let store = StoreId(self.rng.next_u128() | 1);
         let mut old = std::mem::replace(&mut self.disk, disk);
-        // The end of a fault reaches only the disk that is in use.
-        old.mend();
+        // The end of a fault affects only the disk in use, so the old disk is repaired now.
+        old.repair();
         self.old = Some((std::mem::replace(&mut self.store, store), old));
         env.note(format_args!("{} LOSES ITS STORE", self.endpoint()));
     }
 
-    /// In place of the machine that replaced it.
+    /// Starts the old machine in place of the one that replaced it.
     pub fn start_old_machine(&mut self, env: &mut Env) {
         self.kill(env);
         if let Some((store, disk)) = self.old.take() {

@@ -1,72 +1,73 @@
-//! How a node's process stops when it is told to, as the real node does it: what is decided is decided in `control::leaving`.
+//! The graceful shutdown of a node's process. As in the real node, `control::leaving` makes the decisions.
 
 use super::platform::Platform;
 use super::running::Running;
 use crate::sim::event::Packet;
 use crate::sim::network::Endpoint;
 use std::collections::BTreeMap;
-use understudy_protocol::control::leaving::{Leaving, Seen, Stage, Step};
+use understudy_protocol::control::leaving::{Leaving, Observation, Stage, Step};
 use understudy_protocol::control::message::Condition;
 use understudy_protocol::time::Duration;
 
-/// Four fifths of the default of `shutdown_timeout_ms`.
-const LIMIT: Duration = Duration::from_millis(4_000);
+/// The time allowed for a graceful shutdown: four fifths of the default of `shutdown_timeout_ms`.
+const TIMEOUT: Duration = Duration::from_millis(4_000);
 
-/// This process's stop, and what the others told of theirs.
+/// The state of this process's shutdown, and the stages that other nodes have reported.
 #[derive(Debug, Default)]
-pub struct Stops {
+pub struct Shutdown {
     own: Option<Leaving>,
     others: BTreeMap<usize, Stage>,
 }
 
-impl Stops {
+impl Shutdown {
     pub fn has_begun(&self) -> bool {
         self.own.is_some()
     }
 }
 
 impl Running {
-    pub fn begin_to_stop(&mut self, platform: &Platform) {
+    pub fn begin_shutdown(&mut self, platform: &Platform) {
         self.control.set_condition(Condition::Stopping);
         let has_copies = self.copies.iter().next().is_some();
-        self.stops.own = Some(Leaving::new(platform.now(), LIMIT, has_copies));
+        self.shutdown.own = Some(Leaving::new(platform.now(), TIMEOUT, has_copies));
     }
 
-    pub fn on_other_stops(&mut self, host: usize, stage: Stage) {
-        self.stops.others.insert(host, stage);
+    pub fn on_peer_shutdown(&mut self, host: usize, stage: Stage) {
+        self.shutdown.others.insert(host, stage);
     }
 
-    /// True: the process may end.
-    pub fn stops_now(&mut self, platform: &mut Platform) -> bool {
-        let Some(mut leaving) = self.stops.own.take() else {
+    /// Advances the shutdown. Returns true if the process may exit.
+    pub fn poll_shutdown(&mut self, platform: &mut Platform) -> bool {
+        let Some(mut leaving) = self.shutdown.own.take() else {
             return false;
         };
-        let step = leaving.next(&self.look_around(platform));
-        if step == Step::WriteNoMore {
+        let step = leaving.next(&self.observe(platform));
+        if step == Step::StopWriting {
             self.control.retire();
         }
-        // Whose stream ended writes nothing more, whatever it told before.
+        // The stage `Written` says that a node writes nothing more. That holds for a node that exits, whichever stage
+        // it reported before.
         let stage = match step {
             Step::End => Stage::Written,
             _ => leaving.stage(),
         };
         if stage == Stage::Written {
-            self.control.fall_silent();
+            self.control.stop_heartbeats();
         }
         let (own, nodes) = (platform.node, platform.env.world.cluster.nodes);
         for host in (0..nodes).filter(|host| *host != own) {
-            platform.send(Endpoint::Node(host), Packet::Stops(stage));
+            platform.send(Endpoint::Node(host), Packet::Shutdown(stage));
         }
-        self.stops.own = Some(leaving);
+        self.shutdown.own = Some(leaving);
         step == Step::End
     }
 
-    fn look_around(&self, platform: &Platform) -> Seen {
-        let (now, others) = (platform.now(), &self.stops.others);
+    fn observe(&self, platform: &Platform) -> Observation {
+        let (now, others) = (platform.now(), &self.shutdown.others);
         let ahead = self.copies.iter();
         let ahead = ahead.filter(|(_, copy)| copy.is_ahead_of_copies(now));
         let writing = others.values().filter(|stage| **stage == Stage::Stopping);
-        Seen {
+        Observation {
             now,
             primaries: self.control.leases().claims().count(),
             lacking: ahead.count(),

@@ -1,5 +1,5 @@
-//! A process's links to other nodes where bandwidth is limited. Messages of shards pass the real send queue and window there, and then
-//! the network with all its faults. They move when a message is sent and with each tick.
+//! A process's bandwidth-limited links to other nodes. Shard messages pass through the real send queue and window, and
+//! then through the faulty network. The queues advance on each send and each tick.
 
 use super::platform::Platform;
 use crate::sim::event::Packet;
@@ -13,21 +13,22 @@ use understudy_protocol::shard::message::Message;
 use understudy_protocol::testing::LimitedLink;
 use understudy_protocol::time::{Duration, Instant};
 
-/// Simulated records have about a hundred bytes. Each byte counts so often that a few of them fill a piece, and a chunk fills a window.
+/// The factor applied to message sizes. Simulated records have only about 100 bytes. With scaling, a few of them fill
+/// one transmission unit of the send queue, and one chunk of a full copy fills the send window.
 const SCALE: usize = 20;
 /// A link whose limit has ended drains at this rate.
 const UNLIMITED_BYTES_PER_SECOND: u64 = 10_000_000_000;
 
 #[derive(Debug)]
 pub struct Links {
-    copies: RefCell<CopyPace>,
+    copy_pace: RefCell<CopyPace>,
     limited: BTreeMap<NodeId, (Endpoint, LimitedLink)>,
 }
 
 impl Links {
-    pub fn new(copies: CopyPace) -> Links {
+    pub fn new(copy_pace: CopyPace) -> Links {
         Links {
-            copies: RefCell::new(copies),
+            copy_pace: RefCell::new(copy_pace),
             limited: BTreeMap::new(),
         }
     }
@@ -59,22 +60,22 @@ impl Links {
             for (shard, message) in link.advance(platform.now()) {
                 platform.send(*to, Packet::Shard { shard, message });
             }
-            // A cut ends the connection, with all that is queued for it.
+            // A partition closes the connection and drops its queue.
             platform.env.network.reaches(from, *to) && (rate.is_some() || !link.is_idle())
         });
     }
 }
 
 impl Pace for Links {
-    fn may_copy(&self, now: Instant) -> bool {
-        self.copies.may_copy(now)
+    fn may_send_chunk(&self, now: Instant) -> bool {
+        self.copy_pace.may_send_chunk(now)
     }
 
-    fn copied(&self, bytes: u64, now: Instant) {
-        self.copies.copied(bytes, now);
+    fn on_chunk_sent(&self, bytes: u64, now: Instant) {
+        self.copy_pace.on_chunk_sent(bytes, now);
     }
 
-    fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
+    fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
         let link = self.limited.get(&to);
         link.is_none_or(|(_, link)| link.queue.has_room(bulk))
     }

@@ -1,4 +1,5 @@
-//! Data nodes: `host` is the machine, with its clock and `disk`; `process` and `running` are the process on it.
+//! Simulated data nodes. `host` is the machine with its clock and `disk`, and `process` and `running` are the process
+//! on it.
 
 mod calls;
 mod damage;

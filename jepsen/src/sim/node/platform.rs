@@ -1,4 +1,4 @@
-//! What is around a simulated process: its machine's clock and disk, the network, and the leases that it holds.
+//! The environment of a simulated process: its machine's clock and disk, the network, and its leases.
 
 use super::disk::Disk;
 use super::links::Links;
@@ -11,7 +11,7 @@ use understudy_protocol::shard::effect::{self, Context};
 use understudy_protocol::testing::{KnownClients, TestFunctions};
 use understudy_protocol::time::{Duration, Instant};
 
-/// What a process reaches while it handles one event.
+/// The resources that a process can use while it handles one event.
 pub struct Platform<'a> {
     pub node: usize,
     pub clock: Clock,
@@ -26,8 +26,8 @@ impl Platform<'_> {
 
     pub fn send(&mut self, to: Endpoint, packet: Packet) {
         let to = match to {
-            Endpoint::Manager(at) if self.env.asks_former == Some(self.node) => {
-                Endpoint::Former(at)
+            Endpoint::Manager(index) if self.env.former_node == Some(self.node) => {
+                Endpoint::Former(index)
             }
             to => to,
         };
@@ -35,7 +35,7 @@ impl Platform<'_> {
     }
 }
 
-/// What a process knows of its leases, for the copies.
+/// Gives the replicas access to the leases that the process holds.
 pub struct Leases<'a>(pub &'a NodeControl);
 
 impl effect::Lease for Leases<'_> {
@@ -43,16 +43,16 @@ impl effect::Lease for Leases<'_> {
         self.0.holds(shard, epoch, now)
     }
 
-    fn beacon(&self, now: Instant) -> Option<Duration> {
-        self.0.beacon(now)
+    fn beacon_lease(&self, now: Instant) -> Option<Duration> {
+        self.0.beacon_lease(now)
     }
 
-    fn retired(&self) -> bool {
+    fn is_retired(&self) -> bool {
         self.0.is_retired()
     }
 }
 
-/// What the copies are given with every step and every read.
+/// Builds the context that replicas get with every step and read.
 pub fn context<'a>(
     platform: &'a Platform,
     leases: &'a Leases,

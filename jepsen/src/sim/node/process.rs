@@ -1,10 +1,10 @@
-//! A simulated process of a data node, from its start over its registration to its end.
+//! The life cycle of a data node's simulated process: start, registration and exit.
 //!
-//! All decisions are made in `protocol`. This folder only connects them with the simulated world.
+//! All decisions are made in `protocol`. This module only connects them to the simulation.
 
 use super::platform::Platform;
 use super::running::Running;
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::sim::env::wall_ms;
 use crate::sim::event::Packet;
 use crate::sim::network::Endpoint;
@@ -14,18 +14,18 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{
     ClientId, CopyId, Epoch, ProcessId, RequestId, Revision, Sequence, ShardId, StoreId,
 };
-use understudy_protocol::control::message::{Ask, Condition, ExitReport};
+use understudy_protocol::control::message::{AssignmentRequest, Condition, ExitReport};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::invariants::Holder;
 use understudy_protocol::shard::Replica;
 use understudy_protocol::shard::effect::Input;
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 use understudy_protocol::tables::{
     Answer as TablesAnswer, BootId, Command, LaunchId, Refusal, Registration,
 };
 use understudy_protocol::time::Instant;
 
-const ASK_AGAIN_US: u64 = 100_000;
+const POLL_US: u64 = 100_000;
 
 #[derive(Debug)]
 pub struct Process {
@@ -33,29 +33,29 @@ pub struct Process {
     node: usize,
     store: StoreId,
     launch: LaunchId,
-    /// Where its machine's agent is; empty: there is none.
+    /// The address of the machine's agent, or empty if there is none.
     agent: String,
     registration: RequestId,
     managers: usize,
-    /// The manager that is asked next.
+    /// The manager that gets the next request.
     target: usize,
-    next_ask_us: u64,
+    next_poll_us: u64,
     state: State,
-    /// Of the node's row, as the managers told it to this process.
-    row: Option<Revision>,
+    /// The revision of the node's row, as the managers reported it to this process.
+    row_revision: Option<Revision>,
 }
 
 #[derive(Debug)]
 enum State {
     Registering,
     Running(Box<Running>),
-    /// It cannot go on: superseded, or its disk refused.
+    /// The process is about to exit, for example because it was superseded or its disk failed.
     Ending,
 }
 
 impl State {
-    fn end_if(&mut self, has_to_end: bool) {
-        if has_to_end {
+    fn end_if(&mut self, must_exit: bool) {
+        if must_exit {
             *self = State::Ending;
         }
     }
@@ -69,9 +69,9 @@ impl Process {
         managers: usize,
         agent: String,
         now_us: u64,
-        dice: &mut Dice,
+        rng: &mut SeededRng,
     ) -> Process {
-        let client = ClientId::from_parts(wall_ms(now_us), dice.wide() >> 54);
+        let client = ClientId::from_parts(wall_ms(now_us), rng.next_u128() >> 54);
         Process {
             run,
             node,
@@ -83,10 +83,10 @@ impl Process {
                 sequence: Sequence(run),
             },
             managers,
-            target: dice.index(managers),
-            next_ask_us: 0,
+            target: rng.index(managers),
+            next_poll_us: 0,
             state: State::Registering,
-            row: None,
+            row_revision: None,
         }
     }
 
@@ -101,7 +101,7 @@ impl Process {
         }
     }
 
-    pub fn has_to_end(&self) -> bool {
+    pub fn must_exit(&self) -> bool {
         match &self.state {
             State::Registering => false,
             State::Running(running) => running.failed,
@@ -109,7 +109,7 @@ impl Process {
         }
     }
 
-    /// What an agent knows of it: how it was launched, and how it registered, if it did.
+    /// Returns what an agent knows of the process: its launch id and, if it has registered, its identity.
     pub fn exit_report(&self) -> ExitReport {
         let launch = self.launch.clone();
         let process = self.id().map(|id| (id.node, id.incarnation));
@@ -124,73 +124,79 @@ impl Process {
         self.running()?.copies.get(shard)
     }
 
-    /// Whether it asks the managers that this copy of the shard is no secondary any more.
-    pub fn gives_up(&self, shard: ShardId, copy: CopyId) -> bool {
-        let mut asks = self.running().into_iter().flat_map(|it| it.control.asks());
-        asks.any(|ask| {
-            ask.shard() == shard && matches!(ask, Ask::MarkJoining { copy: it, .. } if *it == copy)
+    /// Returns whether the process is asking the managers to demote this replica from secondary to joining.
+    pub fn is_demoting(&self, shard: ShardId, copy: CopyId) -> bool {
+        let mut requests = self
+            .running()
+            .into_iter()
+            .flat_map(|it| it.control.requests());
+        requests.any(|request| {
+            request.shard() == shard
+                && matches!(request, AssignmentRequest::MarkJoining { copy: it, .. } if *it == copy)
         })
     }
 
-    /// Whether its copy has contents that were found damaged.
+    /// Returns whether the process's replica of the shard was found corrupt.
     pub fn is_damaged(&self, shard: ShardId) -> bool {
         let damaged = |running: &Running| {
             let copy = running.copies.get(shard);
-            running.damage.is_in(shard) || copy.is_some_and(Replica::is_damaged)
+            running.damage.affects(shard) || copy.is_some_and(Replica::is_damaged)
         };
         self.running().is_some_and(damaged)
     }
 
-    /// Whether it is, or was since then.
+    /// Returns whether that replica is corrupt, or has been since `since_us`.
     pub fn was_damaged(&self, shard: ShardId, since_us: u64) -> bool {
         let running = self.running();
-        running.is_some_and(|running| running.damage.was_in(shard, since_us))
+        running.is_some_and(|running| running.damage.affected_since(shard, since_us))
     }
 
-    /// The lease that this process believes to hold for the shard.
+    /// Returns the lease that this process believes it holds for the shard.
     pub fn holder(&self, shard: ShardId, now: Instant) -> Option<Holder> {
         let running = self.running()?;
         let epoch = running.copies.claim(shard)?;
         let process = running.id;
         running
-            .holds(shard, epoch, now)
+            .has_lease(shard, epoch, now)
             .then_some(Holder { process, epoch })
     }
 
-    /// Since when it runs as a registered one, and serves the shard as primary.
-    pub fn runs_since(&self) -> Option<u64> {
+    /// Returns the time at which the process registered.
+    pub fn registered_at(&self) -> Option<u64> {
         Some(self.running()?.began_us)
     }
 
-    /// Whether it may answer beacons: who heard of no manager since its start does not.
+    /// Returns whether the process may respond to lease requests (beacons). It may not until it has heard from a
+    /// manager.
     pub fn knows_lease(&self) -> bool {
         let running = self.running();
         running.is_some_and(|running| running.control.knows_lease())
     }
 
+    /// Returns the epoch in which the process serves as the shard's primary, and the time at which serving began.
     pub fn serves_since(&self, shard: ShardId) -> Option<(Epoch, u64)> {
         self.running()?.serving.get(&shard).copied()
     }
 
     pub fn on_tick(&mut self, platform: &mut Platform) {
-        self.ask_managers(platform);
+        self.poll_managers(platform);
         if let State::Running(running) = &mut self.state {
-            let condition = match platform.disk.store.room {
-                _ if running.stops.has_begun() => Condition::Stopping,
-                Room::Short { .. } => Condition::StoreUnwell,
-                Room::Enough | Room::Tight => Condition::Serving,
+            let condition = match platform.disk.store.disk_space {
+                _ if running.shutdown.has_begun() => Condition::Stopping,
+                DiskSpace::Short { .. } => Condition::StoreUnwell,
+                DiskSpace::Enough | DiskSpace::Tight => Condition::Serving,
             };
             running.control.set_condition(condition);
             running.on_tick(platform);
-            let may_end = running.stops_now(platform);
+            let may_end = running.poll_shutdown(platform);
             self.state.end_if(may_end);
         }
     }
 
-    /// It is told to.
+    /// Begins a graceful shutdown.
     pub fn stop(&mut self, platform: &Platform) {
         match &mut self.state {
-            State::Running(running) => running.begin_to_stop(platform),
+            State::Running(running) => running.begin_shutdown(platform),
             other => *other = State::Ending,
         }
     }
@@ -201,7 +207,7 @@ impl Process {
         }
     }
 
-    /// The next reads of that copy find what nobody wrote, so many times.
+    /// Makes the replica's next reads find corrupt data, `times` times.
     pub fn break_copy(&mut self, shard: ShardId, times: u32) {
         if let State::Running(running) = &mut self.state {
             running.damage.schedule(shard, times);
@@ -214,15 +220,15 @@ impl Process {
         }
     }
 
-    pub fn let_log_differ(&mut self, shard: ShardId) {
+    pub fn corrupt_checksum(&mut self, shard: ShardId) {
         if let State::Running(running) = &mut self.state {
-            running.damage.let_differ(shard);
+            running.damage.corrupt_checksum(shard);
         }
     }
 
-    /// Registers, or fetches rows that are known to have changed.
-    fn ask_managers(&mut self, platform: &mut Platform) {
-        if platform.env.now_us() < self.next_ask_us {
+    /// Periodically sends the registration, or fetches changed rows once registered.
+    fn poll_managers(&mut self, platform: &mut Platform) {
+        if platform.env.now_us() < self.next_poll_us {
             return;
         }
         let packet = match &self.state {
@@ -235,11 +241,11 @@ impl Process {
                 }
             }
             State::Running(running) => Packet::Fetch {
-                after: running.known,
+                after: running.known_revision,
             },
             State::Ending => return,
         };
-        self.next_ask_us = platform.env.now_us() + ASK_AGAIN_US;
+        self.next_poll_us = platform.env.now_us() + POLL_US;
         platform.send(Endpoint::Manager(self.target), packet);
         self.target = (self.target + 1) % self.managers;
     }
@@ -253,14 +259,14 @@ impl Process {
             agent: self.agent.clone(),
             capacity: 1,
             site: sites.map_or_else(String::new, |sites| sites.of_node(self.node)),
-            knows: self.knows(releases),
-            revision: self.row,
+            knows: self.feature_level(releases),
+            revision: self.row_revision,
             ..Registration::default()
         }
     }
 
-    /// What its version knows.
-    fn knows(&self, releases: Option<Releases>) -> FeatureLevel {
+    /// Returns the feature level of the process's release.
+    fn feature_level(&self, releases: Option<Releases>) -> FeatureLevel {
         releases.map_or(FeatureLevel::KNOWN, |v| v.of_node(self.node, self.run))
     }
 
@@ -278,8 +284,8 @@ impl Process {
                 self.on_registered(answer, platform);
             }
             (State::Running(running), Packet::HeartbeatAnswer(answer)) => {
-                let has_to_end = running.on_heartbeat_answer(from, answer, platform);
-                self.state.end_if(has_to_end);
+                let must_exit = running.on_heartbeat_answer(from, answer, platform);
+                self.state.end_if(must_exit);
             }
             (State::Running(running), packet) => running.on_packet(from, packet, platform),
             (
@@ -302,23 +308,25 @@ impl Process {
     }
 
     fn on_registered(&mut self, answer: Result<TablesAnswer, Refusal>, platform: &mut Platform) {
-        let knows = self.knows(platform.env.releases);
+        let level = self.feature_level(platform.env.releases);
         let id = match answer {
             Ok(TablesAnswer::Registered { process }) => process,
             Ok(_) => return,
-            // The others use what this version does not know: it is started again with a newer one.
-            Err(Refusal::NotAllowed { .. }) if knows < FeatureLevel::KNOWN => {
+            // The cluster uses features that this release lacks, so the process restarts with a newer one.
+            Err(Refusal::NotAllowed { .. }) if level < FeatureLevel::KNOWN => {
                 self.state = State::Ending;
                 return;
             }
-            // Another process may live, as far as the managers know: this one has its folder.
+            // The managers think that another process may be alive, but this one holds the data directory. It retries
+            // with the row's revision.
             Err(Refusal::Changed { revision }) => {
-                self.row = Some(revision);
+                self.row_revision = Some(revision);
                 self.registration.sequence = Sequence(self.registration.sequence.0 + 1_000);
-                self.next_ask_us = platform.env.now_us();
+                self.next_poll_us = platform.env.now_us();
                 return;
             }
-            // The name is still borne by a process that counts as living: asked again under a new id.
+            // A process that counts as alive still has the node's name, so the registration is retried under a new
+            // request id.
             Err(_) => {
                 self.registration.sequence = Sequence(self.registration.sequence.0 + 1_000);
                 return;
@@ -330,12 +338,12 @@ impl Process {
         platform.env.hosts.insert(id.node, self.node);
         platform.env.registered.insert(self.node, id.copy());
         let mut running = Running::new(id, self.managers, platform);
-        running.control.pretend_to_know(knows);
+        running.control.set_feature_level(level);
         for shard in platform.disk.store.shards().unwrap_or_default() {
             running.open(shard, platform);
         }
         self.state = State::Running(Box::new(running));
-        self.next_ask_us = platform.env.now_us();
-        self.ask_managers(platform);
+        self.next_poll_us = platform.env.now_us();
+        self.poll_managers(platform);
     }
 }

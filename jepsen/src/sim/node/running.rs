@@ -1,13 +1,14 @@
-//! A registered process: it gives the copies their inputs and carries out what they return, as the data threads of a real node do, and has the
-//! node's side of heartbeats and leases. What clients ask is in `calls`, what the managers ask of copies in `seals`.
+//! A registered process of a simulated node. Like the data threads of a real node, it feeds inputs to the replicas and
+//! executes their effects. It also runs the node's side of heartbeats and leases. Client calls are in `calls`, and the
+//! managers' requests to replicas in `seals`.
 
 use super::calls::PendingCall;
 use super::damage::Damage;
-use super::leave::Stops;
+use super::leave::Shutdown;
 use super::links::Links;
 use super::platform::{Leases, Platform, context};
 use super::scrub::{PAGE_BYTES, Scrubs};
-use super::start_check::finds_nothing;
+use super::start_check::check_at_start;
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
@@ -15,7 +16,7 @@ use crate::sim::network::Endpoint;
 use crate::sim::setup::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, LogPosition, ProcessId, Revision, ShardId};
-use understudy_protocol::control::message::{Ask, HeartbeatAnswer};
+use understudy_protocol::control::message::{AssignmentRequest, HeartbeatAnswer};
 use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::invariants::{Commit, Violation};
@@ -28,6 +29,7 @@ use understudy_protocol::tables::ShardRow;
 use understudy_protocol::testing::KnownClients;
 use understudy_protocol::time::{Duration, Instant};
 
+/// The heartbeat interval.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -36,23 +38,23 @@ pub struct Running {
     pub control: NodeControl,
     pub copies: Copies,
     pub rows: BTreeMap<ShardId, ShardRow>,
-    pub known: Revision,
+    pub known_revision: Revision,
     pub clients: KnownClients,
-    pub pace: Links,
-    wanted: Revision,
+    pub links: Links,
+    latest_revision: Revision,
     pub pending_calls: BTreeMap<Caller, PendingCall>,
     pub last_caller: u64,
-    /// In which epoch it served, and whether under a lease, at the last step of a replica.
+    /// The epoch in which the last stepped replica served, and whether it held a lease.
     pub served_as: (Option<Epoch>, bool),
     pub failed: bool,
     pub began_us: u64,
     scrubs: Scrubs,
-    /// In which epoch it serves each shard, and since when.
+    /// For each shard served as primary, the epoch and the time at which serving began.
     pub serving: BTreeMap<ShardId, (Epoch, u64)>,
-    /// How many members the in-sync set had at the last commit.
+    /// The size of each in-sync set at the last commit.
     committed_with: BTreeMap<ShardId, usize>,
     pub damage: Damage,
-    pub stops: Stops,
+    pub shutdown: Shutdown,
 }
 
 impl Running {
@@ -63,7 +65,7 @@ impl Running {
             control: NodeControl::new(id, managers.collect(), INTERVAL).with_link_reports(),
             copies: Copies::new(id, settings(&env.world.cluster)),
             rows: BTreeMap::new(),
-            known: Revision::ZERO,
+            known_revision: Revision::ZERO,
             clients: KnownClients {
                 dedup_retention: env.world.cluster.keep,
                 conflict_policies: env.policies.clone(),
@@ -71,8 +73,8 @@ impl Running {
                 distributions: env.distribution.into_iter().collect(),
                 ..KnownClients::default()
             },
-            pace: Links::new(copy_pace(env.seed, platform.now())),
-            wanted: Revision::ZERO,
+            links: Links::new(copy_pace(env.seed, platform.now())),
+            latest_revision: Revision::ZERO,
             pending_calls: BTreeMap::new(),
             last_caller: 0,
             served_as: (None, false),
@@ -82,14 +84,15 @@ impl Running {
             serving: BTreeMap::new(),
             committed_with: BTreeMap::new(),
             damage: Damage::default(),
-            stops: Stops::default(),
+            shutdown: Shutdown::default(),
         }
     }
 
-    /// A lease from the managers or from the witnesses.
-    pub fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
+    /// Returns whether the process holds a lease, from the managers or from the witnesses.
+    pub fn has_lease(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
         let copy = self.copies.get(shard);
-        let witnessed = copy.is_some_and(|it| it.claim() == Some(epoch) && it.has_witnesses(now));
+        let witnessed =
+            copy.is_some_and(|it| it.primary_epoch() == Some(epoch) && it.has_witness_lease(now));
         let leased = witnessed || self.control.holds(shard, epoch, now);
         leased && !self.control.is_retired()
     }
@@ -103,15 +106,15 @@ impl Running {
                 self.failed = true;
             }
             Ok(saved) => {
-                let sound = finds_nothing(self.id.copy(), shard, &saved, &platform.disk.store);
-                platform.env.check(sound);
+                let checked = check_at_start(self.id.copy(), shard, &saved, &platform.disk.store);
+                platform.env.check(checked);
                 self.copies.open(shard, saved, platform.now());
                 self.check_opened(shard, platform);
             }
         }
     }
 
-    /// A copy opens with all that was durable.
+    /// Checks that a replica opens with all its durable records.
     fn check_opened(&self, shard: ShardId, platform: &mut Platform) {
         let durable = self.copies.get(shard).map(|copy| copy.report().durable);
         let durable = durable.unwrap_or_default();
@@ -121,21 +124,21 @@ impl Running {
     }
 
     pub fn on_tick(&mut self, platform: &mut Platform) {
-        self.pace.advance(platform);
+        self.links.advance(platform);
         self.copies.set_interval(self.control.interval());
         let mut ticked = self.copies.take_due(platform.now());
         if platform.env.seed % 8 == 5 {
-            // Here the others get one as well, and nothing may come of it.
+            // In these worlds, replicas that did not ask for a tick get one too, which must have no effect.
             ticked = self.copies.iter().map(|(shard, _)| shard).collect();
         }
         for shard in ticked {
             self.step(shard, Input::Tick, platform);
         }
-        let claimed: Vec<ShardId> = self.copies.iter().map(|(shard, _)| shard).collect();
-        let claimed = claimed
+        let primaries: Vec<ShardId> = self.copies.iter().map(|(shard, _)| shard).collect();
+        let primaries = primaries
             .into_iter()
             .filter(|s| self.copies.claim(*s).is_some());
-        if let Some((shard, after)) = self.scrubs.next(&claimed.collect::<Vec<_>>()) {
+        if let Some((shard, after)) = self.scrubs.next(&primaries.collect::<Vec<_>>()) {
             self.last_caller += 1;
             let caller = Caller(self.last_caller);
             self.scrubs.on_begun(caller, shard);
@@ -149,20 +152,20 @@ impl Running {
             });
             self.step(shard, input, platform);
         }
-        self.open_again(platform);
+        self.reopen_failed(platform);
         let mut notices = Vec::new();
-        self.copies.reports(&mut notices);
-        self.tell_control(notices, platform);
-        for shares in self.copies.writers(platform.now()) {
-            self.control.writers(shares);
+        self.copies.take_reports(&mut notices);
+        self.notify_control(notices, platform);
+        for shares in self.copies.take_writer_stats(platform.now()) {
+            self.control.set_writers(shares);
         }
         self.heartbeat(platform);
     }
 
-    /// Takes up copies that could not go on.
-    fn open_again(&mut self, platform: &mut Platform) {
-        for shard in self.copies.to_open_again(platform.now()) {
-            // Damage here passes, and is waited out like a disk that fails.
+    /// Reopens failed replicas.
+    fn reopen_failed(&mut self, platform: &mut Platform) {
+        for shard in self.copies.due_for_reopen(platform.now()) {
+            // The injected corruption is transient, so it is reported as an I/O error and the open is retried.
             let error = self.damage.read_error(shard);
             let error = error.map(|error| StoreError::Io(error.to_string()));
             let saved = error.map_or_else(|| platform.disk.store.open_shard(shard), Err);
@@ -174,16 +177,16 @@ impl Running {
                 .env
                 .note(format_args!("{} s{shard} {how}", self.id));
             if saved.is_err() {
-                self.note_damage(shard, platform);
+                self.record_damage(shard, platform);
             }
-            if let Some(row) = self.copies.open_again(shard, saved, platform.now()) {
+            if let Some(assignment) = self.copies.reopen(shard, saved, platform.now()) {
                 self.check_opened(shard, platform);
-                self.step(shard, Input::Assignment(row), platform);
+                self.step(shard, Input::Assignment(assignment), platform);
             }
         }
     }
 
-    fn note_damage(&mut self, shard: ShardId, platform: &Platform) {
+    fn record_damage(&mut self, shard: ShardId, platform: &Platform) {
         if let Some(copy) = self.copies.get(shard) {
             self.damage
                 .on_broken(shard, copy, platform.now(), platform.env.now_us());
@@ -203,7 +206,7 @@ impl Running {
         }
     }
 
-    /// True: this process has to end.
+    /// Handles a heartbeat response. Returns true if this process must exit.
     pub fn on_heartbeat_answer(
         &mut self,
         from: Endpoint,
@@ -214,7 +217,7 @@ impl Running {
             return false;
         };
         let now = platform.now();
-        let answered = self
+        let follow_up = self
             .control
             .on_answer(now, Env::manager_id(manager), answer);
         let HeartbeatFollowUp {
@@ -222,13 +225,20 @@ impl Running {
             tables_revision,
             register,
             superseded,
-            // People and nodes' memory are not simulated here.
+            // The operator and the node's memory are not simulated here.
             store_lost: _,
             registration_floor_ms: _,
-        } = answered;
-        self.wanted = self.wanted.max(tables_revision.unwrap_or_default());
-        if self.wanted > self.known {
-            platform.send(from, Packet::Fetch { after: self.known });
+        } = follow_up;
+        self.latest_revision = self
+            .latest_revision
+            .max(tables_revision.unwrap_or_default());
+        if self.latest_revision > self.known_revision {
+            platform.send(
+                from,
+                Packet::Fetch {
+                    after: self.known_revision,
+                },
+            );
         }
         for (shard, revision) in deletable {
             self.step(shard, Input::Delete { revision }, platform);
@@ -238,9 +248,9 @@ impl Running {
 
     pub fn on_packet(&mut self, from: Endpoint, packet: Packet, platform: &mut Platform) {
         match packet {
-            Packet::Stops(stage) => {
+            Packet::Shutdown(stage) => {
                 if let Endpoint::Node(host) = from {
-                    self.on_other_stops(host, stage);
+                    self.on_peer_shutdown(host, stage);
                 }
             }
             Packet::Shard { shard, message } => {
@@ -257,15 +267,15 @@ impl Running {
                     self.step(shard, Input::Message { from, message }, platform);
                 }
             }
-            // An answer to the process before this one starts too late.
+            // A response meant for the previous process may start after the known revision, and would leave a gap.
             Packet::Rows {
                 after,
                 version,
                 rows,
-                ended,
+                ended_clients: ended,
                 feature_level,
-            } if after <= self.known => {
-                platform.disk.seen = platform.disk.seen.max(version);
+            } if after <= self.known_revision => {
+                platform.disk.tables_version = platform.disk.tables_version.max(version);
                 platform.disk.keep_feature_level(feature_level);
                 self.on_rows(version.revision, rows, ended, platform);
             }
@@ -278,12 +288,12 @@ impl Running {
                 shard,
                 request,
                 copies,
-                patience_us,
+                timeout_us,
                 consent,
             } => {
-                let deadline = platform.now() + Duration(patience_us);
-                let asked = (request, copies, deadline, consent);
-                self.on_execute(from, call, shard, asked, platform);
+                let deadline = platform.now() + Duration(timeout_us);
+                let args = (request, copies, deadline, consent);
+                self.on_execute(from, call, shard, args, platform);
             }
             Packet::Subscriber { shard, asks } => self.on_subscriber(from, shard, asks, platform),
             Packet::Follow(request) => self.on_follow(from, request, platform),
@@ -307,10 +317,10 @@ impl Running {
                 call,
                 shard,
                 keys,
-                freshness: Some((freshness, patience_us)),
+                freshness: Some((freshness, timeout_us)),
                 ..
             } => {
-                let deadline = platform.now() + Duration(patience_us);
+                let deadline = platform.now() + Duration(timeout_us);
                 self.on_fresh_read(from, call, shard, (keys, freshness, deadline), platform);
             }
             _ => {}
@@ -324,30 +334,34 @@ impl Running {
         ended: BTreeSet<ClientId>,
         platform: &mut Platform,
     ) {
-        if revision <= self.known {
+        if revision <= self.known_revision {
             return;
         }
-        self.known = revision;
+        self.known_revision = revision;
         self.clients.ended = ended;
         self.clients.revision = revision;
         for (shard, row) in rows {
             let assignment = row.assignment(self.id.copy());
-            if self.copies.lacks(shard, &assignment) {
+            if self.copies.must_open(shard, &assignment) {
                 self.open(shard, platform);
             }
             self.rows.insert(shard, row);
             self.step(shard, Input::Assignment(assignment), platform);
         }
-        self.control.follow(revision, false);
+        self.control.on_tables_applied(revision, false);
     }
 
-    /// False: there is no copy of the shard.
+    /// Steps a replica and checks the result. Returns false if the process has no replica of the shard.
     pub fn step(&mut self, shard: ShardId, input: Input, platform: &mut Platform) -> bool {
         let state = |copies: &Copies| {
             let copy = copies.get(shard)?;
-            Some((copy.report().serving, copy.claim(), copy.committed()))
+            Some((
+                copy.report().serving,
+                copy.primary_epoch(),
+                copy.committed(),
+            ))
         };
-        let Some((before, acted_as, committed)) = state(&self.copies) else {
+        let Some((old_serving, old_claim, committed)) = state(&self.copies) else {
             return false;
         };
         let now = platform.now();
@@ -355,23 +369,23 @@ impl Running {
             .disk
             .makes_progress(platform.env.now_us(), INTERVAL.0 * 2)
         {
-            self.control.progresses_until(now);
+            self.control.on_progress(now);
         }
-        let rests = matches!(input, Input::Tick) && {
-            let wants = self.copies.get(shard).and_then(Replica::next_tick);
-            wants.is_none_or(|at| at > now)
+        let is_idle_tick = matches!(input, Input::Tick) && {
+            let next_tick = self.copies.get(shard).and_then(Replica::next_tick);
+            next_tick.is_none_or(|at| at > now)
         };
-        let held = acted_as.filter(|epoch| self.holds(shard, *epoch, now));
+        let held_epoch = old_claim.filter(|epoch| self.has_lease(shard, *epoch, now));
         platform
             .disk
             .store
             .fail_reads(self.damage.read_error(shard));
         let leases = Leases(&self.control);
-        let context = context(platform, &leases, &self.clients, &self.pace);
+        let context = context(platform, &leases, &self.clients, &self.links);
         let mut out = StepOutput::default();
         self.copies.step(&context, shard, input, &mut out);
         platform.disk.store.fail_reads(None);
-        if rests && !(out.effects.is_empty() && out.notices.is_empty()) {
+        if is_idle_tick && !(out.effects.is_empty() && out.notices.is_empty()) {
             platform.env.check(Err(Violation {
                 invariant: "TICKS",
                 what: format!(
@@ -381,36 +395,40 @@ impl Running {
             }));
         }
         self.damage.drop_differences(shard, &mut out.effects);
-        let copy = self.copies.get(shard).expect("it was just stepped");
+        let copy = self
+            .copies
+            .get(shard)
+            .expect("the replica was just stepped");
         self.damage.on_step(shard, copy);
-        let after = copy.report().serving;
-        let claims = state(&self.copies).and_then(|(_, claim, _)| claim);
-        self.check_commit(shard, acted_as.or(claims), committed, platform);
-        let acted = after.or(before);
-        // Before the step or after it: the step itself may end the role.
-        let holds = acted.is_some_and(|epoch| held == Some(epoch) || self.holds(shard, epoch, now));
-        self.served_as = (acted, holds);
-        self.tell_control(out.notices, platform);
-        if after != self.serving.get(&shard).map(|(epoch, _)| *epoch) {
+        let serving = copy.report().serving;
+        let new_claim = state(&self.copies).and_then(|(_, claim, _)| claim);
+        self.check_commit(shard, old_claim.or(new_claim), committed, platform);
+        let served = serving.or(old_serving);
+        // The lease may hold before or after the step, because the step itself can end the primary role.
+        let has_lease = served
+            .is_some_and(|epoch| held_epoch == Some(epoch) || self.has_lease(shard, epoch, now));
+        self.served_as = (served, has_lease);
+        self.notify_control(out.notices, platform);
+        if serving != self.serving.get(&shard).map(|(epoch, _)| *epoch) {
             self.serving.remove(&shard);
             let since = |epoch| (epoch, platform.env.now_us());
             self.serving
-                .extend(after.map(|epoch| (shard, since(epoch))));
+                .extend(serving.map(|epoch| (shard, since(epoch))));
         }
-        if let Some(epoch) = after {
+        if let Some(epoch) = serving {
             let checked = platform.env.invariants.on_serving(self.id, shard, epoch);
             platform.env.check(checked);
         }
         for effect in out.effects {
-            self.carry_out(shard, effect, platform);
+            self.apply_effect(shard, effect, platform);
         }
-        if before.is_some() && after.is_none() && platform.env.world.dense {
-            self.read_at_once(shard, platform);
+        if old_serving.is_some() && serving.is_none() && platform.env.world.dense {
+            self.probe_read(shard, platform);
         }
         true
     }
 
-    /// Whether the primary of an in_sync shard moved its commit point, and rightly.
+    /// Checks the new commit point if the primary of an `in_sync` shard has advanced it.
     fn check_commit(
         &mut self,
         shard: ShardId,
@@ -421,22 +439,24 @@ impl Running {
         let Some(copy) = self.copies.get(shard) else {
             return;
         };
-        let set = copy.assignment().and_then(|row| row.in_sync.clone());
-        if let (Some(epoch), Some(set), Some(before), Some(pair)) =
+        let set = copy
+            .assignment()
+            .and_then(|assignment| assignment.in_sync.clone());
+        if let (Some(epoch), Some(set), Some(before), Some(position)) =
             (epoch, set, before, copy.committed())
-            && pair != before
+            && position != before
         {
-            let before = self.committed_with.insert(shard, set.members.len());
-            let moment = match before.is_some_and(|members| members > set.members.len()) {
+            let old_size = self.committed_with.insert(shard, set.members.len());
+            let moment = match old_size.is_some_and(|members| members > set.members.len()) {
                 true => Moment::CommitsWithFewer,
                 false => Moment::Acknowledged,
             };
             let node = Some(platform.node);
-            platform.env.happens(moment, Some(shard), node);
+            platform.env.trigger(moment, Some(shard), node);
             let commit = Commit {
                 copy: self.id.copy(),
                 epoch,
-                pair,
+                position,
                 set,
             };
             let checked = platform.env.invariants.on_committed(shard, &commit);
@@ -444,20 +464,21 @@ impl Running {
         }
     }
 
-    fn tell_control(&mut self, notices: Vec<Notice>, platform: &mut Platform) {
+    fn notify_control(&mut self, notices: Vec<Notice>, platform: &mut Platform) {
         for notice in notices {
-            if let Notice::Ask(
-                Ask::Complete { shard, copy, .. } | Ask::AddInSync { shard, copy, .. },
+            if let Notice::Request(
+                AssignmentRequest::Complete { shard, copy, .. }
+                | AssignmentRequest::AddInSync { shard, copy, .. },
             ) = notice
             {
                 let node = platform.env.hosts.get(&copy.node).copied();
-                platform.env.happens(Moment::Asked, Some(shard), node);
+                platform.env.trigger(Moment::Asked, Some(shard), node);
             }
-            notice.give(&mut self.control);
+            notice.apply_to(&mut self.control);
         }
     }
 
-    fn carry_out(&mut self, shard: ShardId, effect: Effect, platform: &mut Platform) {
+    fn apply_effect(&mut self, shard: ShardId, effect: Effect, platform: &mut Platform) {
         match effect {
             Effect::Persist(batch) => self.write(batch, platform),
             Effect::Send { to, mut message } => {
@@ -465,57 +486,67 @@ impl Running {
                     self.damage.on_subscribe(shard, subscribe);
                 }
                 if let Message::Submit(submit) = &message {
-                    let pairs: Vec<_> = submit.orphans.iter().map(|o| o.record.pair).collect();
+                    let positions: Vec<_> =
+                        submit.orphans.iter().map(|o| o.record.position).collect();
                     let (copy, epoch) = (self.id.copy(), submit.epoch);
                     let checked = platform
                         .env
                         .invariants
-                        .on_submit(copy, shard, epoch, &pairs);
+                        .on_submit(copy, shard, epoch, &positions);
                     platform.env.check(checked);
                 }
                 if matches!(&message, Message::Subscribe(it) if it.copying.is_some()) {
                     let node = Some(platform.node);
-                    platform.env.happens(Moment::Stages, Some(shard), node);
+                    platform.env.trigger(Moment::Stages, Some(shard), node);
                 }
                 if let Message::Records(records) = &message {
                     platform.env.count_formats(records);
                 }
-                self.pace.send(to, shard, message, platform);
+                self.links.send(to, shard, message, platform);
             }
             Effect::Reply { caller, answer } => self.reply(caller, answer, platform),
             Effect::Sealed { caller, answer } => self.on_sealed(caller, answer, platform),
-            Effect::Ask(_) | Effect::Unask(_) => unreachable!("it became a notice"),
+            Effect::Request(_) | Effect::Withdraw(_) => {
+                unreachable!("assignment requests are returned as notices")
+            }
             Effect::Read {
                 caller,
                 answer,
                 as_primary,
             } => self.on_read_answer(caller, answer, as_primary, platform),
-            Effect::Dropped { pair, request } => platform.env.note(format_args!(
-                "{} s{shard} drops {pair} ({request})",
+            Effect::Dropped {
+                pair: position,
+                request,
+            } => platform.env.note(format_args!(
+                "{} s{shard} drops {position} ({request})",
                 self.id
             )),
             Effect::Reconciled(_) => {}
             Effect::SubscriberAnswered { caller, answer } => {
                 self.on_subscriber_answered(caller, answer, platform);
             }
-            // No disk of these worlds alters an object: what is run again on the same state comes to the same.
-            Effect::Differs { pair, what } => platform.env.check(Err(Violation {
+            // Simulated disks never alter an object, so re-executing an operation on the same state must give the same
+            // result.
+            Effect::Differs {
+                pair: position,
+                difference: what,
+            } => platform.env.check(Err(Violation {
                 invariant: "FORWARD",
-                what: format!("shard {shard}: {} at {pair}: {what:?}", self.id),
+                what: format!("shard {shard}: {} at {position}: {what:?}", self.id),
             })),
             Effect::Scrubbed { caller, answer } => {
                 let (checked, same) = self.scrubs.on_answer(caller, answer);
-                platform.env.compared += same;
+                platform.env.pages_matched += same;
                 platform.env.check(checked);
             }
             Effect::Broken(error) => {
                 let checked = self.damage.check_broken(self.id, shard, &error);
                 platform.env.check(checked);
-                self.note_damage(shard, platform);
+                self.record_damage(shard, platform);
                 platform
                     .env
                     .note(format_args!("{} s{shard} BROKEN {error}", self.id));
-                platform.env.broken += 1;
+                platform.env.failed_replicas += 1;
             }
         }
     }
@@ -523,7 +554,7 @@ impl Running {
     fn write(&mut self, batch: Batch, platform: &mut Platform) {
         let checked = platform.env.invariants.on_formed(self.id.copy(), &batch);
         platform.env.check(checked);
-        platform.env.note_conflicts(&batch);
+        platform.env.record_conflicts(&batch);
         if let Err(reason) = platform.disk.write(batch) {
             platform
                 .env
@@ -533,7 +564,7 @@ impl Running {
     }
 }
 
-/// In every fifth world full copies go slowly.
+/// Throttles full copies in every fifth world.
 fn copy_pace(seed: u64, now: Instant) -> CopyPace {
     let bytes_per_second = if seed % 5 == 2 { 20_000 } else { 0 };
     CopyPace::new(bytes_per_second, now)
@@ -551,8 +582,8 @@ fn settings(cluster: &Cluster) -> Settings {
     }
 }
 
-/// So few that a copy that was away for a moment takes a delta when few objects were written.
+/// Low, so that a replica that was briefly away takes a delta if few objects were written.
 const DELTA_RECORDS_MIN: u64 = 6;
 
-/// So few that some wait for others.
+/// Low, so that some delta scans have to wait for others.
 const DELTA_SCANS_MAX: usize = 2;

@@ -1,5 +1,5 @@
-//! The scrub in simulated worlds: no disk of theirs alters an object, so copies that are compared are the same, whatever
-//! happens meanwhile. Every difference that a primary finds is one that is not there.
+//! Runs the scrub, which compares replicas with their primary page by page. Simulated disks never alter an object, so
+//! any difference that a primary reports is a false alarm, whatever else is happening.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -11,59 +11,60 @@ use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
 
 /// Small, so that few objects make several pages.
 pub const PAGE_BYTES: usize = 256;
-/// A process begins a page every so many ticks.
-const EVERY: u64 = 8;
+/// A process scrubs one page every `PAGE_TICKS` ticks.
+const PAGE_TICKS: u64 = 8;
 
-/// What a process compares.
+/// The scrub progress of one process.
 #[derive(Debug)]
 pub struct Scrubs {
-    on: bool,
+    enabled: bool,
     ticks: u64,
-    /// Where the next page of a shard begins; absent: at the first key.
+    /// The key after which each shard's next page begins. Without an entry, the page begins at the first key.
     after: BTreeMap<ShardId, Bytes>,
-    under_way: BTreeMap<Caller, ShardId>,
+    in_flight: BTreeMap<Caller, ShardId>,
 }
 
 impl Scrubs {
-    /// In one of three worlds.
+    /// Enables the scrub in one of three worlds.
     pub fn new(seed: u64) -> Scrubs {
         Scrubs {
-            on: seed % 3 == 1,
+            enabled: seed % 3 == 1,
             ticks: 0,
             after: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         }
     }
 
-    /// The shard of the next page, of those whose primary the process is, and the key that it begins after.
+    /// Returns the shard and start key of the next page, if one is due. `claimed` lists the shards whose primary is
+    /// here.
     pub fn next(&mut self, claimed: &[ShardId]) -> Option<(ShardId, Option<Bytes>)> {
         self.ticks += 1;
-        if !self.on || claimed.is_empty() || !self.ticks.is_multiple_of(EVERY) {
+        if !self.enabled || claimed.is_empty() || !self.ticks.is_multiple_of(PAGE_TICKS) {
             return None;
         }
-        let turn = (self.ticks / EVERY) as usize % claimed.len();
-        let shard = claimed[turn];
+        let index = (self.ticks / PAGE_TICKS) as usize % claimed.len();
+        let shard = claimed[index];
         Some((shard, self.after.get(&shard).cloned()))
     }
 
     pub fn on_begun(&mut self, caller: Caller, shard: ShardId) {
-        self.under_way.insert(caller, shard);
+        self.in_flight.insert(caller, shard);
     }
 
-    /// How many copies were found the same.
+    /// Checks a page's result, and returns the number of replicas that matched the primary.
     pub fn on_answer(
         &mut self,
         caller: Caller,
         answer: Result<ScrubbedPage, Failure>,
     ) -> (Checked, u64) {
-        let (Some(shard), Ok(page)) = (self.under_way.remove(&caller), answer) else {
+        let (Some(shard), Ok(page)) = (self.in_flight.remove(&caller), answer) else {
             return (Ok(()), 0);
         };
         match &page.next {
             Some(key) => self.after.insert(shard, key.clone()),
             None => self.after.remove(&shard),
         };
-        let differs = |found: &ScrubbedCopy| matches!(found, ScrubbedCopy::Differs { .. });
+        let differs = |result: &ScrubbedCopy| matches!(result, ScrubbedCopy::Differs { .. });
         if page.copies.values().any(differs) {
             let what = format!(
                 "shard {shard}: a scrub found what is not there: {:?}",
@@ -75,7 +76,7 @@ impl Scrubs {
         let same = page
             .copies
             .values()
-            .filter(|found| **found == ScrubbedCopy::Same);
+            .filter(|result| **result == ScrubbedCopy::Same);
         (Ok(()), same.count() as u64)
     }
 }

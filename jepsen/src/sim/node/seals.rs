@@ -1,4 +1,5 @@
-//! Seals and hand-overs: what managers ask of copies, so that another one may be promoted.
+//! Handles seals and hand-overs, with which the managers prepare a promotion. A sealed replica promises to accept no
+//! record of an earlier epoch.
 
 use super::calls::PendingCall;
 use super::platform::Platform;
@@ -13,7 +14,8 @@ use understudy_protocol::shard::effect::{self, Caller, Input, SealedCopy};
 impl Running {
     pub fn on_seal(&mut self, from: Endpoint, request: SealRequest, platform: &mut Platform) {
         if request.seals.is_empty() {
-            // A probe. Other requests get one response for each seal.
+            // A request without seals is a probe, and gets an empty response. Other requests get one response for each
+            // seal.
             let answer = SealAnswer {
                 from: self.id,
                 seals: Vec::new(),
@@ -23,7 +25,7 @@ impl Running {
         for seal in request.seals {
             let (claim, grace) = (seal.claim(), seal.grace(request.longest));
             let (shard, epoch) = (claim.shard, claim.epoch);
-            let caller = self.caller(PendingCall::Seal {
+            let caller = self.add_call(PendingCall::Seal {
                 endpoint: from,
                 claim,
             });
@@ -46,13 +48,13 @@ impl Running {
         request: HandOverRequest,
         platform: &mut Platform,
     ) {
-        let give_up_at = platform.now() + request.limit;
+        let deadline = platform.now() + request.limit;
         for hand_over in request.hand_overs {
-            let caller = self.caller(PendingCall::HandOver {
+            let caller = self.add_call(PendingCall::HandOver {
                 endpoint: from,
                 hand_over,
             });
-            match self.copies.hand_over(&hand_over, caller, give_up_at) {
+            match self.copies.hand_over(&hand_over, caller, deadline) {
                 Some(input) => drop(self.step(hand_over.shard, input, platform)),
                 None => drop(self.pending_calls.remove(&caller)),
             }
@@ -97,7 +99,7 @@ impl Running {
                         .check_offer(self.id, shard, row, interval, platform.now());
                 platform.env.check(offered);
             }
-            // Who hands over has everything, in whatever state it is.
+            // A primary that hands over has the whole log, whatever its state.
             if complete || matches!(pending, PendingCall::HandOver { .. }) {
                 let copy = self.id.copy();
                 let follows = row.is_some_and(|row| row.epoch >= epoch);

@@ -1,43 +1,42 @@
-//! A bit of everything over few keys: puts, deletes, components, counters, appends, transactions with preconditions,
-//! reads, retries under the same id, and now and then an id used for other content.
+//! A mixed workload over a few keys: puts, deletes, components, counters, appends, transactions with preconditions,
+//! reads, retries under the same id, and an occasional reuse of an id for other content.
 //!
-//! Each seed draws its own weights, some of them zero: a run that only appends finds other mistakes than one that does
-//! everything.
+//! Each seed draws its own weights, some of them zero, because a run that only appends finds other bugs than one that
+//! does everything.
 
 use super::{Condition, LastWrite, Level, Operation, Step};
-use crate::dice::{Dice, Purpose};
+use crate::dice::{Purpose, SeededRng};
 use std::collections::BTreeMap;
 use understudy_proto::shard_of_key::shard_index;
 
-/// Keys of one shard.
 const KEYS_PER_SHARD: u64 = 4;
 const COMPONENTS: [&str; 3] = ["", "a", "b"];
 
 #[derive(Debug)]
 pub struct MixedWorkload {
-    dice: Dice,
+    rng: SeededRng,
     client: u64,
-    written: u64,
-    /// For each shard the text between the braces of its keys.
+    values_written: u64,
+    /// For each shard, the hash tag: the text between the braces of its keys.
     tags: Vec<String>,
     step_weights: [u32; 5],
     operation_weights: [u32; 7],
-    /// Of reads at the primary, at any copy, of a session, and with a bound.
+    /// The weights of primary, any-replica, session and bounded reads.
     level_weights: [u32; 4],
     staleness_ms: &'static [u64],
-    seen: BTreeMap<String, LastWrite>,
-    last: Option<String>,
+    last_writes: BTreeMap<String, LastWrite>,
+    last_key: Option<String>,
 }
 
 impl MixedWorkload {
     pub fn new(seed: u64, client: u64, shards: u32) -> MixedWorkload {
         // The weights belong to the seed, not to the client.
-        let mut setup = Dice::new(seed, Purpose::Clients, 1_000);
-        let mut weight = |most: u64, zero: u32| {
-            if setup.permille(zero) {
+        let mut setup = SeededRng::new(seed, Purpose::Clients, 1_000);
+        let mut weight = |max: u64, zero_chance: u32| {
+            if setup.permille(zero_chance) {
                 0
             } else {
-                setup.between(1, most) as u32
+                setup.between(1, max) as u32
             }
         };
         let step_weights = [
@@ -53,56 +52,57 @@ impl MixedWorkload {
         }
         operation_weights[0] += 1;
         MixedWorkload {
-            dice: Dice::new(seed, Purpose::Clients, client),
+            rng: SeededRng::new(seed, Purpose::Clients, client),
             client,
-            written: 0,
+            values_written: 0,
             tags: tags(shards),
             step_weights,
             operation_weights,
             level_weights: [3, 2, 5, 4],
             staleness_ms: &[1, 120, 200, 300, 500, 1_000, 3_000],
-            seen: BTreeMap::new(),
-            last: None,
+            last_writes: BTreeMap::new(),
+            last_key: None,
         }
     }
 
-    /// Nearly all steps are reads that allow for hardly any staleness.
+    /// Makes nearly all steps reads that allow very little staleness.
     pub fn read_fresh(&mut self) {
         self.step_weights[2] = 50 * self.step_weights.iter().sum::<u32>();
         self.level_weights = [1, 0, 1, 8];
         self.staleness_ms = &[10, 30, 60, 120];
     }
 
-    /// The next step.
+    /// Draws the next step.
     pub fn step(&mut self) -> Step {
-        match self.dice.weighted(&self.step_weights) {
+        match self.rng.weighted(&self.step_weights) {
             0 => self.update(1),
             1 => {
-                let operations = self.dice.between(2, 4);
+                let operations = self.rng.between(2, 4);
                 self.update(operations)
             }
             2 => self.read(),
-            3 if self.last.is_some() => Step::Again,
-            4 if self.last.is_some() => self.misuse(),
+            3 if self.last_key.is_some() => Step::Again,
+            4 if self.last_key.is_some() => self.misuse(),
             _ => self.update(1),
         }
     }
 
-    /// What the objects of the last update have become.
-    pub fn saw(&mut self, keys: impl IntoIterator<Item = String>, seen: LastWrite) {
-        self.seen.extend(keys.into_iter().map(|key| (key, seen)));
+    /// Records the position at which an update wrote these keys.
+    pub fn on_written(&mut self, keys: impl IntoIterator<Item = String>, seen: LastWrite) {
+        self.last_writes
+            .extend(keys.into_iter().map(|key| (key, seen)));
     }
 
     fn update(&mut self, operations: u64) -> Step {
-        let tag = self.dice.pick(&self.tags).clone();
-        let conditions = match self.dice.permille(250) {
+        let tag = self.rng.pick(&self.tags).clone();
+        let conditions = match self.rng.permille(250) {
             true => vec![self.condition(&tag)],
             false => Vec::new(),
         };
         let operations: Vec<Operation> = (0..operations).map(|_| self.operation(&tag)).collect();
-        self.last = operations.first().map(|op| op.key().to_string());
-        let copies = if self.dice.permille(100) {
-            self.dice.between(1, 2) as u32
+        self.last_key = operations.first().map(|op| op.key().to_string());
+        let copies = if self.rng.permille(100) {
+            self.rng.between(1, 2) as u32
         } else {
             0
         };
@@ -114,7 +114,7 @@ impl MixedWorkload {
     }
 
     fn misuse(&mut self) -> Step {
-        let key = self.last.clone().expect("only after an update");
+        let key = self.last_key.clone().expect("only after an update");
         let value = self.value();
         Step::Misuse {
             operations: vec![Operation::Put { key, value }],
@@ -122,16 +122,16 @@ impl MixedWorkload {
     }
 
     fn read(&mut self) -> Step {
-        let tag = self.dice.pick(&self.tags).clone();
-        let keys = (0..self.dice.between(1, 3))
+        let tag = self.rng.pick(&self.tags).clone();
+        let keys = (0..self.rng.between(1, 3))
             .map(|_| self.key(&tag))
             .collect();
-        let level = match self.dice.weighted(&self.level_weights) {
+        let level = match self.rng.weighted(&self.level_weights) {
             0 => Level::Primary,
             1 => Level::Any,
             2 => Level::Session,
             _ => Level::Bounded {
-                staleness_ms: *self.dice.pick(self.staleness_ms),
+                staleness_ms: *self.rng.pick(self.staleness_ms),
             },
         };
         Step::Read { keys, level }
@@ -139,14 +139,14 @@ impl MixedWorkload {
 
     fn condition(&mut self, tag: &str) -> Condition {
         let key = self.key(tag);
-        match (self.dice.below(4), self.seen.get(&key)) {
+        match (self.rng.below(4), self.last_writes.get(&key)) {
             (0 | 1, Some(seen)) => Condition::Pair {
                 key,
                 epoch: seen.epoch,
                 version: seen.version,
             },
             (2, _) => {
-                let value = format!("c{}.{}", self.client, self.written);
+                let value = format!("c{}.{}", self.client, self.values_written);
                 Condition::Value {
                     key,
                     component: String::new(),
@@ -162,8 +162,8 @@ impl MixedWorkload {
 
     fn operation(&mut self, tag: &str) -> Operation {
         let key = self.key(tag);
-        let component = self.dice.pick(&COMPONENTS).to_string();
-        match self.dice.weighted(&self.operation_weights) {
+        let component = self.rng.pick(&COMPONENTS).to_string();
+        match self.rng.weighted(&self.operation_weights) {
             0 => Operation::Put {
                 key,
                 value: self.value(),
@@ -176,7 +176,7 @@ impl MixedWorkload {
             },
             3 => Operation::Remove { key, component },
             4 => {
-                let delta = self.dice.between(1, 20) as i64 - 5;
+                let delta = self.rng.between(1, 20) as i64 - 5;
                 Operation::Add {
                     key,
                     component: "n".to_string(),
@@ -196,21 +196,21 @@ impl MixedWorkload {
     }
 
     fn key(&mut self, tag: &str) -> String {
-        format!("{{{tag}}}{}", self.dice.below(KEYS_PER_SHARD))
+        format!("{{{tag}}}{}", self.rng.below(KEYS_PER_SHARD))
     }
 
-    /// Every value is written once in a run.
+    /// Returns a value that is unique within the run.
     fn value(&mut self) -> String {
         format!("c{}", self.text())
     }
 
     fn text(&mut self) -> String {
-        self.written += 1;
-        format!("{}.{}", self.client, self.written)
+        self.values_written += 1;
+        format!("{}.{}", self.client, self.values_written)
     }
 }
 
-/// For each shard a tag that hashes to it.
+/// Returns a tag for each shard that hashes to that shard.
 fn tags(shards: u32) -> Vec<String> {
     let mut tags = vec![None; shards as usize];
     let mut number = 0u32;

@@ -1,6 +1,6 @@
-//! What clients do, drawn from a seed. A workload knows nothing of the world it runs in: no time, no servers, no faults.
+//! Workloads generate the clients' operations from a seed. A workload knows nothing of time, servers or faults.
 //!
-//! It gives one [`Step`] after the other and is told what it came to, so that later steps can build on what was seen.
+//! A workload yields one [`Step`] at a time and learns each result, so that later steps can build on what was observed.
 
 mod mixed;
 
@@ -43,11 +43,11 @@ pub enum Operation {
     },
 }
 
-/// What must hold for an update to run.
+/// A precondition of an update.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Condition {
-    /// (epoch, version) of the object's last write.
+    /// The object's last write must be at this log position.
     Pair {
         key: String,
         epoch: u64,
@@ -64,43 +64,43 @@ pub enum Condition {
     },
 }
 
-/// Which read.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Primary,
     Any,
-    /// What this client saw before, or FORKED.
+    /// The read reflects everything that this client has seen, or fails with FORKED.
     Session,
     Bounded {
         staleness_ms: u64,
     },
 }
 
-/// What a client does next.
+/// A client's next action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// An update under a new request id. All keys are of one shard.
+    /// An update under a new request id. All keys are in one shard.
     Update {
         operations: Vec<Operation>,
         conditions: Vec<Condition>,
-        /// Wait until so many secondaries have it.
+        /// The number of secondaries that must have the update before the response.
         copies: u32,
     },
     Read {
         keys: Vec<String>,
         level: Level,
     },
-    /// The last update once more, under its own id.
+    /// Resends the last update under its original id.
     Again,
-    /// Other content under the id of the last update: a mistake of the caller's.
+    /// Sends different content under the id of the last update, which is a caller's bug.
     Misuse {
         operations: Vec<Operation>,
     },
 }
 
-/// What a step came to, as far as a workload builds on it.
+/// The log position of an acknowledged update, for use in later preconditions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LastWrite {
     pub epoch: u64,
@@ -122,7 +122,7 @@ impl Operation {
 }
 
 impl Step {
-    /// A key that decides the shard; `None`: that of the update before.
+    /// Returns a key that determines the shard, or `None` if the step uses the previous update's shard.
     pub fn key(&self) -> Option<&str> {
         match self {
             Step::Update { operations, .. } | Step::Misuse { operations } => {

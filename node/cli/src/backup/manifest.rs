@@ -1,4 +1,4 @@
-//! `manifest.json`: what a backup has, for people and for whoever restores it.
+//! `manifest.json`: the description of a backup's contents, for the operator and for `restore`.
 
 use super::{BadBackup, hex};
 use ring::digest::{SHA256, digest};
@@ -8,45 +8,46 @@ use std::path::Path;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Of a backup that is whole by itself.
+/// The format of a full backup.
 const FORMAT: u32 = 1;
-/// Of one that goes on from another: who only knows the first format would take it for all there is.
+/// The format of an incremental backup. The number differs so that a reader of format 1 does not mistake it for a full
+/// backup.
 const FORMAT_SINCE: u32 = 2;
-/// The field with the checksum of all the others.
+/// The field with the checksum of all other fields.
 const SHA256_FIELD: &str = "sha256";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Manifest {
-    /// Of the program that made it.
+    /// The version of the program that wrote the backup.
     pub version: String,
     pub cluster_id: String,
-    /// Whoever restores it has to know it.
+    /// The feature level that the restoring cluster must support.
     pub feature_level: u32,
-    /// RFC 3339, in UTC.
+    /// The start and the end (`ended`) of the backup, as RFC 3339 in UTC.
     pub began: String,
     pub ended: String,
     pub namespaces: Vec<SavedNamespace>,
     pub shards: Vec<SavedShard>,
     pub files: Vec<SavedFile>,
-    /// What the backup could not take in: a sentence each.
+    /// Warnings about data that the backup could not include, one sentence each.
     pub lacks: Vec<String>,
-    /// The backup that this one goes on from. `None`: it is whole by itself.
+    /// The backup that this one builds on. `None` for a full backup.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub since: Option<Since>,
-    /// Of all other fields: by it the next backup names this one. Known once it was written.
+    pub since: Option<Predecessor>,
+    /// The checksum of all other fields, by which the next backup refers to this one. Set only by `decode`.
     #[serde(skip)]
     pub sha256: String,
 }
 
-/// Another backup, as this one knows it.
+/// A reference to the previous backup of a chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Since {
-    /// The name of its folder, which is looked for beside this one first.
+pub struct Predecessor {
+    /// The name of its directory, which is first looked up next to the referring backup.
     pub folder: String,
-    /// Where it was.
+    /// The original path of the previous backup.
     pub path: String,
-    /// Of its manifest.
+    /// The checksum of its manifest.
     pub sha256: String,
 }
 
@@ -54,9 +55,9 @@ pub struct Since {
 pub struct SavedNamespace {
     pub name: String,
     pub id: u64,
-    /// How many it has.
+    /// The number of shards.
     pub shards: u32,
-    /// Where its copies may be; empty: everywhere.
+    /// The sites that may hold replicas. Empty means all sites.
     pub sites: Vec<String>,
 }
 
@@ -64,20 +65,21 @@ pub struct SavedNamespace {
 #[serde(default)]
 pub struct SavedShard {
     pub namespace: String,
-    /// Inside the namespace.
+    /// The shard's index in the namespace.
     pub shard: u32,
-    /// In the cluster.
+    /// The shard's id in the cluster.
     pub shard_id: u64,
-    /// Of the last record.
+    /// With `version`, the log position of the last record.
     pub epoch: u64,
     pub version: u64,
-    /// The running checksum there; 0: not known.
+    /// The log's running checksum at that position, or 0 if unknown.
     pub checksum: u64,
-    /// When it was written, in milliseconds since 1970 by its primary's clock; 0: not known.
+    /// The time of the last record in Unix milliseconds, by the primary's clock, or 0 if unknown.
     pub written_ms: u64,
-    /// Only the records since the backup before are here. False: the whole shard.
+    /// True if only the records since the previous backup are stored, false for the full shard.
     pub continues: bool,
     pub objects: u64,
+    /// The number of dedup entries.
     pub requests: u64,
     pub records: u64,
 }
@@ -91,7 +93,8 @@ pub struct SavedFile {
 
 impl Manifest {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut document = serde_json::to_value(self).expect("texts and numbers");
+        let mut document =
+            serde_json::to_value(self).expect("a manifest has only strings and numbers");
         document["format"] = match self.since {
             None => FORMAT,
             Some(_) => FORMAT_SINCE,
@@ -102,7 +105,12 @@ impl Manifest {
     }
 
     pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<Manifest, BadBackup> {
-        let damaged = || BadBackup::damaged(path, "is damaged: it is not what was written");
+        let damaged = || {
+            BadBackup::damaged(
+                path,
+                "is damaged: its contents changed after it was written",
+            )
+        };
         let mut document: Value = serde_json::from_slice(bytes).map_err(|_| damaged())?;
         let format = document["format"].as_u64().ok_or_else(damaged)?;
         if format > u64::from(FORMAT_SINCE) {
@@ -115,12 +123,12 @@ impl Manifest {
             ));
         }
         let fields = document.as_object_mut().ok_or_else(damaged)?;
-        let wanted = fields.remove(SHA256_FIELD).ok_or_else(damaged)?;
-        if wanted != checksum(&document) {
+        let expected = fields.remove(SHA256_FIELD).ok_or_else(damaged)?;
+        if expected != checksum(&document) {
             return Err(damaged());
         }
         let mut manifest: Manifest = serde_json::from_value(document).map_err(|_| damaged())?;
-        manifest.sha256 = wanted.as_str().unwrap_or_default().to_string();
+        manifest.sha256 = expected.as_str().unwrap_or_default().to_string();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
         let names = manifest.files.iter().map(|file| &file.name);
         if !names
@@ -140,23 +148,23 @@ impl Manifest {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Of the shards that are whole here.
+    /// Returns the number of objects in the shards that this backup stores in full.
     pub fn objects(&self) -> u64 {
         self.shards.iter().map(|shard| shard.objects).sum()
     }
 
-    /// In milliseconds since 1970; all that is here was written before.
+    /// Returns the end time in Unix milliseconds. Everything in the backup was written before it.
     pub fn ended_ms(&self) -> u64 {
         unix_ms(&self.ended)
     }
 
-    /// Likewise; all that was written before is here.
+    /// Returns the start time in Unix milliseconds. Everything written before it is in the backup.
     pub fn began_ms(&self) -> u64 {
         unix_ms(&self.began)
     }
 }
 
-/// RFC 3339, in UTC.
+/// Formats a time as RFC 3339, in UTC.
 pub fn time_text(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1_000).unwrap_or_default();
     let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
@@ -164,7 +172,7 @@ pub fn time_text(unix_ms: u64) -> String {
         .unwrap_or_default()
 }
 
-/// Of a time that this program wrote.
+/// Parses a time that this program wrote into Unix milliseconds.
 fn unix_ms(time: &str) -> u64 {
     let time = OffsetDateTime::parse(time, &Rfc3339).ok();
     let seconds = time.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
@@ -172,14 +180,14 @@ fn unix_ms(time: &str) -> u64 {
 }
 
 impl SavedShard {
-    /// The name of its file.
+    /// Returns the name of the shard's file.
     pub fn file(&self) -> String {
         let kind = if self.continues { "records" } else { "shard" };
         format!("{kind}-{}", self.shard_id)
     }
 }
 
-/// Of the document without line breaks, its members in their order.
+/// Returns the SHA-256 of the document as compact JSON, with the members in their order.
 fn checksum(document: &Value) -> String {
     hex(digest(&SHA256, document.to_string().as_bytes()).as_ref())
 }
@@ -203,10 +211,10 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_comes_back_as_it_was() {
-        let since = Since {
+    fn a_manifest_round_trips() {
+        let since = Predecessor {
             folder: "monday".to_string(),
-            ..Since::default()
+            ..Predecessor::default()
         };
         for (since, format) in [(None, 1), (Some(since), 2)] {
             let manifest = Manifest {
@@ -224,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_was_altered_cut_off_or_is_newer_is_refused() {
+    fn an_altered_truncated_or_newer_manifest_is_refused() {
         let text = String::from_utf8(manifest().encode()).unwrap();
         let why = |text: &str| {
             let decoded = Manifest::decode(Path::new("m"), text.as_bytes());

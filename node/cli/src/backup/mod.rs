@@ -1,55 +1,56 @@
-//! The folder of a backup: files with the parts of shards and tables, and a manifest that comes last and says what they have to be.
+//! The on-disk format of a backup: a directory with files of shards and tables, and a manifest that is written last.
 //!
 //! ```text
-//! manifest.json              what the backup has, and size and SHA-256 of each file. Without it the backup is not whole
-//! manifest.json.unfinished   stands there until then
-//! shard-ID                   a shard, by its id in the cluster
-//! records-ID                 of a shard only what came after the backup that this one goes on from
-//! orphans-NODE               what failovers cut off and that node still held
+//! manifest.json              the contents, with size and SHA-256 of each file. Without it the backup is incomplete
+//! manifest.json.unfinished   placeholder and lock while the backup is being written
+//! shard-ID                   a full shard, by its id in the cluster
+//! records-ID                 a shard's records since the previous backup (incremental)
+//! orphans-NODE               the node's orphans: writes that a failover left unreplicated
 //! tables                     the managers' tables
 //! ```
 //!
-//! What the parts say is known to the servers that gave them, and to nobody here. Nothing is asked of anybody.
+//! Each file is a sequence of *parts*: chunks from the servers that are opaque to this module. This module sends no
+//! requests.
 
 mod chain;
-mod folder;
+mod directory;
 mod manifest;
 mod moment;
 mod parts;
 
 pub use chain::Chain;
-pub use folder::{BackupFolder, FilePlace, NewBackup};
+pub use directory::{BackupDir, FileRef, NewBackup};
 pub use manifest::{Manifest, SavedNamespace, SavedShard, time_text};
-pub use moment::{Moment, ShardSource};
+pub use moment::{RestorePoint, ShardSource};
 pub use parts::{PartReader, PartWriter};
 
 use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// What is wrong with a folder, and what to do about it.
+/// A problem with a backup directory, and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadBackup {
-    pub what: String,
-    pub todo: String,
-    /// There is no such folder.
+    pub problem: String,
+    pub remedy: String,
+    /// The directory does not exist.
     pub absent: bool,
 }
 
 impl BadBackup {
-    fn new(what: impl Into<String>, todo: impl Into<String>) -> BadBackup {
+    fn new(problem: impl Into<String>, remedy: impl Into<String>) -> BadBackup {
         BadBackup {
-            what: what.into(),
-            todo: todo.into(),
+            problem: problem.into(),
+            remedy: remedy.into(),
             absent: false,
         }
     }
 
-    /// A file that was altered after it was written.
+    /// The error for a file that changed after it was written.
     fn damaged(path: &Path, what: &str) -> BadBackup {
         BadBackup::new(
             format!("{} {what}", path.display()),
-            "copy the folder again from where it was made, or use another backup",
+            "copy the directory again from where it was made, or use another backup",
         )
     }
 
@@ -63,13 +64,13 @@ impl BadBackup {
 
 impl fmt::Display for BadBackup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.what, self.todo)
+        write!(f, "{}; {}", self.problem, self.remedy)
     }
 }
 
 impl std::error::Error for BadBackup {}
 
-/// Bytes as they stand in the manifest.
+/// Formats bytes in hex, as the manifest stores them.
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

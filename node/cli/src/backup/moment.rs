@@ -1,41 +1,44 @@
-//! What a restore takes of a chain of backups: all that the newest one knows, or what was there at a time.
+//! Selects the files of a backup chain that a restore needs: for the latest state, or for a target time (`--until`).
 //!
-//! The newest backup that had ended by then gives the namespaces, and later ones the records that came after it. Nothing of a later
-//! moment is taken in: where the records do not reach up to the time, the shard is of an earlier one, and that is told.
+//! The *base* is the newest backup that had ended by the target time. It supplies the namespaces, and later backups
+//! supply the records after it. Nothing newer than the target time is restored. If a shard's records do not reach that
+//! time, the shard is restored to an earlier time, and this is reported.
 //!
-//! Which records are of a later moment, the clocks of their primaries say. The clock of whoever made the backups may run apart from
-//! them, so it only says whether a backup should know a shard up to the time.
+//! The primaries' clocks decide which records are too new. The clock of the machine that made the backups may differ
+//! from them, so it decides only whether a backup is expected to cover a shard up to the target time.
 
 use super::manifest::{Manifest, SavedShard, time_text};
-use super::{BackupFolder, BadBackup, Chain, FilePlace};
+use super::{BackupDir, BadBackup, Chain, FileRef};
 use std::collections::{BTreeSet, HashMap};
 
+/// The point in a backup chain that a restore goes back to.
 #[derive(Debug)]
-pub struct Moment<'a> {
+pub struct RestorePoint<'a> {
     chain: &'a Chain,
-    /// The place of the backup whose namespaces are there.
+    /// The index of the base backup, whose namespaces are restored.
     base: usize,
-    /// Of the first one that began after the time, and of the last one without a time: by then all that is wanted was written.
+    /// The index of the first backup that began after the target time, or of the newest backup if there is no target
+    /// time. All data to restore was written before that backup.
     last: usize,
-    /// In milliseconds since 1970. `None`: all that the chain has.
+    /// The target time in Unix milliseconds. `None` restores everything in the chain.
     until_ms: Option<u64>,
 }
 
-/// Out of what a shard is made.
+/// The files from which one shard is restored.
 #[derive(Debug)]
 pub struct ShardSource<'a> {
     pub saved: &'a SavedShard,
-    /// The whole shard first, then the records after it.
-    pub files: Vec<FilePlace>,
+    /// The full shard first, then the incremental records.
+    pub files: Vec<FileRef>,
     pub bytes: u64,
-    /// The shard is only known up to this time, which is earlier than the one that was asked for.
-    pub reaches: Option<&'a str>,
+    /// Set if the backups cover the shard only up to this time, which is before the target time.
+    pub covered_until: Option<&'a str>,
 }
 
-impl<'a> Moment<'a> {
-    pub fn newest(chain: &'a Chain) -> Moment<'a> {
-        let last = chain.folders.len() - 1;
-        Moment {
+impl<'a> RestorePoint<'a> {
+    pub fn newest(chain: &'a Chain) -> RestorePoint<'a> {
+        let last = chain.dirs.len() - 1;
+        RestorePoint {
             chain,
             base: last,
             last,
@@ -43,26 +46,26 @@ impl<'a> Moment<'a> {
         }
     }
 
-    pub fn at(chain: &'a Chain, until_ms: u64) -> Result<Moment<'a>, BadBackup> {
+    pub fn at(chain: &'a Chain, until_ms: u64) -> Result<RestorePoint<'a>, BadBackup> {
         let name = chain.newest().path().display();
-        let manifests = || chain.folders.iter().map(|folder| &folder.manifest);
-        let Some((from, to)) = chain.times() else {
+        let manifests = || chain.dirs.iter().map(|dir| &dir.manifest);
+        let Some((from, to)) = chain.time_range() else {
             return Err(BadBackup::new(
-                format!("{name} goes on from no other backup, so it has one moment only"),
+                format!("{name} builds on no other backup, so it has only one restore point"),
                 "leave out --until, or name a backup that was made with --since",
             ));
         };
-        let range = |todo| {
+        let range_error = |remedy| {
             let what = format!("{name} can be restored as of any time from {from} to {to}");
-            BadBackup::new(what, todo)
+            BadBackup::new(what, remedy)
         };
         let base = manifests().rposition(|manifest| manifest.ended_ms() <= until_ms);
-        let base = base.ok_or_else(|| range("name a later time, or an earlier backup"))?;
+        let base = base.ok_or_else(|| range_error("name a later time, or an earlier backup"))?;
         let last = manifests().position(|manifest| manifest.began_ms() >= until_ms);
         let last = last.ok_or_else(|| {
-            range("name an earlier time, or leave out --until for all that the backup has")
+            range_error("name an earlier time, or leave out --until for all that the backup has")
         })?;
-        Ok(Moment {
+        Ok(RestorePoint {
             chain,
             base,
             last: last.max(base),
@@ -70,124 +73,128 @@ impl<'a> Moment<'a> {
         })
     }
 
-    /// The backup whose tables, and whose rest of what failovers cut off, belong to the moment.
-    pub fn base(&self) -> &'a BackupFolder {
-        &self.chain.folders[self.base]
+    /// Returns the base backup, whose tables and orphans are restored.
+    pub fn base(&self) -> &'a BackupDir {
+        &self.chain.dirs[self.base]
     }
 
-    /// Later ones. They may have what a failover had cut off by then, and nobody gave back.
-    pub fn later(&self) -> &'a [BackupFolder] {
-        &self.chain.folders[self.base + 1..]
+    /// Returns the backups after the base. They may hold orphans (writes that a failover left unreplicated) from before
+    /// the target time that were never resubmitted.
+    pub fn later_backups(&self) -> &'a [BackupDir] {
+        &self.chain.dirs[self.base + 1..]
     }
 
-    /// As far as it has to be known who has ended.
-    pub fn newest_tables(&self) -> Option<&'a BackupFolder> {
-        self.later().last()
+    /// Returns the newest backup after the base, if any. Its tables show which clients have ended.
+    pub fn newest_tables(&self) -> Option<&'a BackupDir> {
+        self.later_backups().last()
     }
 
     pub fn until_ms(&self) -> Option<u64> {
         self.until_ms
     }
 
-    /// What whoever restores it has to know.
+    /// Returns the feature level that the restoring cluster must support.
     pub fn feature_level(&self) -> u32 {
-        let levels = self
-            .chain
-            .folders
-            .iter()
-            .map(|it| it.manifest.feature_level);
+        let levels = self.chain.dirs.iter().map(|it| it.manifest.feature_level);
         levels.max().unwrap_or_default()
     }
 
-    /// Namespaces that were made after the base, as far as the first backup after the time knows them: none of them is restored.
+    /// Returns the namespaces that were created after the base, up to the first backup after the target time. They are
+    /// not restored.
     pub fn later_namespaces(&self) -> BTreeSet<&'a str> {
         let known = self.base().manifest.namespaces.iter().map(|it| it.id);
         let known: BTreeSet<u64> = known.collect();
-        let later = self.chain.folders[self.base..=self.last].iter();
-        let later = later.flat_map(|folder| &folder.manifest.namespaces);
+        let later = self.chain.dirs[self.base..=self.last].iter();
+        let later = later.flat_map(|dir| &dir.manifest.namespaces);
         let later = later.filter(|namespace| !known.contains(&namespace.id));
         later.map(|namespace| &*namespace.name).collect()
     }
 
     pub fn shards(&self) -> Result<Vec<ShardSource<'a>>, BadBackup> {
-        let folders = self.chain.folders.iter();
-        let places: Vec<HashMap<u64, &SavedShard>> =
-            folders.map(|folder| by_id(&folder.manifest)).collect();
+        let dirs = self.chain.dirs.iter();
+        let indexes: Vec<HashMap<u64, &SavedShard>> =
+            dirs.map(|dir| by_id(&dir.manifest)).collect();
         let source = |saved: &'a SavedShard| {
-            let in_each = places.iter().map(|places| places.get(&saved.shard_id));
-            let links: Vec<Option<&SavedShard>> = in_each.map(Option::<&&_>::copied).collect();
-            self.source(saved, &links)
+            let in_each = indexes.iter().map(|indexes| indexes.get(&saved.shard_id));
+            let entries: Vec<Option<&SavedShard>> = in_each.map(Option::<&&_>::copied).collect();
+            self.source(saved, &entries)
         };
         self.base().manifest.shards.iter().map(source).collect()
     }
 
-    /// `links`: what each backup has of the shard.
+    /// Selects the files of one shard. `entries` has the shard's entry in each backup of the chain.
     fn source(
         &self,
         saved: &'a SavedShard,
-        links: &[Option<&SavedShard>],
+        entries: &[Option<&SavedShard>],
     ) -> Result<ShardSource<'a>, BadBackup> {
         let mut source = ShardSource {
             saved,
             files: Vec::new(),
             bytes: 0,
-            reaches: None,
+            covered_until: None,
         };
-        let mut newest = None;
-        let folders = self.chain.folders.iter().zip(links).enumerate();
-        for (at, (folder, link)) in folders.take(self.read_of(links)) {
-            let fits = link.is_some_and(|link| link.continues || self.has_been(folder, link));
-            let Some(link) = link.filter(|_| fits) else {
-                // Deleted, or written after the time, without the records in between.
-                source.reaches = newest.filter(|_| at <= self.last);
-                match newest {
+        let mut covered_to = None;
+        let dirs = self.chain.dirs.iter().zip(entries).enumerate();
+        for (index, (dir, entry)) in dirs.take(self.backups_to_read(entries)) {
+            let is_usable =
+                entry.is_some_and(|entry| entry.continues || self.is_old_enough(dir, entry));
+            let Some(entry) = entry.filter(|_| is_usable) else {
+                // The shard was deleted, or was saved in full after the target time, without the records in between.
+                source.covered_until = covered_to.filter(|_| index <= self.last);
+                match covered_to {
                     Some(_) => break,
                     None => continue,
                 }
             };
-            if !link.continues {
+            if !entry.continues {
                 (source.files, source.bytes) = (Vec::new(), 0);
-            } else if newest.is_none() {
-                return Err(self.unfit(saved));
+            } else if covered_to.is_none() {
+                return Err(self.no_start_error(saved));
             }
-            let name = link.file();
-            let file = folder.manifest.file(&name);
-            let file = file
-                .ok_or_else(|| BadBackup::damaged(folder.path(), &format!("has no file {name}")))?;
-            source.files.push(folder.place(file));
+            let name = entry.file();
+            let file = dir.manifest.file(&name);
+            let file =
+                file.ok_or_else(|| BadBackup::damaged(dir.path(), &format!("has no file {name}")))?;
+            source.files.push(dir.file_ref(file));
             source.bytes += file.bytes;
-            newest = Some(&*folder.manifest.began);
+            covered_to = Some(&*dir.manifest.began);
         }
         match source.files.is_empty() {
-            true => Err(self.unfit(saved)),
+            true => Err(self.no_start_error(saved)),
             false => Ok(source),
         }
     }
 
-    /// How many backups may have something of a shard that was written by the time: also the one after the last that ends by then.
-    fn read_of(&self, links: &[Option<&SavedShard>]) -> usize {
+    /// Returns how many backups may hold records of the shard from before the target time. This includes one backup
+    /// more than those whose last record of the shard was written by that time, because that backup may begin with
+    /// records from before it.
+    fn backups_to_read(&self, entries: &[Option<&SavedShard>]) -> usize {
         let Some(until_ms) = self.until_ms else {
-            return links.len();
+            return entries.len();
         };
-        let by_then = |link: &SavedShard| link.written_ms <= until_ms;
-        let newest = links.iter().rposition(|link| link.is_some_and(by_then));
+        let is_in_time = |entry: &SavedShard| entry.written_ms <= until_ms;
+        let newest = entries
+            .iter()
+            .rposition(|link| link.is_some_and(is_in_time));
         newest.map_or(0, |at| at + 1).max(self.last) + 1
     }
 
-    /// Whether a whole shard holds nothing that was written after the time.
-    fn has_been(&self, folder: &BackupFolder, whole: &SavedShard) -> bool {
-        let written_ms = match whole.written_ms {
-            0 => folder.manifest.ended_ms(),
+    /// Returns whether a fully saved shard contains nothing written after the target time.
+    fn is_old_enough(&self, dir: &BackupDir, full: &SavedShard) -> bool {
+        let written_ms = match full.written_ms {
+            0 => dir.manifest.ended_ms(),
             written_ms => written_ms,
         };
         self.until_ms.is_none_or(|until_ms| written_ms <= until_ms)
     }
 
-    /// Clocks of nodes and of whoever makes backups may run apart.
-    fn unfit(&self, shard: &SavedShard) -> BadBackup {
+    /// Returns the error for a shard without a usable full save. With a target time, the cause can be clock skew
+    /// between the nodes and the machine that made the backups.
+    fn no_start_error(&self, shard: &SavedShard) -> BadBackup {
         let (number, namespace) = (shard.shard, &shard.namespace);
         let Some(until_ms) = self.until_ms else {
-            let what = format!("has no beginning of shard {number} of {namespace}");
+            let what = format!("has no full backup of shard {number} of {namespace}");
             return BadBackup::damaged(self.base().path(), &what);
         };
         let until = time_text(until_ms);
@@ -215,13 +222,14 @@ mod tests {
     fn files(source: &ShardSource<'_>) -> Vec<String> {
         let names = source.files.iter().map(|file| {
             let part = file.read().unwrap().next_part().unwrap().unwrap();
-            let folder = file.folder().file_name().unwrap().to_string_lossy();
-            format!("{folder}/{}", String::from_utf8(part).unwrap())
+            let dir = file.dir().file_name().unwrap().to_string_lossy();
+            format!("{dir}/{}", String::from_utf8(part).unwrap())
         });
         names.collect()
     }
 
-    /// Shard 1 is always known. Shard 2 lost its log before `we`, shard 3 was deleted before it, and shard 4 was made before `tu`.
+    /// Shard 1 is in all backups. Shard 2 lost its log before `we`, shard 3 was deleted before `we`, and shard 4 was
+    /// created before `tu`.
     fn chain(root: &std::path::Path) -> Chain {
         make(root, "mo", 1, None, &[(1, false), (2, false), (3, false)]);
         let all = [(1, true), (2, true), (3, true), (4, false)];
@@ -237,24 +245,24 @@ mod tests {
     }
 
     #[test]
-    fn without_a_time_each_shard_begins_with_its_newest_whole() {
+    fn without_a_time_each_shard_starts_from_its_newest_full_save() {
         let root = tempfile::tempdir().unwrap();
         let chain = chain(root.path());
-        let moment = Moment::newest(&chain);
+        let moment = RestorePoint::newest(&chain);
         let shards = moment.shards().unwrap();
         let all: Vec<Vec<String>> = shards.iter().map(files).collect();
         assert_eq!(all[0], ["mo/shard-1", "tu/records-1", "we/records-1"]);
         assert_eq!(all[1], ["we/shard-2"]);
         assert_eq!(all[2], ["tu/shard-4", "we/records-4"]);
-        assert!(shards.iter().all(|shard| shard.reaches.is_none()));
+        assert!(shards.iter().all(|shard| shard.covered_until.is_none()));
         assert!(moment.newest_tables().is_none() && moment.later_namespaces().is_empty());
     }
 
     #[test]
-    fn at_a_time_nothing_later_is_taken_and_what_is_not_known_is_told() {
+    fn a_target_time_excludes_later_data_and_reports_gaps() {
         let root = tempfile::tempdir().unwrap();
         let chain = chain(root.path());
-        let moment = Moment::at(&chain, DAY + 150 * MINUTE).unwrap();
+        let moment = RestorePoint::at(&chain, DAY + 150 * MINUTE).unwrap();
         let shards = moment.shards().unwrap();
         let all: Vec<Vec<String>> = shards.iter().map(files).collect();
         assert_eq!(all[0], ["mo/shard-1", "tu/records-1", "we/records-1"]);
@@ -263,34 +271,34 @@ mod tests {
                 all[shard],
                 [format!("mo/shard-{name}"), format!("tu/records-{name}")]
             );
-            assert_eq!(shards[shard].reaches, Some("2027-02-01T02:00:00Z"));
+            assert_eq!(shards[shard].covered_until, Some("2027-02-01T02:00:00Z"));
         }
         assert_eq!(all[3], ["tu/shard-4", "we/records-4"]);
         assert!(moment.newest_tables().is_some());
-        let earlier = Moment::at(&chain, DAY + 90 * MINUTE).unwrap();
+        let earlier = RestorePoint::at(&chain, DAY + 90 * MINUTE).unwrap();
         assert_eq!(earlier.later_namespaces(), BTreeSet::from(["of-4"]));
         assert_eq!(earlier.shards().unwrap().len(), 3);
     }
 
-    /// The backups say that they are of 1:00, 2:00 and 3:00.
+    /// The manifests give 1:00, 2:00 and 3:00 as the times of the backups.
     #[test]
-    fn the_clock_of_whoever_makes_backups_leaves_out_nothing() {
+    fn clock_skew_of_the_backup_machine_loses_no_records() {
         let root = tempfile::tempdir().unwrap();
         let mut chain = chain(root.path());
-        // It was right, or an hour and a half ahead.
+        // The backup machine's clock was correct, or 90 minutes ahead.
         for (first, read) in [(DAY + 50 * MINUTE, 2), (DAY - 40 * MINUTE, 3)] {
-            for (hours, folder) in (0..).zip(&mut chain.folders) {
-                for shard in &mut folder.manifest.shards {
+            for (hours, dir) in (0..).zip(&mut chain.dirs) {
+                for shard in &mut dir.manifest.shards {
                     shard.written_ms = first + hours * 60 * MINUTE;
                 }
             }
-            let moment = Moment::at(&chain, DAY + 90 * MINUTE).unwrap();
+            let moment = RestorePoint::at(&chain, DAY + 90 * MINUTE).unwrap();
             let shards = moment.shards().unwrap();
             let all = ["mo/shard-1", "tu/records-1", "we/records-1"];
             assert_eq!(files(&shards[0]), all[..read]);
-            // It was deleted later.
+            // This shard was deleted later.
             assert_eq!(files(&shards[2]), ["mo/shard-3", "tu/records-3"]);
-            assert_eq!(shards[2].reaches, None);
+            assert_eq!(shards[2].covered_until, None);
         }
     }
 
@@ -299,14 +307,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let chain = chain(root.path());
         let why = |minutes| {
-            let refused = Moment::at(&chain, DAY + minutes * MINUTE);
+            let refused = RestorePoint::at(&chain, DAY + minutes * MINUTE);
             refused.unwrap_err().to_string()
         };
         let range = "any time from 2027-02-01T01:01:00Z to 2027-02-01T03:00:00Z";
         assert!(why(60).contains(range) && why(60).contains("later time"));
         assert!(why(181).contains(range) && why(181).contains("earlier time"));
         let single = Chain::open(&root.path().join("mo")).unwrap();
-        let why = Moment::at(&single, DAY).unwrap_err().to_string();
-        assert!(why.contains("one moment only"), "{why}");
+        let why = RestorePoint::at(&single, DAY).unwrap_err().to_string();
+        assert!(why.contains("only one restore point"), "{why}");
     }
 }

@@ -1,4 +1,5 @@
-//! A file of parts: each with its length and checksum, and at the end their number. The whole has a SHA-256 in the manifest.
+//! The format of a backup file: a sequence of *parts* (opaque chunks), each with its length and checksum, then the
+//! number of parts. The manifest has the SHA-256 of the entire file.
 //!
 //! ```text
 //! "understudy backup\n"            18 bytes
@@ -8,7 +9,7 @@
 //!
 //! Numbers are big-endian. No part is empty.
 
-use super::folder::FILE_MODE;
+use super::directory::FILE_MODE;
 use super::manifest::SavedFile;
 use super::{BadBackup, hex};
 use ring::digest::{Context, SHA256};
@@ -17,12 +18,12 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-const BEGINNING: &[u8] = b"understudy backup\n";
-/// More than any message of a server has.
+const MAGIC: &[u8] = b"understudy backup\n";
+/// Larger than any message from a server.
 const PART_BYTES_MAX: u32 = 64 * 1024 * 1024;
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// Writes a file that is not there yet.
+/// Writes a new backup file.
 pub struct PartWriter {
     name: String,
     file: BufWriter<File>,
@@ -32,10 +33,14 @@ pub struct PartWriter {
 }
 
 impl PartWriter {
-    pub(super) fn create(folder: &Path, name: &str) -> io::Result<PartWriter> {
-        let mut new = File::options();
-        let new = new.write(true).create(true).truncate(true).mode(FILE_MODE);
-        let file = new.open(folder.join(name))?;
+    pub(super) fn create(dir: &Path, name: &str) -> io::Result<PartWriter> {
+        let mut options = File::options();
+        let options = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(FILE_MODE);
+        let file = options.open(dir.join(name))?;
         let mut writer = PartWriter {
             name: name.to_string(),
             file: BufWriter::with_capacity(BUFFER_BYTES, file),
@@ -43,7 +48,7 @@ impl PartWriter {
             bytes: 0,
             parts: 0,
         };
-        writer.put(BEGINNING)?;
+        writer.put(MAGIC)?;
         Ok(writer)
     }
 
@@ -63,7 +68,7 @@ impl PartWriter {
         self.put(part)
     }
 
-    /// On the disk when it returns.
+    /// Writes the trailer and syncs the file.
     pub fn finish(mut self) -> io::Result<SavedFile> {
         let parts = self.parts;
         self.put(&0_u32.to_be_bytes())?;
@@ -81,46 +86,46 @@ impl PartWriter {
     }
 }
 
-/// Reads it again, and compares it with the manifest at its end.
+/// Reads a backup file, and checks it against the manifest on reaching the end.
 pub struct PartReader {
     path: PathBuf,
     file: BufReader<File>,
     digest: Context,
-    wanted: SavedFile,
+    expected: SavedFile,
     parts: u32,
 }
 
 impl PartReader {
-    pub(super) fn open(folder: &Path, wanted: &SavedFile) -> Result<PartReader, BadBackup> {
-        let path = folder.join(&wanted.name);
+    pub(super) fn open(dir: &Path, expected: &SavedFile) -> Result<PartReader, BadBackup> {
+        let path = dir.join(&expected.name);
         let file = File::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => BadBackup::damaged(&path, "is missing"),
             _ => BadBackup::io(&path, "opened", &error),
         })?;
-        let found = file.metadata().map_or(0, |meta| meta.len());
-        if found != wanted.bytes {
-            let how = if found < wanted.bytes {
+        let size = file.metadata().map_or(0, |meta| meta.len());
+        if size != expected.bytes {
+            let how = if size < expected.bytes {
                 "is truncated"
             } else {
                 "is too long"
             };
-            let what = format!("{how}: it has {found} bytes and had {}", wanted.bytes);
+            let what = format!("{how}: it has {size} bytes and had {}", expected.bytes);
             return Err(BadBackup::damaged(&path, &what));
         }
         let mut reader = PartReader {
             path,
             file: BufReader::with_capacity(BUFFER_BYTES, file),
             digest: Context::new(&SHA256),
-            wanted: wanted.clone(),
+            expected: expected.clone(),
             parts: 0,
         };
-        if reader.take(BEGINNING.len())? != BEGINNING {
+        if reader.read_bytes(MAGIC.len())? != MAGIC {
             return Err(reader.damaged());
         }
         Ok(reader)
     }
 
-    /// A part is whole, and says nothing that this version knows.
+    /// Returns the error for a part that is intact, but that this version cannot decode.
     pub fn unreadable(&self) -> BadBackup {
         BadBackup::new(
             format!("{} cannot be read by this version", self.path.display()),
@@ -129,10 +134,13 @@ impl PartReader {
     }
 
     fn damaged(&self) -> BadBackup {
-        BadBackup::damaged(&self.path, "is damaged: it is not what was written")
+        BadBackup::damaged(
+            &self.path,
+            "is damaged: its contents changed after it was written",
+        )
     }
 
-    fn take(&mut self, length: usize) -> Result<Vec<u8>, BadBackup> {
+    fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>, BadBackup> {
         let mut bytes = vec![0; length];
         self.file
             .read_exact(&mut bytes)
@@ -144,24 +152,24 @@ impl PartReader {
         Ok(bytes)
     }
 
-    fn number(&mut self) -> Result<u32, BadBackup> {
-        let bytes = self.take(4)?;
+    fn read_u32(&mut self) -> Result<u32, BadBackup> {
+        let bytes = self.read_bytes(4)?;
         Ok(u32::from_be_bytes(bytes.try_into().expect("four bytes")))
     }
 
-    /// The next part; `None` at the end, when all of the file was what was written.
+    /// Returns the next part, or `None` at the end of a file whose checksums all matched.
     pub fn next_part(&mut self) -> Result<Option<Vec<u8>>, BadBackup> {
-        let (length, check) = (self.number()?, self.number()?);
+        let (length, check) = (self.read_u32()?, self.read_u32()?);
         if length == 0 {
-            let found = hex(self.digest.clone().finish().as_ref());
-            let ends = self.file.fill_buf().is_ok_and(<[u8]>::is_empty);
-            let whole = check == self.parts && ends && found == self.wanted.sha256;
-            return whole.then_some(None).ok_or_else(|| self.damaged());
+            let sha256 = hex(self.digest.clone().finish().as_ref());
+            let is_at_end = self.file.fill_buf().is_ok_and(<[u8]>::is_empty);
+            let intact = check == self.parts && is_at_end && sha256 == self.expected.sha256;
+            return intact.then_some(None).ok_or_else(|| self.damaged());
         }
         if length > PART_BYTES_MAX {
             return Err(self.damaged());
         }
-        let part = self.take(length as usize)?;
+        let part = self.read_bytes(length as usize)?;
         if crc32c::crc32c(&part) != check {
             return Err(self.damaged());
         }
@@ -175,16 +183,16 @@ mod tests {
     use super::*;
     use std::fs;
 
-    fn written(folder: &Path) -> SavedFile {
-        let mut writer = PartWriter::create(folder, "shard-1").unwrap();
+    fn written(dir: &Path) -> SavedFile {
+        let mut writer = PartWriter::create(dir, "shard-1").unwrap();
         for part in [&b"one"[..], &[7; 300_000], b"three"] {
             writer.add(part).unwrap();
         }
         writer.finish().unwrap()
     }
 
-    fn read(folder: &Path, wanted: &SavedFile) -> Result<Vec<Vec<u8>>, BadBackup> {
-        let mut reader = PartReader::open(folder, wanted)?;
+    fn read(dir: &Path, expected: &SavedFile) -> Result<Vec<Vec<u8>>, BadBackup> {
+        let mut reader = PartReader::open(dir, expected)?;
         let mut parts = Vec::new();
         while let Some(part) = reader.next_part()? {
             parts.push(part);
@@ -193,10 +201,10 @@ mod tests {
     }
 
     #[test]
-    fn parts_come_back_as_they_were() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = written(folder.path());
-        let parts = read(folder.path(), &file).unwrap();
+    fn parts_round_trip() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = written(dir.path());
+        let parts = read(dir.path(), &file).unwrap();
         assert_eq!(
             parts,
             [b"one".to_vec(), vec![7; 300_000], b"three".to_vec()]
@@ -204,28 +212,37 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_truncated_or_damaged_is_told_in_one_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = written(folder.path());
-        let path = folder.path().join("shard-1");
-        let whole = fs::read(&path).unwrap();
-        for at in [0, 18, 22, 27, 30, 200_000, whole.len() - 9, whole.len() - 1] {
-            let mut bytes = whole.clone();
+    fn a_missing_truncated_or_damaged_file_gives_a_one_line_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = written(dir.path());
+        let path = dir.path().join("shard-1");
+        let intact = fs::read(&path).unwrap();
+        for at in [
+            0,
+            18,
+            22,
+            27,
+            30,
+            200_000,
+            intact.len() - 9,
+            intact.len() - 1,
+        ] {
+            let mut bytes = intact.clone();
             bytes[at] ^= 0x10;
             fs::write(&path, bytes).unwrap();
-            let bad = read(folder.path(), &file).unwrap_err().to_string();
+            let bad = read(dir.path(), &file).unwrap_err().to_string();
             assert!(
                 bad.contains("is damaged") && !bad.contains('\n'),
                 "{at}: {bad}"
             );
         }
-        for length in [0, 17, 300_000, whole.len() - 1] {
-            fs::write(&path, &whole[..length]).unwrap();
-            let bad = read(folder.path(), &file).unwrap_err().to_string();
+        for length in [0, 17, 300_000, intact.len() - 1] {
+            fs::write(&path, &intact[..length]).unwrap();
+            let bad = read(dir.path(), &file).unwrap_err().to_string();
             assert!(bad.contains("is truncated"), "{length}: {bad}");
         }
         fs::remove_file(&path).unwrap();
-        let bad = read(folder.path(), &file).unwrap_err().to_string();
+        let bad = read(dir.path(), &file).unwrap_err().to_string();
         assert!(bad.contains("is missing"), "{bad}");
     }
 }

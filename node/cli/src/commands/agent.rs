@@ -1,10 +1,12 @@
-//! `understudy agent`: runs the agent of a machine, or asks a running one what it runs and to start and stop it.
+//! `understudy agent`: runs a machine's agent (a process supervisor), or lists, starts and stops the processes of a
+//! running agent.
 
 use super::client::{TlsFlags, wrong_settings};
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Output, Rows};
 use super::server::{
-    Signals, ended, last_word, settled, until_the_end, warn_of_mistaken, warn_of_open,
+    Signals, checked_config, exit_result, log_final_error, run_until_stopped,
+    warn_of_ignored_variables, warn_of_insecure_addresses,
 };
 use crate::page::{About, Page};
 use clap::Subcommand;
@@ -12,24 +14,24 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::transport::Endpoint;
-use understudy_ports::admin::Admin;
-use understudy_ports::config::{
-    AgentConfig, Layers, Reached, SettingFlags, check_remote_address, load,
-};
-use understudy_ports::listening::ConnectionLimits;
-use understudy_ports::process::{RoleError, Stop, bind, stopper};
-use understudy_ports::share::{Refusals, Shares};
-use understudy_ports::telemetry::{self, Log};
-use understudy_ports::transport::{Transport, connector};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::no_answer::why_no_answer;
 use understudy_proto::v1::agent_client::AgentClient;
 use understudy_proto::v1::{AgentProcess, ListProcessesRequest, ProcessRequest};
-use understudy_server::agent::{self, Started, state_word};
+use understudy_runtime::admin::Admin;
+use understudy_runtime::config::{
+    Advertised, AgentConfig, Layers, SettingFlags, check_remote_address, load,
+};
+use understudy_runtime::listening::ConnectionLimits;
+use understudy_runtime::process::{RoleError, Stop, bind, stopper};
+use understudy_runtime::share::{Refusals, Shares};
+use understudy_runtime::telemetry::{self, Log};
+use understudy_runtime::transport::{Transport, connector};
+use understudy_server::agent::{self, Started, state_name};
 
-/// Beyond the time that the processes have to stop, if they are to.
+/// The time that shutdown may take in addition to the processes' stop timeout.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-const ASK_LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Run the agent of a machine; with a verb, ask a running one.
 #[derive(Debug, clap::Args)]
@@ -64,7 +66,7 @@ struct RoleArgs {
 #[derive(Debug, Subcommand)]
 enum AgentVerb {
     /// List the processes with their states
-    List(AskArgs),
+    List(ConnectArgs),
     /// Start a process, and keep it running
     Start(ProcessArgs),
     /// Stop a process cleanly. It stays stopped until you start it
@@ -74,7 +76,7 @@ enum AgentVerb {
 }
 
 #[derive(Debug, clap::Args)]
-struct AskArgs {
+struct ConnectArgs {
     /// Where the agent listens, host:port
     #[arg(
         long,
@@ -98,13 +100,13 @@ struct ProcessArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     grace_ms: u64,
     #[command(flatten)]
-    ask: AskArgs,
+    ask: ConnectArgs,
 }
 
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
         None => serve(args.role).await,
-        Some(AgentVerb::List(ask)) => list(&ask).await,
+        Some(AgentVerb::List(args)) => list(&args).await,
         Some(AgentVerb::Start(process)) => control(process, ProcessAction::Start).await,
         Some(AgentVerb::Stop(process)) => control(process, ProcessAction::Stop).await,
         Some(AgentVerb::Restart(process)) => control(process, ProcessAction::Restart).await,
@@ -115,28 +117,29 @@ async fn serve(args: RoleArgs) -> CommandResult {
     let layers = Layers::from_process(args.config, args.settings.given);
     let loaded = load::<AgentConfig>(&layers).map_err(|problems| wrong_settings(&problems))?;
     let problems = loaded.config.validate();
-    let Some((config, mistaken)) = settled(loaded, args.print_config, problems)? else {
+    let Some((config, ignored)) = checked_config(loaded, args.print_config, problems)? else {
         return Ok(Exit::Done);
     };
     let log = telemetry::start_log(&config.log).map_err(|why| CommandError::usage(why, ""))?;
-    warn_of_mistaken(&mistaken);
+    warn_of_ignored_variables(&ignored);
     if !config.tls.is_on() {
-        warn_of_open([&config.listen.internal, &config.listen.admin]);
+        warn_of_insecure_addresses([&config.listen.internal, &config.listen.admin]);
     }
     let (stopper, stop) = stopper();
     let signals = Signals::new(args.exit_with_parent)?;
     let limit = Duration::from_millis(config.stop_timeout_ms) + STOP_MARGIN;
     let running = start(config, stop, &log);
-    let result = until_the_end(running, signals, stopper, limit).await;
-    last_word(&log, ended(result, "agent"))
+    let result = run_until_stopped(running, signals, stopper, limit).await;
+    log_final_error(&log, exit_result(result, "agent"))
 }
 
 async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleError> {
-    // Not as wrong settings: by the next start the clock may be set, or half-written files be whole.
+    // Report these as failures, not as invalid settings: by the next start the clock may be set, or half-written files
+    // may be complete.
     let transport = Transport::load(&config.tls).map_err(RoleError::Failed)?;
-    let transport = transport.reached_at(config.hosts());
-    let told = transport.audit_to(&config.audit);
-    told.map_err(RoleError::Failed)?;
+    let transport = transport.with_hosts(config.hosts());
+    let audit = transport.start_audit(&config.audit);
+    audit.map_err(RoleError::Failed)?;
     let internal = bind("listen.internal", &config.listen.internal).await?;
     let admin_port = bind("listen.admin", &config.listen.admin).await?;
     let address = |listener: &tokio::net::TcpListener| {
@@ -146,7 +149,7 @@ async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
     let bound = address(&internal)?;
     let admin_bound = address(&admin_port)?;
     tracing::info!(role = "agent", internal = %bound, admin = %admin_bound, version = env!("CARGO_PKG_VERSION"), "listening");
-    let connections_max = ConnectionLimits::of_process(0);
+    let connections_max = ConnectionLimits::for_process(0);
     let admin = Admin::default();
     telemetry::register_process(&admin, "agent");
     log.register(&admin);
@@ -154,17 +157,20 @@ async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
     transport.follow_certificate(&admin);
     let refusals = Refusals::default();
     admin.register(|registry| refusals.register(registry));
-    let shared = |port, max| {
+    let with_limits = |port, max| {
         let shares = Shares::new(&config.per_client, max, &refusals);
-        transport.listen(port).shared(shares)
+        transport.listen(port).with_shares(shares)
     };
-    let internal = shared(internal, connections_max.internal);
-    let admin_port = shared(admin_port, connections_max.admin).and_tokens();
-    let managers = config.managers.iter().filter_map(|at| public(at));
+    let internal = with_limits(internal, connections_max.internal);
+    let admin_port = with_limits(admin_port, connections_max.admin).with_tokens();
+    let managers = config
+        .managers
+        .iter()
+        .filter_map(|at| guess_public_address(at));
     let managers: Vec<String> = managers.collect();
     let about = About {
         process: "agent".to_string(),
-        ask: managers.clone(),
+        endpoints: managers.clone(),
         knows_grants: false,
         addresses: vec![
             config.listen.admin.clone(),
@@ -196,17 +202,18 @@ async fn start(config: AgentConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
     result
 }
 
-/// Where clients find the manager with that internal port, unless it was put elsewhere: then the page does without.
-fn public(internal: &str) -> Option<String> {
+/// Guesses a manager's public address: the port below its internal port. If the guess is wrong, the web page works
+/// without that manager.
+fn guess_public_address(internal: &str) -> Option<String> {
     let (host, port) = internal.rsplit_once(':')?;
     let port = port.parse::<u16>().ok()?.checked_sub(1)?;
     Some(format!("{host}:{port}"))
 }
 
-async fn list(args: &AskArgs) -> CommandResult {
+async fn list(args: &ConnectArgs) -> CommandResult {
     let mut client = connect(args).await?;
-    let asked = tokio::time::timeout(ASK_LIMIT, client.list(ListProcessesRequest {})).await;
-    let processes = answered(args, asked)?.processes;
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, client.list(ListProcessesRequest {})).await;
+    let processes = into_response(args, result)?.processes;
     print(args, false, &processes)?;
     Ok(Exit::Done)
 }
@@ -224,37 +231,39 @@ async fn control(args: ProcessArgs, action: ProcessAction) -> CommandResult {
         launch_id: String::new(),
         grace_ms: args.grace_ms,
     };
-    let asking = async {
+    let call = async {
         match action {
             ProcessAction::Start => client.start(request).await,
             ProcessAction::Stop => client.stop(request).await,
             ProcessAction::Restart => client.restart(request).await,
         }
     };
-    // The agent bounds how long a process may take to end.
+    // The agent limits how long a process may take to stop.
     let limit = Duration::from_secs(700);
-    let response = answered(&args.ask, tokio::time::timeout(limit, asking).await)?;
+    let response = into_response(&args.ask, tokio::time::timeout(limit, call).await)?;
     print(&args.ask, true, response.process.as_slice())?;
     Ok(Exit::Done)
 }
 
-async fn connect(args: &AskArgs) -> Result<AgentClient<tonic::transport::Channel>, CommandError> {
-    let wrong = |why| CommandError::usage(format!("--agent: {why}"), "");
-    check_remote_address(&args.agent).map_err(wrong)?;
+async fn connect(
+    args: &ConnectArgs,
+) -> Result<AgentClient<tonic::transport::Channel>, CommandError> {
+    let invalid = |why| CommandError::usage(format!("--agent: {why}"), "");
+    check_remote_address(&args.agent).map_err(invalid)?;
     if let Some(tls) = args.tls.load()? {
-        // It connects with the first call, which tells why it cannot.
-        let limited = |endpoint: Endpoint| endpoint.connect_timeout(ASK_LIMIT);
+        // The channel connects lazily, so the first call reports connection errors.
+        let limited = |endpoint: Endpoint| endpoint.connect_timeout(REQUEST_TIMEOUT);
         let channel = connector(Some(&tls)).channel(&args.agent, limited);
-        return channel.map(AgentClient::new).map_err(wrong);
+        return channel.map(AgentClient::new).map_err(invalid);
     }
     let endpoint = Endpoint::from_shared(format!("http://{}", args.agent));
-    let endpoint = endpoint.map_err(|error| wrong(error.to_string()))?;
-    match endpoint.connect_timeout(ASK_LIMIT).connect().await {
+    let endpoint = endpoint.map_err(|error| invalid(error.to_string()))?;
+    match endpoint.connect_timeout(REQUEST_TIMEOUT).connect().await {
         Ok(channel) => Ok(AgentClient::new(channel)),
         Err(_) => Err(CommandError::new(
             Exit::Unavailable,
             format!("no agent answers at {}", args.agent),
-            "the connection was not made",
+            "the connection failed",
             "start it with `understudy agent --config FILE`, or name its address with --agent",
         )),
     }
@@ -262,13 +271,13 @@ async fn connect(args: &AskArgs) -> Result<AgentClient<tonic::transport::Channel
 
 type Timed<T> = Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>;
 
-fn answered<T>(args: &AskArgs, asked: Timed<T>) -> Result<T, CommandError> {
+fn into_response<T>(args: &ConnectArgs, result: Timed<T>) -> Result<T, CommandError> {
     let what = format!("the agent at {}", args.agent);
-    let status = match asked {
+    let status = match result {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
         Err(_) => {
-            let todo = "look with `understudy agent list`";
+            let todo = "check with `understudy agent list`";
             return Err(CommandError::new(
                 Exit::Unknown,
                 what,
@@ -289,16 +298,21 @@ fn answered<T>(args: &AskArgs, asked: Timed<T>) -> Result<T, CommandError> {
         || why_no_answer(&args.agent, &status),
         |failure| failure.message,
     );
-    // Over TLS an agent closes a connection in plain text at once, so that a request may come too late to hear why.
+    // An agent with TLS closes a plaintext connection immediately, so the request may fail before it receives the
+    // reason.
     let closed = ["connection closed", "connection was not ready"];
-    let todo = match closed.iter().any(|words| why.ends_with(words)) {
+    let todo = match closed.iter().any(|suffix| why.ends_with(suffix)) {
         true => "try again, with --tls-cert if the agent has a certificate",
         false => "",
     };
     Err(CommandError::new(exit, what, one_line(&why), todo))
 }
 
-fn print(args: &AskArgs, changed: bool, processes: &[AgentProcess]) -> Result<(), CommandError> {
+fn print(
+    args: &ConnectArgs,
+    changed: bool,
+    processes: &[AgentProcess],
+) -> Result<(), CommandError> {
     let document: Vec<Value> = processes.iter().map(document).collect();
     let document = json!({ "processes": document });
     Ok(args.output.print_after(changed, &document, || {
@@ -306,7 +320,7 @@ fn print(args: &AskArgs, changed: bool, processes: &[AgentProcess]) -> Result<()
         for process in processes {
             rows.row([
                 process.name.clone(),
-                state_word(process.state()).to_string(),
+                state_name(process.state()).to_string(),
                 if process.pid == 0 {
                     "-".to_string()
                 } else {
@@ -327,7 +341,7 @@ fn print(args: &AskArgs, changed: bool, processes: &[AgentProcess]) -> Result<()
 fn document(process: &AgentProcess) -> Value {
     json!({
         "name": process.name,
-        "state": state_word(process.state()),
+        "state": state_name(process.state()),
         "pid": process.pid,
         "started_at_ms": process.started_at_ms,
         "starts": process.starts,

@@ -1,14 +1,14 @@
-//! `understudy bench`: measurements, until they end or a signal comes.
+//! `understudy bench`: runs benchmarks until they finish or a signal arrives.
 
-pub use understudy_tools::bench::Args;
+pub use understudy_devcluster::bench::Args;
 
 use super::exit::{CommandError, CommandResult, Exit};
 use super::signals::StopSignals;
-use understudy_tools::bench;
+use understudy_devcluster::bench;
 
 pub async fn run(args: Args) -> CommandResult {
     let mut stop = StopSignals::new()?;
-    // What was started ends with what is dropped here.
+    // Dropping the future stops the processes that it started.
     let ended = tokio::select! {
         ended = bench::run(&args) => ended,
         () = stop.wait() => Err(anyhow::anyhow!("stopped by a signal")),
@@ -16,7 +16,7 @@ pub async fn run(args: Args) -> CommandResult {
     match ended {
         Ok(()) => Ok(Exit::Done),
         Err(error) => {
-            let what = "the bench did not come to its end";
+            let what = "the bench did not finish";
             Err(CommandError::new(
                 Exit::Failed,
                 what,

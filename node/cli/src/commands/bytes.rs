@@ -1,12 +1,12 @@
-//! Keys and values are any bytes: how they are written on a command line and in a table, which shows what is no plain text as
-//! `base64:...`.
+//! Encodings of keys and values, which are arbitrary bytes, on the command line and in tables. Tables show anything but
+//! plain text as `base64:...`.
 
-pub use understudy_ports::json::{to_json, to_text};
+pub use understudy_wire::json::{to_json, to_text};
 
 use super::exit::CommandError;
 use bytes::Bytes;
 use clap::ValueEnum;
-use understudy_ports::json::{from_base64, from_hex};
+use understudy_wire::json::{from_base64, from_hex};
 
 /// How the keys and values on this command line are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

@@ -1,7 +1,7 @@
-//! `understudy cert`: the cluster's own CA, and the certificates of its servers, clients and people.
+//! `understudy cert`: manages the cluster's own CA and the certificates of its servers, clients and operators.
 //!
-//! Everything lies in one folder, which stays with whoever runs the cluster. A machine gets `ca.crt`, its own certificate and key, and
-//! `ca.crl` once something was revoked.
+//! All files are in one directory, which the operator keeps. A machine gets `ca.crt`, its own certificate and key, and
+//! `ca.crl` once a certificate has been revoked.
 
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, Rows, note};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use understudy_ports::tls::{
+use understudy_runtime::tls::{
     Authority, Certificate, CertificateRequest, RENEW_WITHIN, Role, date, read_certificates,
     read_revoked,
 };
@@ -31,7 +31,7 @@ enum Verb {
         #[arg(long, default_value_t = 3_650, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=7_300))]
         days: u32,
         #[command(flatten)]
-        folder: FolderFlag,
+        folder: DirFlag,
     },
     /// Make the certificate of a machine's managers, nodes and agents, or of a relay
     CreateServer {
@@ -49,7 +49,7 @@ enum Verb {
     CreateClient {
         /// The name to which rights are granted
         name: String,
-        /// For a person who runs the cluster. A renewed certificate keeps this right
+        /// For an operator who runs the cluster. A renewed certificate keeps this right
         #[arg(long)]
         admin: bool,
         #[command(flatten)]
@@ -60,14 +60,14 @@ enum Verb {
         /// As `show` has it
         name: String,
         #[command(flatten)]
-        folder: FolderFlag,
+        folder: DirFlag,
     },
     /// Show certificates, and whether they are valid
     Show {
-        /// The certificates to show. By default all in the folder
+        /// The certificates to show. By default all in the directory
         files: Vec<PathBuf>,
         #[command(flatten)]
-        folder: FolderFlag,
+        folder: DirFlag,
         /// How to print
         #[arg(long, short = 'o', value_name = "HOW", default_value = "table")]
         output: Output,
@@ -75,8 +75,8 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct FolderFlag {
-    /// The folder of the CA
+struct DirFlag {
+    /// The directory of the CA
     #[arg(long, value_name = "FOLDER", default_value = "certs")]
     dir: PathBuf,
 }
@@ -90,26 +90,27 @@ struct IssueFlags {
     #[arg(long)]
     renew: bool,
     #[command(flatten)]
-    folder: FolderFlag,
+    folder: DirFlag,
 }
 
 impl IssueFlags {
-    /// Those of the certificate that is renewed, if it is one of that kind. `usual`: of a new one.
-    fn roles_before(&self, name: &str, usual: &[Role]) -> Vec<Role> {
+    /// Returns the roles of the certificate being renewed, if it is of the same kind (client or server) as `defaults`.
+    /// Otherwise returns `defaults`.
+    fn current_roles(&self, name: &str, defaults: &[Role]) -> Vec<Role> {
         let file = self.folder.dir.join(format!("{name}.crt"));
-        let before = match self.renew {
+        let old = match self.renew {
             true => read_certificates(&file).unwrap_or_default(),
             false => Vec::new(),
         };
-        let roles = before.into_iter().next().map(|before| before.roles);
+        let roles = old.into_iter().next().map(|old| old.roles);
         let is_client = |role: &Role| matches!(role, Role::Client | Role::Admin);
         let same_kind = |roles: &Vec<Role>| {
             !roles.is_empty()
                 && roles
                     .iter()
-                    .all(|role| is_client(role) == is_client(&usual[0]))
+                    .all(|role| is_client(role) == is_client(&defaults[0]))
         };
-        roles.filter(same_kind).unwrap_or_else(|| usual.to_vec())
+        roles.filter(same_kind).unwrap_or_else(|| defaults.to_vec())
     }
 }
 
@@ -133,13 +134,13 @@ impl From<ServerRole> for Role {
 }
 
 pub fn run(args: Args) -> CommandResult {
-    let wrong = |why| CommandError::usage(why, "nothing was changed");
+    let invalid = |why| CommandError::usage(why, "nothing was changed");
     match args.verb {
-        Verb::CreateCa { days, folder } => {
-            Authority::create(&folder.dir, days).map_err(wrong)?;
-            let dir = folder.dir.display();
+        Verb::CreateCa { days, folder: dir } => {
+            Authority::create(&dir.dir, days).map_err(invalid)?;
+            let dir = dir.dir.display();
             note!(
-                "{dir}/ca.crt is for every machine; {dir}/ca.key stays here, and whoever has it can pretend to be anybody"
+                "{dir}/ca.crt is for every machine; {dir}/ca.key stays here, and anyone who has it can impersonate any server or client"
             );
         }
         Verb::CreateServer {
@@ -150,22 +151,22 @@ pub fn run(args: Args) -> CommandResult {
         } => {
             let roles: BTreeSet<Role> = role.into_iter().map(Role::from).collect();
             let roles = match roles.is_empty() {
-                true => how.roles_before(&name, &[Role::Manager, Role::Node, Role::Agent]),
+                true => how.current_roles(&name, &[Role::Manager, Role::Node, Role::Agent]),
                 false => roles.into_iter().collect(),
             };
-            issue(name, hosts, roles, how).map_err(wrong)?;
+            issue(name, hosts, roles, how).map_err(invalid)?;
         }
         Verb::CreateClient { name, admin, how } => {
             let roles = match admin {
                 true => vec![Role::Admin],
-                false => how.roles_before(&name, &[Role::Client]),
+                false => how.current_roles(&name, &[Role::Client]),
             };
-            issue(name, Vec::new(), roles, how).map_err(wrong)?;
+            issue(name, Vec::new(), roles, how).map_err(invalid)?;
         }
-        Verb::Revoke { name, folder } => {
-            let authority = Authority::open(&folder.dir).map_err(wrong)?;
-            let revoked = authority.revoke(&name).map_err(wrong)?;
-            let list = folder.dir.join("ca.crl");
+        Verb::Revoke { name, folder: dir } => {
+            let authority = Authority::open(&dir.dir).map_err(invalid)?;
+            let revoked = authority.revoke(&name).map_err(invalid)?;
+            let list = dir.dir.join("ca.crl");
             let list = list.display();
             match revoked {
                 0 => note!("all certificates of {name} were revoked before; {list} is as it was"),
@@ -176,9 +177,9 @@ pub fn run(args: Args) -> CommandResult {
         }
         Verb::Show {
             files,
-            folder,
+            folder: dir,
             output,
-        } => return show(files, &folder.dir, output),
+        } => return show(files, &dir.dir, output),
     }
     Ok(Exit::Done)
 }
@@ -189,16 +190,16 @@ fn issue(
     roles: Vec<Role>,
     how: IssueFlags,
 ) -> Result<(), String> {
-    let folder = how.folder.dir;
-    let wanted = CertificateRequest {
+    let dir = how.folder.dir;
+    let request = CertificateRequest {
         name,
         roles,
         hosts,
         days: how.days,
         renew: how.renew,
     };
-    let made = Authority::open(&folder)?.issue(wanted)?;
-    let (file, until) = (folder.join(&made.name), date(made.until));
+    let issued = Authority::open(&dir)?.issue(request)?;
+    let (file, until) = (dir.join(&issued.name), date(issued.until));
     let file = file.display();
     note!(
         "{file}.crt and {file}.key, until {until}; copy them with ca.crt, and name the first with --tls-cert"
@@ -206,40 +207,40 @@ fn issue(
     Ok(())
 }
 
-fn show(mut files: Vec<PathBuf>, folder: &Path, output: Output) -> CommandResult {
-    let wrong = |why| CommandError::usage(why, "");
+fn show(mut files: Vec<PathBuf>, dir: &Path, output: Output) -> CommandResult {
+    let invalid = |why| CommandError::usage(why, "");
     if files.is_empty() {
-        files = all_of(folder).map_err(wrong)?;
+        files = certificate_files(dir).map_err(invalid)?;
     }
     let mut rows = Rows::new(["FILE", "NAME", "ROLE", "HOSTS", "UNTIL", "STATE"]);
     let mut documents = Vec::new();
     for file in &files {
-        for found in read_certificates(file).map_err(wrong)? {
-            let state = state(&found, file).map_err(wrong)?;
-            let roles: Vec<&str> = found.roles.iter().map(|role| role.word()).collect();
+        for cert in read_certificates(file).map_err(invalid)? {
+            let state = state(&cert, file).map_err(invalid)?;
+            let roles: Vec<&str> = cert.roles.iter().map(|role| role.word()).collect();
             rows.row([
                 file.display().to_string(),
-                found.name.clone(),
-                match found.is_ca {
+                cert.name.clone(),
+                match cert.is_ca {
                     true => "CA".to_string(),
                     false => or_dash(roles.join(", ")),
                 },
-                or_dash(found.hosts.join(", ")),
-                date(found.until),
+                or_dash(cert.hosts.join(", ")),
+                date(cert.until),
                 state.clone(),
             ]);
-            documents.push(document(file, &found, &state));
+            documents.push(document(file, &cert, &state));
         }
     }
     output.print(&json!({ "certificates": documents }), || rows)?;
     Ok(Exit::Done)
 }
 
-/// By name; the CA's among them.
-fn all_of(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let entries = fs::read_dir(folder).map_err(|error| {
-        let folder = folder.display();
-        format!("{folder} cannot be read: {error}; name the folder of the CA with --dir")
+/// Lists the certificate files in the directory, including the CA's, sorted by name.
+fn certificate_files(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let entries = fs::read_dir(dir).map_err(|error| {
+        let dir = dir.display();
+        format!("{dir} cannot be read: {error}; name the directory of the CA with --dir")
     })?;
     let paths = entries.flatten().map(|entry| entry.path());
     let is_certificate = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "crt");
@@ -248,11 +249,11 @@ fn all_of(folder: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(paths)
 }
 
-/// Judged by the CA beside it, where there is one.
+/// Returns the certificate's state, checked against the CA in the same directory if there is one.
 fn state(certificate: &Certificate, file: &Path) -> Result<String, String> {
     let (ca, list) = (file.with_file_name("ca.crt"), file.with_file_name("ca.crl"));
     if ca.exists() && !certificate.is_ca {
-        // CAs between the two stand behind the certificate.
+        // Intermediate CAs follow the certificate in its file.
         let mut issuers = read_certificates(&ca)?;
         issuers.extend(read_certificates(file)?);
         if !issuers.iter().any(|ca| ca.name == certificate.issuer) {
@@ -296,20 +297,20 @@ mod tests {
         args: Args,
     }
 
-    /// Does it in that folder, and tells as what the certificate of `name` may take part then.
-    fn roles(folder: &Path, name: &str, command: &str) -> Vec<Role> {
-        let dir = format!("--dir={}", folder.display());
-        let words = ["cert"].into_iter().chain(command.split(' '));
-        let line = Line::parse_from(words.chain([dir.as_str()]));
+    /// Runs the command in the directory, and returns the roles of the certificate `name` afterwards.
+    fn roles(path: &Path, name: &str, command: &str) -> Vec<Role> {
+        let dir = format!("--dir={}", path.display());
+        let argv = ["cert"].into_iter().chain(command.split(' '));
+        let line = Line::parse_from(argv.chain([dir.as_str()]));
         run(line.args).unwrap();
-        let found = read_certificates(&folder.join(format!("{name}.crt")));
+        let found = read_certificates(&path.join(format!("{name}.crt")));
         found.unwrap().remove(0).roles
     }
 
     #[test]
     fn a_renewed_certificate_is_for_the_same_roles_unless_others_are_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let roles = |name, command: &str| roles(folder.path(), name, command);
+        let dir = tempfile::tempdir().unwrap();
+        let roles = |name, command: &str| roles(dir.path(), name, command);
         roles("ca", "create-ca");
         let alice = roles("alice", "create-client alice --admin");
         assert_eq!(alice, [Role::Admin]);

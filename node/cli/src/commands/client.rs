@@ -1,4 +1,4 @@
-//! What every client verb shares: which servers, which namespace, how long, and how to print.
+//! The flags and setup that all client commands share: endpoints, namespace, timeouts, TLS and output format.
 
 use super::exit::CommandError;
 use super::output::{Output, note};
@@ -7,9 +7,9 @@ use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
 use understudy_client::{Client, Error, Namespace, Settings, v1};
-use understudy_ports::config::{ClientConfig, Given, Layers, Problem, load};
-use understudy_ports::tls::{self, Tls};
-use understudy_ports::traces::{Counts, Tracer};
+use understudy_runtime::config::{ClientConfig, FlagValue, Layers, Problem, load};
+use understudy_runtime::tls::{self, Tls};
+use understudy_runtime::traces::{Counts, Tracer};
 
 /// The flags of every client verb. Flag over environment over file over default.
 #[derive(Clone, Debug, Default, Args)]
@@ -68,7 +68,7 @@ pub struct TimeoutFlags {
 }
 
 impl TimeoutFlags {
-    fn given(&self) -> impl Iterator<Item = Given> {
+    fn values(&self) -> impl Iterator<Item = FlagValue> {
         let all = [
             ("attempt_timeout_ms", self.attempt_timeout_ms),
             ("connect_timeout_ms", self.connect_timeout_ms),
@@ -76,7 +76,7 @@ impl TimeoutFlags {
             ("keepalive_timeout_ms", self.keepalive_timeout_ms),
         ];
         all.into_iter().filter_map(|(key, ms)| {
-            Some(Given {
+            Some(FlagValue {
                 key: key.to_string(),
                 text: ms?.to_string(),
                 flag: format!("--{}", key.replace('_', "-")),
@@ -100,14 +100,14 @@ pub struct TlsFlags {
 }
 
 impl TlsFlags {
-    fn given(&self) -> impl Iterator<Item = Given> {
+    fn values(&self) -> impl Iterator<Item = FlagValue> {
         let all = [
             ("tls.cert", &self.tls_cert),
             ("tls.key", &self.tls_key),
             ("tls.ca", &self.tls_ca),
         ];
         all.into_iter().filter_map(|(key, text)| {
-            Some(Given {
+            Some(FlagValue {
                 key: key.to_string(),
                 text: text.clone()?,
                 flag: format!("--{}", key.replace('.', "-")),
@@ -115,7 +115,7 @@ impl TlsFlags {
         })
     }
 
-    /// For verbs that ask a server without a client. `None`: in plain text.
+    /// Loads the TLS configuration for commands that call a server without a `Client`. `None` means plaintext.
     pub fn load(&self) -> Result<Option<Tls>, CommandError> {
         let flags = ClientFlags {
             tls: self.clone(),
@@ -126,11 +126,11 @@ impl TlsFlags {
     }
 }
 
-/// What a client has of them.
-pub fn of_client(config: &ClientConfig) -> Result<Settings, CommandError> {
+/// Converts the configuration into the client library's settings.
+pub fn client_settings(config: &ClientConfig) -> Result<Settings, CommandError> {
     Ok(Settings {
         tls: load_tls(config)?,
-        // A certificate says who this is; a server would go by the token.
+        // A certificate identifies the client. Send no token with it, because a server would prefer the token.
         token: match config.tls.is_on() {
             true => None,
             false => own_token(config)?,
@@ -152,7 +152,7 @@ fn load_tls(config: &ClientConfig) -> Result<Option<Tls>, CommandError> {
     tls::load_client(&config.tls).map_err(|why| CommandError::usage(why, ""))
 }
 
-/// A verb's settings, and the client made of them.
+/// A command's client and settings.
 #[derive(Debug)]
 pub struct Context {
     pub client: Client,
@@ -162,33 +162,33 @@ pub struct Context {
 }
 
 impl ClientFlags {
-    /// The settings; nothing is asked of anybody yet.
+    /// Loads and validates the settings, without contacting any server.
     pub fn settings(&self) -> Result<ClientConfig, CommandError> {
-        let layers = Layers::from_process(self.config.clone(), self.given());
+        let layers = Layers::from_process(self.config.clone(), self.flag_values());
         let loaded = load::<ClientConfig>(&layers).map_err(|problems| wrong_settings(&problems))?;
         let problems = loaded.config.validate();
         if !problems.is_empty() {
-            return Err(wrong_settings(&loaded.with_mistaken(problems)));
+            return Err(wrong_settings(&loaded.with_ignored_variables(problems)));
         }
-        for variable in &loaded.mistaken {
+        for variable in &loaded.ignored_variables {
             note!("warning: {variable}; it is ignored");
         }
         Ok(loaded.config)
     }
 
-    /// A client of these settings.
+    /// Connects a client with these settings.
     pub async fn connect(&self) -> Result<Context, CommandError> {
         let config = self.settings()?;
-        let about = [
+        let resource = [
             ("service.name", "understudy"),
             ("service.version", env!("CARGO_PKG_VERSION")),
         ];
-        let tracer = Tracer::new(&config.tracing.otlp, 1, &about, Counts::default());
-        let settings = of_client(&config)?;
+        let tracer = Tracer::new(&config.tracing.otlp, 1, &resource, Counts::default());
+        let settings = client_settings(&config)?;
         let cluster_id = config.cluster_id.parse().ok();
         let client = Client::connect_pinned(&config.endpoints, settings, cluster_id).await;
         Ok(Context {
-            client: client.map_err(|error| CommandError::of(wrong_part(&error), &error))?,
+            client: client.map_err(|error| CommandError::of(rejected_setting(&error), &error))?,
             output: match config.output.as_str() {
                 "json" => Output::Json,
                 _ => Output::Table,
@@ -199,7 +199,7 @@ impl ClientFlags {
         })
     }
 
-    pub fn given(&self) -> Vec<Given> {
+    pub fn flag_values(&self) -> Vec<FlagValue> {
         let output = self.output.map(|output| match output {
             Output::Table => "table".to_string(),
             Output::Json => "json".to_string(),
@@ -219,19 +219,19 @@ impl ClientFlags {
             ("output", output),
         ];
         let given = all.into_iter().filter_map(|(key, text)| {
-            Some(Given {
+            Some(FlagValue {
                 key: key.to_string(),
                 text: text?,
                 flag: format!("--{}", key.replace('_', "-")),
             })
         });
-        let otlp = self.tracing_otlp.clone().map(|text| Given {
+        let otlp = self.tracing_otlp.clone().map(|text| FlagValue {
             key: "tracing.otlp".to_string(),
             text,
             flag: "--tracing-otlp".to_string(),
         });
-        let given = given.chain(self.timeouts.given());
-        given.chain(self.tls.given()).chain(otlp).collect()
+        let given = given.chain(self.timeouts.values());
+        given.chain(self.tls.values()).chain(otlp).collect()
     }
 }
 
@@ -245,8 +245,8 @@ impl Context {
     }
 }
 
-/// What of the settings a client refuses.
-fn wrong_part(error: &Error) -> &'static str {
+/// Names the setting that the client library rejected.
+fn rejected_setting(error: &Error) -> &'static str {
     let field = error
         .failure()
         .and_then(|failure| failure.metadata.get("field"));
@@ -256,7 +256,7 @@ fn wrong_part(error: &Error) -> &'static str {
     }
 }
 
-/// Where a client of that site reaches a node.
+/// Returns the address at which a client in `site` reaches the node.
 pub fn public_address<'a>(node: &'a v1::NodeInfo, site: &str) -> &'a str {
     match site == node.site || node.outside_address.is_empty() {
         true => &node.inside_address,
@@ -264,7 +264,7 @@ pub fn public_address<'a>(node: &'a v1::NodeInfo, site: &str) -> &'a str {
     }
 }
 
-/// All problems, one a line.
+/// Returns a usage error that lists all problems, one per line.
 pub fn wrong_settings(problems: &[Problem]) -> CommandError {
     let texts: Vec<String> = problems.iter().map(Problem::to_string).collect();
     CommandError::usage(texts.join("\nerror: "), "")

@@ -1,4 +1,4 @@
-//! `understudy cluster`: members, shards, managers, and moving a primary.
+//! `understudy cluster`: shows the status, nodes, shards and managers, changes the members, and transfers a primary.
 
 use super::client::{ClientFlags, Context};
 use super::cluster_drain;
@@ -11,7 +11,7 @@ use super::listing::Listing;
 use super::managers_recover;
 use super::output::Rows;
 use super::promote;
-use super::show::{or_dash, position_json, yes};
+use super::show::{or_dash, position_json, yes_no};
 use bytes::Bytes;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -21,8 +21,8 @@ use understudy_client::object::pair;
 use understudy_client::proto::{ClusterId, StoreId};
 use understudy_client::{Class, Cluster, Error, v1};
 
-/// Longer than an election takes, and than a minority that hangs and is asked first.
-const STATUS_PATIENCE: Duration = Duration::from_secs(5);
+/// Longer than an election, and longer than the time lost by first trying a minority of managers that hangs.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show and change the nodes, managers, shards and settings of the cluster.
 #[derive(Debug, clap::Args)]
@@ -75,7 +75,7 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Declare that the data folder of a node will never come back. Data that only it had is lost
+    /// Declare that the data directory of a node will never come back. Data that only it had is lost
     DeclareLost(promote::DeclareLostArgs),
     /// Compare the objects of all copies with their primaries', while writes go on
     Verify(cluster_verify::Args),
@@ -96,7 +96,7 @@ struct StatusFlags {
 enum Managers {
     /// List the managers
     List(ClientFlags),
-    /// Add a manager that was started with an empty folder and without initial_managers
+    /// Add a manager that was started with an empty directory and without initial_managers
     Add {
         /// The manager's id, which was never used before
         id: u64,
@@ -115,15 +115,15 @@ enum Managers {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Begin anew with one manager's folder and what the nodes know, after a majority was lost for good
+    /// Restart the managers from one manager's directory and what the nodes know, after a majority was lost for good
     Recover(managers_recover::Args),
 }
 
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
-        Verb::Status(look) => status(&look).await,
-        Verb::Nodes(look) => nodes(&look).await,
-        Verb::Shards { all, look } => shards(&look, all).await,
+        Verb::Status(flags) => status(&flags).await,
+        Verb::Nodes(flags) => nodes(&flags).await,
+        Verb::Shards { all, look: flags } => shards(&flags, all).await,
         Verb::Failovers(args) => cluster_failovers::run(args).await,
         Verb::Managers { verb } => managers(verb).await,
         Verb::Settings(args) => cluster_settings::run(args).await,
@@ -146,9 +146,9 @@ impl StatusFlags {
     }
 }
 
-async fn status(look: &StatusFlags) -> CommandResult {
-    let (context, cluster) = look.open().await?;
-    let (status, unconfirmed) = confirmed_or_old(&cluster).await?;
+async fn status(flags: &StatusFlags) -> CommandResult {
+    let (context, cluster) = flags.open().await?;
+    let (status, unconfirmed) = status_or_stale(&cluster).await?;
     let id = ClusterId::from_slice(&status.cluster_id).map(|id| id.to_string());
     let document = json!({
         "cluster_id": id,
@@ -169,15 +169,15 @@ async fn status(look: &StatusFlags) -> CommandResult {
         "certificates_ending": status.certificates_ending,
         "feature_level": status.feature_level.as_ref().map(feature_level_json),
         "grants": status.grants,
-        "confirmed": unconfirmed.is_none() && !look.stale,
+        "confirmed": unconfirmed.is_none() && !flags.stale,
     });
     context.output.print(&document, || {
         let missing = status.missing.iter().map(|why| ("missing", why.clone()));
         let ending = status.certificates_ending.iter();
         let ending = ending.map(|why| ("certificate", why.clone()));
         let level = status.feature_level.iter();
-        let waits = level.flat_map(|level| &level.waits_for);
-        let waits = waits.map(|why| ("level waits for", why.clone()));
+        let blockers = level.flat_map(|level| &level.waits_for);
+        let blockers = blockers.map(|why| ("level waits for", why.clone()));
         let facts = [
             (
                 "cluster",
@@ -205,7 +205,13 @@ async fn status(look: &StatusFlags) -> CommandResult {
                 ),
             ),
         ];
-        Rows::facts(facts.into_iter().chain(waits).chain(missing).chain(ending))
+        Rows::facts(
+            facts
+                .into_iter()
+                .chain(blockers)
+                .chain(missing)
+                .chain(ending),
+        )
     })?;
     match unconfirmed {
         None => Ok(Exit::Done),
@@ -213,24 +219,25 @@ async fn status(look: &StatusFlags) -> CommandResult {
     }
 }
 
-/// The status, and what to say when no majority of the managers stands behind it: then it is one manager's copy.
-async fn confirmed_or_old(
+/// Returns the status. If no majority of the managers confirms it, returns one manager's possibly stale view, with the
+/// error to report.
+async fn status_or_stale(
     cluster: &Cluster,
 ) -> Result<(v1::StatusResponse, Option<CommandError>), CommandError> {
     let failed = |error| CommandError::of("asking for the cluster's status", &error);
-    let why = match cluster.clone().retry_for(STATUS_PATIENCE).status().await {
+    let why = match cluster.clone().retry_for(STATUS_TIMEOUT).status().await {
         Ok(status) => return Ok((status, None)),
         Err(error) if error.class() != Class::Unavailable => return Err(failed(error)),
         Err(error) => error.to_string(),
     };
-    let old = cluster.clone().stale().status().await.map_err(failed)?;
+    let stale = cluster.clone().stale().status().await.map_err(failed)?;
     let error = CommandError::new(
         Exit::Unavailable,
         "no majority of the managers answers",
         format!("{why}; what is shown is one manager's copy, and may be old"),
         "start the managers that are away, or repair the network between them",
     );
-    Ok((old, Some(error)))
+    Ok((stale, Some(error)))
 }
 
 fn managers_text(status: &v1::StatusResponse) -> String {
@@ -239,17 +246,23 @@ fn managers_text(status: &v1::StatusResponse) -> String {
         .iter()
         .filter(|manager| manager.voter)
         .count();
-    let far = status
+    let distant = status
         .managers
         .iter()
         .filter(|m| !m.round_trip_advice.is_empty());
-    let far = match far.map(|m| m.id.to_string()).collect::<Vec<_>>().join(", ") {
-        far if far.is_empty() => far,
-        far => format!("; too far away for Raft's settings: {far}, see `cluster managers list`"),
+    let distant = match distant
+        .map(|m| m.id.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+    {
+        distant if distant.is_empty() => distant,
+        distant => {
+            format!("; too far away for Raft's settings: {distant}, see `cluster managers list`")
+        }
     };
     match status.leader {
         0 => format!("{voters}, none leads"),
-        leader => format!("{voters}, manager {leader} leads{far}"),
+        leader => format!("{voters}, manager {leader} leads{distant}"),
     }
 }
 
@@ -283,17 +296,17 @@ fn grants_text(on: Option<bool>) -> String {
     or_dash(text.to_string())
 }
 
-/// A node that is away does not say what it has.
+/// Formats the orphan count, which excludes nodes that are down.
 fn orphans_text(status: &v1::StatusResponse) -> String {
-    let known = known(status.orphans);
+    let known = count_or_dash(status.orphans);
     match status.open_cuts > 0 && status.nodes_up < status.nodes_total {
         true => format!("{known}, and maybe more on nodes that are down"),
         false => known,
     }
 }
 
-fn feature_level_text(known: &v1::FeatureLevel) -> String {
-    let (level, newest) = (known.level, known.newest);
+fn feature_level_text(info: &v1::FeatureLevel) -> String {
+    let (level, newest) = (info.level, info.newest);
     match level {
         _ if newest > level => format!(
             "{level}; it rises to {newest} when all members know it, and then there is no way back to an older version"
@@ -303,31 +316,31 @@ fn feature_level_text(known: &v1::FeatureLevel) -> String {
     }
 }
 
-fn feature_level_json(known: &v1::FeatureLevel) -> Value {
+fn feature_level_json(info: &v1::FeatureLevel) -> Value {
     let by_id = |levels: &HashMap<u64, u32>| {
-        // What does not answer says nothing.
-        let known =
+        // A member that does not respond has level 0, which is shown as null.
+        let entry =
             |(id, level): (&u64, &u32)| (id.to_string(), json!((*level > 0).then_some(*level)));
-        levels.iter().map(known).collect::<BTreeMap<_, _>>()
+        levels.iter().map(entry).collect::<BTreeMap<_, _>>()
     };
     json!({
-        "level": known.level,
-        "newest": known.newest,
-        "max": (known.max > 0).then_some(known.max),
-        "managers": by_id(&known.managers),
-        "nodes": by_id(&known.nodes),
-        "waits_for": known.waits_for,
+        "level": info.level,
+        "newest": info.newest,
+        "max": (info.max > 0).then_some(info.max),
+        "managers": by_id(&info.managers),
+        "nodes": by_id(&info.nodes),
+        "waits_for": info.waits_for,
     })
 }
 
-async fn nodes(look: &StatusFlags) -> CommandResult {
-    let (context, cluster) = look.open().await?;
-    let found = cluster
+async fn nodes(flags: &StatusFlags) -> CommandResult {
+    let (context, cluster) = flags.open().await?;
+    let listed = cluster
         .nodes()
         .await
         .map_err(|error| CommandError::of("listing the nodes", &error))?;
-    let list: Vec<Value> = found.nodes.iter().map(node_json).collect();
-    let document = json!({ "nodes": list, "revision": found.revision });
+    let list: Vec<Value> = listed.nodes.iter().map(node_json).collect();
+    let document = json!({ "nodes": list, "revision": listed.revision });
     context.output.print(&document, || {
         let mut rows = Rows::new([
             "ID",
@@ -340,12 +353,12 @@ async fn nodes(look: &StatusFlags) -> CommandResult {
             "JOINING",
             "ORPHANS",
         ]);
-        for node in &found.nodes {
+        for node in &listed.nodes {
             let counts = [
                 node.primaries.to_string(),
                 node.secondaries.to_string(),
                 node.joining.to_string(),
-                known(node.orphans),
+                count_or_dash(node.orphans),
             ];
             let facts = [
                 node.node.to_string(),
@@ -364,8 +377,8 @@ async fn nodes(look: &StatusFlags) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// What only the leading manager knows.
-fn known(count: Option<u64>) -> String {
+/// Formats a count that only the leader knows, or a dash.
+fn count_or_dash(count: Option<u64>) -> String {
     or_dash(count.map(|count| count.to_string()).unwrap_or_default())
 }
 
@@ -389,11 +402,11 @@ fn node_json(node: &v1::NodeInfo) -> Value {
     })
 }
 
-async fn shards(look: &StatusFlags, all: bool) -> CommandResult {
-    let (context, cluster) = look.open().await?;
+async fn shards(flags: &StatusFlags, all: bool) -> CommandResult {
+    let (context, cluster) = flags.open().await?;
     let namespace = (!all).then(|| context.namespace_name());
-    let found = cluster.shards(namespace).await;
-    let found = found.map_err(|error| CommandError::of("listing the shards", &error))?;
+    let listed = cluster.shards(namespace).await;
+    let listed = listed.map_err(|error| CommandError::of("listing the shards", &error))?;
     let heading = [
         "NAMESPACE",
         "SHARD",
@@ -406,7 +419,7 @@ async fn shards(look: &StatusFlags, all: bool) -> CommandResult {
         "WRITERS",
     ];
     let mut listing = Listing::new(context.output, "shards", &heading);
-    for shard in &found.shards {
+    for shard in &listed.shards {
         let row = || {
             let primary = if shard.primary == 0 {
                 String::new()
@@ -427,11 +440,11 @@ async fn shards(look: &StatusFlags, all: bool) -> CommandResult {
         };
         listing.push(|| shard_json(shard), row)?;
     }
-    listing.finish(&json!({ "revision": found.revision }))?;
+    listing.finish(&json!({ "revision": listed.revision }))?;
     Ok(Exit::Done)
 }
 
-/// The sites with the most updates first, in per cent.
+/// Formats the sites' shares of the updates in percent, largest first.
 fn writers_text(writers: &[v1::WriterSite]) -> String {
     let mut writers: Vec<&v1::WriterSite> = writers.iter().collect();
     writers.sort_by_key(|site| std::cmp::Reverse(site.permille));
@@ -465,7 +478,7 @@ fn shard_json(shard: &v1::ShardInfo) -> Value {
         "short_of_copies": shard.short_of_copies,
         "degraded": shard.degraded,
         "behind": shard.behind.iter().map(|(node, lag)| (node.to_string(), *lag)).collect::<BTreeMap<_, _>>(),
-        "writers": shard.writers.iter().map(|of| (of.site.clone(), json!(of.permille))).collect::<serde_json::Map<_, _>>(),
+        "writers": shard.writers.iter().map(|writer| (writer.site.clone(), json!(writer.permille))).collect::<serde_json::Map<_, _>>(),
     })
 }
 
@@ -474,7 +487,7 @@ async fn managers(verb: Managers) -> CommandResult {
         Managers::List(client) => {
             let context = client.connect().await?;
             let managers = context.client.cluster().managers().await;
-            told_managers(&context, "listing the managers", false, managers)
+            print_managers(&context, "listing the managers", false, managers)
         }
         Managers::Add {
             id,
@@ -483,7 +496,7 @@ async fn managers(verb: Managers) -> CommandResult {
             client,
         } => {
             for (flag, address) in [("--internal", &internal), ("--public", &public)] {
-                let checked = understudy_ports::config::check_remote_address(address);
+                let checked = understudy_runtime::config::check_remote_address(address);
                 checked.map_err(|why| {
                     CommandError::usage(format!("{flag}: {why}"), "nothing was changed")
                 })?;
@@ -494,18 +507,18 @@ async fn managers(verb: Managers) -> CommandResult {
                 .cluster()
                 .add_manager(id, &internal, &public)
                 .await;
-            told_managers(&context, &format!("adding manager {id}"), true, managers)
+            print_managers(&context, &format!("adding manager {id}"), true, managers)
         }
         Managers::Remove { id, client } => {
             let context = client.connect().await?;
             let managers = context.client.cluster().remove_manager(id).await;
-            told_managers(&context, &format!("removing manager {id}"), true, managers)
+            print_managers(&context, &format!("removing manager {id}"), true, managers)
         }
         Managers::Recover(args) => managers_recover::run(args).await,
     }
 }
 
-fn told_managers(
+fn print_managers(
     context: &Context,
     what: &str,
     changed: bool,
@@ -531,8 +544,8 @@ fn told_managers(
                 manager.id.to_string(),
                 or_dash(manager.public_address.clone()),
                 manager.internal_address.clone(),
-                yes(manager.voter),
-                yes(manager.leader),
+                yes_no(manager.voter),
+                yes_no(manager.leader),
                 manager
                     .matched_index
                     .map_or("-".to_string(), |index| index.to_string()),
@@ -545,11 +558,11 @@ fn told_managers(
 }
 
 fn round_trip_text(manager: &v1::ManagerInfo) -> String {
-    let length = manager.round_trip_us.map(|us| us as f64 / 1_000.0);
-    let length = length.map(|ms| format!("{ms:.1} ms")).unwrap_or_default();
+    let time = manager.round_trip_us.map(|us| us as f64 / 1_000.0);
+    let time = time.map(|ms| format!("{ms:.1} ms")).unwrap_or_default();
     match manager.round_trip_advice.as_str() {
-        "" => length,
-        advice => format!("{length}: {advice}"),
+        "" => time,
+        advice => format!("{time}: {advice}"),
     }
 }
 

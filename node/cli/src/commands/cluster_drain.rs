@@ -1,6 +1,6 @@
-//! `understudy cluster drain`: says that a node is to be empty, and waits until it is.
+//! `understudy cluster drain`: marks a node as draining, and waits until it is empty.
 //!
-//! The tables keep that until `--undo`. The waiting only watches, and may be interrupted.
+//! The mark stays in the managers' tables until `--undo`. The wait only polls, so it is safe to interrupt.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::v1::NodeInfo;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -31,33 +31,33 @@ pub struct Args {
 
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
-    let told = context
+    let result = context
         .client
         .cluster()
         .drain_node(args.node, args.undo)
         .await;
-    told.map_err(|error| CommandError::of(format!("draining node {}", args.node), &error))?;
+    result.map_err(|error| CommandError::of(format!("draining node {}", args.node), &error))?;
     let end = Instant::now() + Duration::from_secs(args.wait);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     let mut seen = None;
     loop {
-        let looked = tokio::select! {
-            looked = look(&context, args.node) => looked,
+        let polled = tokio::select! {
+            polled = fetch_node(&context, args.node) => polled,
             _ = &mut interrupted => {
                 if let Some(node) = &seen {
-                    tell(&context, node);
+                    print_node(&context, node);
                 }
-                return Err(waited(&args, seen.as_ref()));
+                return Err(not_drained_error(&args, seen.as_ref()));
             }
         };
-        let node = match looked {
+        let node = match polled {
             Ok(node) => node,
-            // The tables have it; that nobody answers for a moment changes nothing.
+            // The mark is stored, so keep polling through transient errors.
             Err(error) if error.exit == Exit::NotFound || Instant::now() >= end => {
                 return Err(error);
             }
             Err(_) => {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
         };
@@ -68,25 +68,25 @@ pub async fn run(args: Args) -> CommandResult {
             };
         let late = Instant::now() >= end;
         if args.undo || left == 0 || late {
-            tell(&context, &node);
-            // Without waiting the wish alone was asked for.
+            print_node(&context, &node);
+            // With `--wait 0`, setting the mark counts as success.
             return match args.undo || left == 0 || args.wait == 0 {
                 true => Ok(Exit::Done),
-                false => Err(waited(&args, Some(&node))),
+                false => Err(not_drained_error(&args, Some(&node))),
             };
         }
         tokio::select! {
-            () = sleep(LOOK_EVERY) => {}
+            () = sleep(POLL_INTERVAL) => {}
             _ = &mut interrupted => {
-                tell(&context, &node);
-                return Err(waited(&args, Some(&node)));
+                print_node(&context, &node);
+                return Err(not_drained_error(&args, Some(&node)));
             }
         }
         seen = Some(node);
     }
 }
 
-pub(super) async fn look(context: &Context, id: u64) -> Result<NodeInfo, CommandError> {
+pub(super) async fn fetch_node(context: &Context, id: u64) -> Result<NodeInfo, CommandError> {
     let nodes = context.client.cluster().nodes().await;
     let nodes = nodes.map_err(|error| CommandError::of("looking at the nodes", &error))?;
     let node = nodes.nodes.into_iter().find(|node| node.node == id);
@@ -100,7 +100,7 @@ pub(super) async fn look(context: &Context, id: u64) -> Result<NodeInfo, Command
     })
 }
 
-fn waited(args: &Args, node: Option<&NodeInfo>) -> CommandError {
+fn not_drained_error(args: &Args, node: Option<&NodeInfo>) -> CommandError {
     let why = match node.map(|node| node.primaries) {
         None => "no manager has reported yet how far it is".to_string(),
         Some(0) => "its copies are on their way, or no other node may take them".to_string(),
@@ -112,11 +112,11 @@ fn waited(args: &Args, node: Option<&NodeInfo>) -> CommandError {
         Exit::Failed,
         format!("node {} is not empty yet", args.node),
         why,
-        "it goes on: see `understudy cluster nodes`, or stop it with --undo",
+        "draining continues: see `understudy cluster nodes`, or stop it with --undo",
     )
 }
 
-fn tell(context: &Context, node: &NodeInfo) {
+fn print_node(context: &Context, node: &NodeInfo) {
     let document = json!({
         "node": node.node,
         "state": node.state,

@@ -1,4 +1,4 @@
-//! `understudy cluster failovers`: the latest changes of primaries, as the managers remember them.
+//! `understudy cluster failovers`: lists the latest changes of primaries that the managers remember.
 
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
@@ -6,7 +6,7 @@ use super::output::Rows;
 use serde_json::{Value, json};
 use understudy_client::proto::limits::FAILOVERS_KEPT;
 use understudy_client::v1::FailoverInfo;
-use understudy_ports::clock::utc;
+use understudy_runtime::clock::utc;
 
 /// The managers keep the last 1,000 in memory, those of all namespaces together.
 #[derive(Debug, clap::Args)]
@@ -26,11 +26,11 @@ pub async fn run(args: Args) -> CommandResult {
     let cluster = context.client.cluster();
     let cluster = if args.stale { cluster.stale() } else { cluster };
     let namespace = args.client.namespace.as_deref();
-    let found = cluster.failovers(namespace, args.limit).await;
-    let found = found.map_err(|error| CommandError::of("listing the failovers", &error))?;
+    let listed = cluster.failovers(namespace, args.limit).await;
+    let listed = listed.map_err(|error| CommandError::of("listing the failovers", &error))?;
     let document = json!({
-        "failovers": found.failovers.iter().map(document).collect::<Vec<_>>(),
-        "complete_since_ms": found.complete_since_ms,
+        "failovers": listed.failovers.iter().map(document).collect::<Vec<_>>(),
+        "complete_since_ms": listed.complete_since_ms,
     });
     context.output.print(&document, || {
         let mut rows = Rows::new([
@@ -43,7 +43,7 @@ pub async fn run(args: Args) -> CommandResult {
             "REASON",
             "TOOK",
         ]);
-        for failover in &found.failovers {
+        for failover in &listed.failovers {
             rows.row([
                 utc(failover.at_ms),
                 failover.namespace.clone(),

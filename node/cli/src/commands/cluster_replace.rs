@@ -1,9 +1,9 @@
-//! `understudy cluster replace`: another machine takes the place of one that goes, or is gone.
+//! `understudy cluster replace`: replaces a machine that is being retired or is lost.
 //!
-//! Every step may have been made already. So whoever interrupted it, or lost an answer, runs it again.
+//! Every step is idempotent, so the operator can run the command again after an interruption or a lost response.
 
 use super::client::{ClientFlags, Context};
-use super::cluster_drain::look;
+use super::cluster_drain::fetch_node;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
 use super::promote::{DeclareLostArgs, declare_lost};
@@ -13,10 +13,9 @@ use tokio::time::{Instant, sleep};
 use understudy_client::proto::StoreId;
 use understudy_client::v1::NodeInfo;
 use understudy_client::{Class, Error};
-use understudy_ports::config::InitialManager;
+use understudy_runtime::config::InitialManager;
 
-/// Between two looks at what goes on.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -29,7 +28,7 @@ pub struct Args {
     /// The new manager, which has to run already: id@host:port of its internal port
     #[arg(long, value_name = "MANAGER", requires = "manager", value_parser = new_manager)]
     by: Option<(u64, InitialManager)>,
-    /// If the node is down: give up what only its disk has. Without this flag the command only shows that
+    /// If the node is down: discard the data that only its disk has. Without this flag the command only shows that data
     #[arg(long)]
     yes: bool,
     /// How long each step may take
@@ -43,7 +42,7 @@ fn new_manager(text: &str) -> Result<(u64, InitialManager), String> {
     let (id, address) = text
         .split_once('@')
         .ok_or("write id@host:port, as 4@10.0.0.4:7421")?;
-    let id = id.parse().map_err(|_| format!("'{id}' is no id"))?;
+    let id = id.parse().map_err(|_| format!("'{id}' is not an id"))?;
     Ok((id, InitialManager::parse(address)?))
 }
 
@@ -56,16 +55,16 @@ pub async fn run(args: Args) -> CommandResult {
     let Some(node) = args.node else {
         return Ok(Exit::Done);
     };
-    let there = look(&context, node).await?;
-    match there.state.as_str() {
-        // Nobody can say what only its disk has.
-        "down" => give_up(args, &there).await,
-        // An earlier run came so far.
+    let info = fetch_node(&context, node).await?;
+    match info.state.as_str() {
+        // The node cannot be drained, and its disk may hold data that no other node has.
+        "down" => declare_node_lost(args, &info).await,
+        // An earlier run has already finished.
         "removed" => {
-            told(&context, &there);
+            print_removed(&context, &info);
             Ok(Exit::Done)
         }
-        // Another machine may have taken its place already.
+        // `--yes` is for a lost node. This one is not down, so another machine may have replaced it already.
         state if args.yes => Err(CommandError::new(
             Exit::Failed,
             format!("node {node} was not replaced"),
@@ -73,16 +72,16 @@ pub async fn run(args: Args) -> CommandResult {
             "if this node has to go, run this again without --yes",
         )),
         _ => {
-            empty(&context, node, wait).await?;
+            drain(&context, node, wait).await?;
             let removed = context.client.cluster().remove_node(node).await;
             removed.map_err(|error| CommandError::of(format!("removing node {node}"), &error))?;
-            told(&context, &there);
+            print_removed(&context, &info);
             Ok(Exit::Done)
         }
     }
 }
 
-/// The new one first, so that there are never fewer.
+/// Adds the new manager before removing the old one, so that the group never shrinks.
 async fn replace_manager(
     context: &Context,
     old: u64,
@@ -98,7 +97,7 @@ async fn replace_manager(
     let is_member = managers.managers.iter().any(|manager| manager.id == old);
     if !is_member {
         // This succeeds if an earlier run has removed the manager. For a wrong id it fails before anything is changed.
-        until_certain(&what, wait, &removing).await?;
+        retry_while_unknown(&what, wait, &removing).await?;
     }
     let adding = async || {
         cluster
@@ -106,41 +105,41 @@ async fn replace_manager(
             .await
             .map(drop)
     };
-    until_certain(&format!("adding manager {new}"), wait, adding).await?;
+    retry_while_unknown(&format!("adding manager {new}"), wait, adding).await?;
     note!("manager {new} votes");
     if is_member {
-        until_certain(&what, wait, removing).await?;
+        retry_while_unknown(&what, wait, removing).await?;
     }
     note!("manager {old} is removed");
     Ok(())
 }
 
-/// What is still under way is asked for again.
-async fn until_certain(
+/// Retries `request` while its outcome is unknown, for at most `wait`.
+async fn retry_while_unknown(
     what: &str,
     wait: Duration,
-    ask: impl AsyncFn() -> Result<(), Error>,
+    request: impl AsyncFn() -> Result<(), Error>,
 ) -> Result<(), CommandError> {
     let end = Instant::now() + wait;
     loop {
-        match ask().await {
+        match request().await {
             Err(error) if error.class() == Class::Unknown && Instant::now() < end => {}
             answer => return answer.map_err(|error| CommandError::of(what, &error)),
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Until other nodes have all that it holds.
-async fn empty(context: &Context, node: u64, wait: Duration) -> Result<(), CommandError> {
+/// Drains the node, and waits until other nodes hold all of its replicas.
+async fn drain(context: &Context, node: u64, wait: Duration) -> Result<(), CommandError> {
     let what = || format!("draining node {node}");
-    let told = context.client.cluster().drain_node(node, false).await;
-    told.map_err(|error| CommandError::of(what(), &error))?;
-    let (end, mut seen) = (Instant::now() + wait, None);
+    let result = context.client.cluster().drain_node(node, false).await;
+    result.map_err(|error| CommandError::of(what(), &error))?;
+    let (end, mut reported) = (Instant::now() + wait, None);
     while Instant::now() < end {
-        // That nobody answers for a moment changes nothing.
-        if let Ok(now) = look(context, node).await {
-            if now.state == "down" {
+        // Keep polling through transient errors.
+        if let Ok(info) = fetch_node(context, node).await {
+            if info.state == "down" {
                 return Err(CommandError::new(
                     Exit::Failed,
                     what(),
@@ -148,16 +147,16 @@ async fn empty(context: &Context, node: u64, wait: Duration) -> Result<(), Comma
                     "start it, and run this again; or run this again without it",
                 ));
             }
-            let left = now.primaries + now.secondaries + now.joining;
+            let left = info.primaries + info.secondaries + info.joining;
             if left == 0 {
                 return Ok(());
             }
-            if seen != Some(left) {
+            if reported != Some(left) {
                 note!("node {node} has {left} copies left");
-                seen = Some(left);
+                reported = Some(left);
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     Err(CommandError::new(
         Exit::Failed,
@@ -167,7 +166,7 @@ async fn empty(context: &Context, node: u64, wait: Duration) -> Result<(), Comma
     ))
 }
 
-async fn give_up(args: Args, node: &NodeInfo) -> CommandResult {
+async fn declare_node_lost(args: Args, node: &NodeInfo) -> CommandResult {
     let (id, name) = (node.node, &node.name);
     if node.store_lost {
         note!("the store of node {id} is declared lost already");
@@ -179,13 +178,13 @@ async fn give_up(args: Args, node: &NodeInfo) -> CommandResult {
     }
     if args.yes || node.store_lost {
         note!(
-            "start a node with an empty folder and the name '{name}': it takes its place at once"
+            "start a node with an empty directory and the name '{name}': it takes its place at once"
         );
     }
     Ok(Exit::Done)
 }
 
-fn told(context: &Context, node: &NodeInfo) {
+fn print_removed(context: &Context, node: &NodeInfo) {
     let document = json!({ "node": node.node, "name": node.name, "removed": true });
     context.output.print_done(&document, || {
         Rows::facts([

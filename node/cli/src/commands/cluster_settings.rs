@@ -1,5 +1,5 @@
-//! `understudy cluster settings`: the lengths of time that the cluster goes by, and how far its feature level may rise, shown and
-//! changed while it runs.
+//! `understudy cluster settings`: shows and changes the cluster-wide timeouts and the maximum feature level at run
+//! time.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
@@ -12,7 +12,7 @@ pub struct Args {
     /// Milliseconds between two heartbeats of a node: 50 to 60000
     #[arg(long, value_name = "MS")]
     heartbeat_interval_ms: Option<u64>,
-    /// How long a primary goes on when nobody answers it. 0: chosen by the heartbeat interval. After a change to a shorter lease,
+    /// How long a primary keeps serving when its lease is not renewed. 0: chosen by the heartbeat interval. After a change to a shorter lease,
     /// failovers still wait for the longer one until it has ended everywhere
     #[arg(long, value_name = "MS")]
     lease_ms: Option<u64>,
@@ -51,15 +51,15 @@ pub async fn run(args: Args) -> CommandResult {
         let found = cluster.settings().await;
         found.map_err(|error| CommandError::of("asking for the cluster's settings", &error))?
     };
-    tell(&context, &settings)?;
+    print_settings(&context, &settings)?;
     Ok(Exit::Done)
 }
 
-fn tell(context: &Context, found: &v1::SettingsResponse) -> Result<(), CommandError> {
-    let settings = found.settings.unwrap_or_default();
-    let raft = found.raft.unwrap_or_default();
+fn print_settings(context: &Context, response: &v1::SettingsResponse) -> Result<(), CommandError> {
+    let settings = response.settings.unwrap_or_default();
+    let raft = response.raft.unwrap_or_default();
     let document = json!({
-        "revision": found.revision,
+        "revision": response.revision,
         "heartbeat_interval_ms": settings.heartbeat_interval_ms,
         "lease_ms": settings.lease_ms,
         "lease_derived": settings.lease_derived,
@@ -82,32 +82,32 @@ fn tell(context: &Context, found: &v1::SettingsResponse) -> Result<(), CommandEr
 
 fn rows(settings: &v1::ClusterSettings, raft: &v1::RaftSettings) -> Rows {
     let mut rows = Rows::new(["SETTING", "VALUE", "KEPT"]);
-    let tables = "in the tables: change it here";
-    let follows = "follows from the others";
+    let in_tables = "in the tables: change it here";
+    let derived = "follows from the others";
     let file = format!("in manager {}'s file: restart it", raft.manager);
     let file = file.as_str();
     let lease = match settings.lease_derived {
         true => "follows the interval: change it here",
-        false => tables,
+        false => in_tables,
     };
     let longest = "the longest that may still be in force";
     let timeout = "the longest that a leader had in its file";
-    for (name, ms, kept) in [
+    for (name, ms, source) in [
         (
             "heartbeat_interval_ms",
             settings.heartbeat_interval_ms,
-            tables,
+            in_tables,
         ),
         ("lease_ms", settings.lease_ms, lease),
         ("lease_longest_ms", settings.lease_longest_ms, longest),
-        ("suspect_after_ms", settings.suspect_after_ms, follows),
-        ("down_after_ms", settings.down_after_ms, follows),
+        ("suspect_after_ms", settings.suspect_after_ms, derived),
+        ("down_after_ms", settings.down_after_ms, derived),
         (
             "slower_candidates_wait_ms",
             settings.slower_candidates_wait_ms,
-            tables,
+            in_tables,
         ),
-        ("replace_after_ms", settings.replace_after_ms, tables),
+        ("replace_after_ms", settings.replace_after_ms, in_tables),
         (
             "election_timeout_max_ms",
             settings.election_timeout_max_ms,
@@ -129,11 +129,11 @@ fn rows(settings: &v1::ClusterSettings, raft: &v1::RaftSettings) -> Rows {
             settings.feature_level_max.into(),
             match settings.feature_level_max {
                 0 => "not held back: change it here",
-                _ => tables,
+                _ => in_tables,
             },
         ),
     ] {
-        rows.row([name.to_string(), ms.to_string(), kept.to_string()]);
+        rows.row([name.to_string(), ms.to_string(), source.to_string()]);
     }
     rows
 }

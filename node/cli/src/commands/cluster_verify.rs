@@ -1,4 +1,4 @@
-//! `understudy cluster verify`: compares the objects of all copies with their primaries', shard by shard.
+//! `understudy cluster verify`: compares the objects of all replicas with those of their primary, shard by shard.
 
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
@@ -18,7 +18,7 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// A shard, and what it came to.
+/// A shard's index and the result of its comparison.
 type Compared = (u32, Result<Verified, CommandError>);
 
 pub async fn run(args: Args) -> CommandResult {
@@ -29,15 +29,15 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let mut compared: Vec<Compared> = Vec::new();
     for shard in shards {
-        let found = context.namespace().verify(shard).await;
+        let result = context.namespace().verify(shard).await;
         let what = || format!("comparing the copies of shard {shard}");
-        let found = found.map_err(|error| CommandError::of(what(), &error));
-        match found {
-            // Wrong input, or nothing that is there.
+        let result = result.map_err(|error| CommandError::of(what(), &error));
+        match result {
+            // Invalid input, or the namespace or shard does not exist.
             Err(error) if !matches!(error.exit, Exit::Unavailable | Exit::Unknown) => {
                 return Err(error);
             }
-            found => compared.push((shard, found)),
+            result => compared.push((shard, result)),
         }
     }
     let document = json!({
@@ -46,10 +46,10 @@ pub async fn run(args: Args) -> CommandResult {
     });
     context.output.print(&document, || rows(&compared))?;
     let mut exit = Exit::Done;
-    for (shard, found) in &compared {
-        match found {
-            Ok(found) if found.differs() => exit = Exit::Failed,
-            Ok(found) if found.is_whole() => {}
+    for (shard, result) in &compared {
+        match result {
+            Ok(result) if result.differs() => exit = Exit::Failed,
+            Ok(result) if result.is_whole() => {}
             Ok(_) if exit != Exit::Failed => exit = Exit::Unavailable,
             Ok(_) => {}
             Err(error) => {
@@ -69,26 +69,26 @@ async fn all_shards(context: &Context) -> Result<Vec<u32>, CommandError> {
     Ok((0..route.shards.len() as u32).collect())
 }
 
-fn shard_json((shard, found): &Compared) -> Value {
-    match found {
+fn shard_json((shard, result): &Compared) -> Value {
+    match result {
         Err(error) => json!({ "shard": shard, "error": error.why }),
-        Ok(found) => json!({
+        Ok(result) => json!({
             "shard": shard,
-            "primary": found.primary.0,
-            "objects": found.objects,
-            "bytes": found.bytes,
-            "whole": found.is_whole(),
-            "primary_differs": found.primary_differs.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
-            "copies": found.copies.iter().map(|copy| copy_json(copy, found)).collect::<Vec<_>>(),
+            "primary": result.primary.0,
+            "objects": result.objects,
+            "bytes": result.bytes,
+            "whole": result.is_whole(),
+            "primary_differs": result.primary_differs.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
+            "copies": result.copies.iter().map(|copy| copy_json(copy, result)).collect::<Vec<_>>(),
         }),
     }
 }
 
-fn copy_json(copy: &VerifiedCopy, found: &Verified) -> Value {
+fn copy_json(copy: &VerifiedCopy, result: &Verified) -> Value {
     json!({
         "node": copy.node.0,
         "store_id": copy.store.to_string(),
-        "compared": copy.pages_compared == found.pages,
+        "compared": copy.pages_compared == result.pages,
         "differing": copy.differing,
         "keys": copy.keys.iter().map(|key| to_json(key)).collect::<Vec<_>>(),
     })
@@ -104,8 +104,8 @@ fn rows(compared: &[Compared]) -> Rows {
         "DIFFERING",
         "KEYS",
     ]);
-    for (shard, found) in compared {
-        let Ok(found) = found else {
+    for (shard, result) in compared {
+        let Ok(result) = result else {
             rows.row([shard.to_string(), "-".to_string(), "no primary".to_string()]);
             continue;
         };
@@ -115,24 +115,24 @@ fn rows(compared: &[Compared]) -> Rows {
         };
         rows.row([
             shard.to_string(),
-            found.primary.to_string(),
+            result.primary.to_string(),
             "primary".to_string(),
-            found.objects.to_string(),
+            result.objects.to_string(),
             "-".to_string(),
-            match found.primary_differs.is_empty() {
+            match result.primary_differs.is_empty() {
                 true => "-".to_string(),
                 false => "outvoted".to_string(),
             },
-            keys(&found.primary_differs),
+            keys(&result.primary_differs),
         ]);
-        for copy in &found.copies {
-            let whole = copy.pages_compared == found.pages;
+        for copy in &result.copies {
+            let complete = copy.pages_compared == result.pages;
             rows.row([
                 shard.to_string(),
                 copy.node.to_string(),
                 "copy".to_string(),
                 "-".to_string(),
-                super::show::yes(whole),
+                super::show::yes_no(complete),
                 copy.differing.to_string(),
                 keys(&copy.keys),
             ]);

@@ -1,4 +1,4 @@
-//! `understudy completion`: the script that completes our commands in a shell.
+//! `understudy completion`: prints the completion script for a shell.
 
 use super::exit::{CommandResult, Exit};
 use super::output::print_raw;

@@ -1,4 +1,5 @@
-//! `understudy config`: the settings of a role, merged (`show`), checked (`check`), or all with their meaning (`default`).
+//! `understudy config`: prints a role's merged settings (`show`), validates them (`check`), or prints all defaults with
+//! their descriptions (`default`).
 
 use super::client::wrong_settings;
 use super::exit::{CommandError, CommandResult, Exit};
@@ -10,12 +11,12 @@ use std::fmt::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use understudy_client::AccessToken;
-use understudy_ports::config::{
-    AgentConfig, ClientConfig, Layers, Loaded, ManagerConfig, NodeConfig, Problem, Reached,
+use understudy_runtime::config::{
+    Advertised, AgentConfig, ClientConfig, Layers, Loaded, ManagerConfig, NodeConfig, Problem,
     RelayConfig, Section, TlsSettings, described, load, split_words,
 };
-use understudy_ports::tls;
-use understudy_ports::transport::Transport;
+use understudy_runtime::tls;
+use understudy_runtime::transport::Transport;
 
 /// Show, check or make the settings of a role.
 #[derive(Debug, clap::Args)]
@@ -101,16 +102,16 @@ pub fn run(args: Args) -> CommandResult {
         } => match role {
             Role::Manager => {
                 check_role!(ManagerConfig, file, elsewhere, |config: &ManagerConfig| {
-                    of_server(&config.tls, config.hosts())
+                    server_problems(&config.tls, config.hosts())
                 })
             }
             Role::Node => check_role!(NodeConfig, file, elsewhere, |config: &NodeConfig| {
-                of_server(&config.tls, config.hosts())
+                server_problems(&config.tls, config.hosts())
             }),
-            Role::Client => check_role!(ClientConfig, file, elsewhere, of_client),
-            Role::Agent => check_role!(AgentConfig, file, elsewhere, of_agent),
+            Role::Client => check_role!(ClientConfig, file, elsewhere, client_problems),
+            Role::Agent => check_role!(AgentConfig, file, elsewhere, agent_problems),
             Role::Relay => check_role!(RelayConfig, file, elsewhere, |config: &RelayConfig| {
-                of_server(&config.tls, config.hosts())
+                server_problems(&config.tls, config.hosts())
             }),
         },
         Verb::Default { role } => {
@@ -134,7 +135,7 @@ fn merged<C: Section + Default + DeserializeOwned>(
     load(&layers).map_err(|problems| wrong_settings(&problems))
 }
 
-/// Every value with its source. Also what `--print-config` prints.
+/// Prints every setting with its source. `--print-config` uses this too.
 pub fn show<C>(loaded: &Loaded<C>, output: Output) -> CommandResult {
     let document = loaded.values.iter().map(|(key, value, source)| {
         let value = serde_json::to_value(value).unwrap_or(Value::Null);
@@ -154,33 +155,34 @@ pub fn show<C>(loaded: &Loaded<C>, output: Output) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// As `--print-config` does it.
+/// Prints the settings, then fails if there are environment variables that have no effect, like `--print-config`.
 fn show_checked<C>(loaded: &Loaded<C>, output: Output) -> CommandResult {
     show(loaded, output)?;
-    match loaded.mistaken.as_slice() {
+    match loaded.ignored_variables.as_slice() {
         [] => Ok(Exit::Done),
-        mistaken => Err(wrong_settings(mistaken)),
+        ignored => Err(wrong_settings(ignored)),
     }
 }
 
-/// `here`: what is wrong with what lies on this machine, a sentence each.
+/// Validates the settings. `check_local` checks them against the files on this machine, and returns one sentence per
+/// problem.
 fn check<C>(
     loaded: &Loaded<C>,
     validate: fn(&C) -> Vec<Problem>,
-    here: impl FnOnce(&C) -> Vec<String>,
+    check_local: impl FnOnce(&C) -> Vec<String>,
 ) -> CommandResult {
-    let problems = loaded.with_mistaken(validate(&loaded.config));
+    let problems = loaded.with_ignored_variables(validate(&loaded.config));
     if !problems.is_empty() {
         return Err(wrong_settings(&problems));
     }
-    let found = here(&loaded.config);
-    if !found.is_empty() {
+    let messages = check_local(&loaded.config);
+    if !messages.is_empty() {
         let what = "the settings are right, but they do not fit this machine";
         let todo = "fix that, or check with --elsewhere if they are for another machine";
         return Err(CommandError::new(
             Exit::Failed,
             what,
-            found.join("; "),
+            messages.join("; "),
             todo,
         ));
     }
@@ -188,81 +190,86 @@ fn check<C>(
     Ok(Exit::Done)
 }
 
-/// What a server would say if it started here, and others that want to reach it.
-fn of_server(tls: &TlsSettings, hosts: Vec<String>) -> Vec<String> {
+/// Returns the TLS problems that would keep a server from starting on this machine, or others from connecting to it.
+fn server_problems(tls: &TlsSettings, hosts: Vec<String>) -> Vec<String> {
     match Transport::load(tls) {
         Ok(transport) => transport
-            .reached_at(hosts)
-            .lacks_hosts()
+            .with_hosts(hosts)
+            .missing_hosts()
             .into_iter()
             .collect(),
         Err(why) => vec![does_not_start(&why)],
     }
 }
 
-fn of_agent(config: &AgentConfig) -> Vec<String> {
-    let mut found = of_server(&config.tls, config.hosts());
+fn agent_problems(config: &AgentConfig) -> Vec<String> {
+    let mut problems = server_problems(&config.tls, config.hosts());
     for (name, command) in &config.processes {
-        let words = split_words(command).unwrap_or_default();
-        let program = words.first().map(String::as_str).unwrap_or_default();
-        // That name stands for the agent's own program.
+        let argv = split_words(command).unwrap_or_default();
+        let program = argv.first().map(String::as_str).unwrap_or_default();
+        // The name `understudy` means the agent's own executable.
         if program != "understudy" && !is_program(program) {
-            found.push(format!("processes.{name}: there is no program '{program}'"));
+            problems.push(format!("processes.{name}: there is no program '{program}'"));
         }
     }
-    found
+    problems
 }
 
-/// As it is started: by its path, or looked for along `PATH`.
+/// Returns whether `name` is an executable, given by path or found in `PATH`.
 fn is_program(name: &str) -> bool {
     let can_run = |path: &Path| {
-        let about = std::fs::metadata(path);
-        about.is_ok_and(|about| about.is_file() && about.mode() & 0o111 != 0)
+        let metadata = std::fs::metadata(path);
+        metadata.is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o111 != 0)
     };
     if name.contains('/') {
         return can_run(Path::new(name));
     }
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&folders).any(|folder| can_run(&folder.join(name)))
+    let dirs = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&dirs).any(|dir| can_run(&dir.join(name)))
 }
 
-fn of_client(config: &ClientConfig) -> Vec<String> {
+fn client_problems(config: &ClientConfig) -> Vec<String> {
     let tls = tls::load_client(&config.tls);
     let token = match config.token_file.as_os_str().is_empty() {
         true => Ok(()),
         false => AccessToken::read(&config.token_file).map(drop),
     };
-    let wrong = [tls.err(), token.err()];
-    wrong.into_iter().flatten().collect()
+    let errors = [tls.err(), token.err()];
+    errors.into_iter().flatten().collect()
 }
 
 fn does_not_start(why: &str) -> String {
     format!("with these files here it does not start: {why}")
 }
 
-/// A file that changes nothing: every setting with its default, as a comment above it what it means.
+/// Returns a settings file that has every setting at its default, with its description as a comment.
 fn default_file<C: Section + Default>(role: &str) -> String {
     let mut text = format!(
         "# Settings of {} {role} of Understudy. Every line shows its default.\n",
         if role == "agent" { "an" } else { "a" }
     );
     let mut section = String::new();
-    for each in described::<C>() {
-        let (inside, name) = each.key.rsplit_once('.').unwrap_or(("", &each.key));
-        if inside != section {
-            section = inside.to_string();
+    for setting in described::<C>() {
+        let (parent, name) = setting.key.rsplit_once('.').unwrap_or(("", &setting.key));
+        if parent != section {
+            section = parent.to_string();
             let _ = write!(text, "\n[{section}]\n");
         }
-        let about = match each.range() {
-            range if range.is_empty() => each.about,
-            range => format!("{} [{range}]", each.about),
+        let about = match setting.range() {
+            range if range.is_empty() => setting.about,
+            range => format!("{} [{range}]", setting.about),
         };
-        let _ = write!(text, "\n{}\n{name} = {}\n", comment(&about), each.default);
+        let _ = write!(
+            text,
+            "\n{}\n{name} = {}\n",
+            comment(&about),
+            setting.default
+        );
     }
     text
 }
 
-/// Wrapped at 100 columns.
+/// Formats `text` as a TOML comment, wrapped at 100 columns.
 fn comment(text: &str) -> String {
     let mut lines = vec!["#".to_string()];
     for word in text.split_whitespace() {
@@ -282,8 +289,8 @@ mod tests {
     use super::*;
 
     fn reads_back<C: Section + Default + DeserializeOwned + PartialEq + std::fmt::Debug>() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("all.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("all.toml");
         std::fs::write(&path, default_file::<C>("x")).unwrap();
         let layers = Layers {
             file: Some(path),

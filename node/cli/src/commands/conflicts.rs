@@ -1,7 +1,8 @@
-//! `understudy conflicts`: what failovers cut off and could not apply again, both sides of each, and a person's decision.
+//! `understudy conflicts`: lists, shows and resolves conflicts. A conflict is an orphan (a write that a failover left
+//! unreplicated) that could not be applied again, so the operator has to decide.
 //!
-//! A decision is a write under a request id of its own. It runs only while the conflict and its objects are as they were shown,
-//! and takes the conflict away together with whatever it writes.
+//! A decision is a write with its own request id. It runs only if the conflict and its objects are unchanged since they
+//! were shown, and it removes the conflict atomically with its own changes.
 
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
@@ -11,7 +12,7 @@ use super::output::{Rows, note, print_raw};
 use super::show::{
     change_text, object_json, object_text, or_dash, outcome_text, position_json, record_json,
 };
-use super::write::{WriteFlags, failed, print_results, told, traced};
+use super::write::{WriteFlags, failed, print_outcome, print_results, traced};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::io::BufRead;
@@ -21,10 +22,10 @@ use understudy_client::proto::NodeId;
 use understudy_client::proto::failure::Reason;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::{
-    Conflict, ConflictId, ConflictSummary, FailedOp, Level, LogEvent, LogPosition, Namespace,
-    Outcome, RequestId, Standing, Written, v1,
+    Conflict, ConflictId, ConflictSummary, CurrentObject, FailedOp, Level, LogEvent, LogPosition,
+    Namespace, Outcome, RequestId, Written, v1,
 };
-use understudy_ports::json::{Line, parse};
+use understudy_wire::json::{Line, parse};
 
 /// List and decide conflicts: writes that a failover cut off, and that could not be applied again.
 #[derive(Debug, clap::Args)]
@@ -164,7 +165,7 @@ fn summary_row(conflict: &ConflictSummary) -> [String; 3] {
 }
 
 async fn show(context: &Context, id: ConflictId) -> CommandResult {
-    let conflict = find(context, id).await?;
+    let conflict = fetch_conflict(context, id).await?;
     if !context.output.is_json() {
         print_raw(facts(&conflict).into_text().as_bytes())?;
         print_sides(&conflict)?;
@@ -176,24 +177,24 @@ async fn show(context: &Context, id: ConflictId) -> CommandResult {
         "pair": position_json(conflict.pair),
         "reason": conflict.reason,
         "cut_off": record_json(&conflict.cut_off),
-        "here": conflict.here.iter().map(standing_json).collect::<Vec<_>>(),
+        "here": conflict.here.iter().map(current_json).collect::<Vec<_>>(),
         "state": conflict.state(),
     });
     context.output.print(&document, || facts(&conflict))?;
     Ok(Exit::Done)
 }
 
-async fn find(context: &Context, id: ConflictId) -> Result<Conflict, CommandError> {
+async fn fetch_conflict(context: &Context, id: ConflictId) -> Result<Conflict, CommandError> {
     let found = context.namespace().conflict(id).await;
     found.map_err(|error| CommandError::of(format!("the conflict {id}"), &error))
 }
 
-fn standing_json(here: &Standing) -> Value {
+fn current_json(current: &CurrentObject) -> Value {
     json!({
-        "key": to_json(&here.key),
-        "stood": here.stood.map(position_json),
-        "object": here.object.as_ref().map(object_json),
-        "left_out": here.left_out,
+        "key": to_json(&current.key),
+        "stood": current.stood.map(position_json),
+        "object": current.object.as_ref().map(object_json),
+        "left_out": current.left_out,
     })
 }
 
@@ -216,19 +217,22 @@ fn facts(conflict: &Conflict) -> Rows {
     ])
 }
 
-/// For each object what was cut off, and what is here.
+/// Prints, for each object, the orphan's change next to the current value.
 fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
     let mut table = Table::new(&["KEY", "CUT OFF", "HERE", "LAST WRITTEN"]);
     let changes = &conflict.cut_off.changes;
-    for (change, here) in changes.iter().zip(&conflict.here) {
-        let last = here.object.as_ref().map(|object| object.pair.to_string());
-        let object = match &here.object {
+    for (change, current) in changes.iter().zip(&conflict.here) {
+        let last = current
+            .object
+            .as_ref()
+            .map(|object| object.pair.to_string());
+        let object = match &current.object {
             None => "absent".to_string(),
-            Some(_) if here.left_out => "(too large to show)".to_string(),
+            Some(_) if current.left_out => "(too large to show)".to_string(),
             Some(object) => object_text(object),
         };
         table.push([
-            to_text(&here.key),
+            to_text(&current.key),
             match change.components.is_empty() {
                 true => "only read".to_string(),
                 false => change_text(change),
@@ -244,19 +248,22 @@ const KEEP_INSTEAD: &str = "save the output of `understudy conflicts show -o jso
 
 async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     let id = resolve.id;
-    // Found or not: the shard's primary said so.
-    let conflict = find(context, id).await;
-    // A decision that was taken under this id is told again, though its conflict is gone. While that is there the servers tell.
-    let gone = matches!(&conflict, Err(error) if error.exit == Exit::NotFound);
-    let unsent = |error: CommandError| match error.exit {
+    // Both "found" and "not found" come from the shard's primary, so they are authoritative.
+    let conflict = fetch_conflict(context, id).await;
+    // If an earlier decision under this request id has removed the conflict, report that decision again. While the
+    // conflict exists, the servers detect the duplicate themselves.
+    let is_gone = matches!(&conflict, Err(error) if error.exit == Exit::NotFound);
+    let as_unsent = |error: CommandError| match error.exit {
         Exit::NotFound => error,
         _ => error.before_write(resolve.write.request_id),
     };
-    let conflict = conflict.map_err(unsent);
-    if let Some(request) = resolve.write.request_id.filter(|_| gone)
-        && let Some(written) = taken(context, id, request).await.map_err(unsent)?
+    let conflict = conflict.map_err(as_unsent);
+    if let Some(request) = resolve.write.request_id.filter(|_| is_gone)
+        && let Some(written) = earlier_decision(context, id, request)
+            .await
+            .map_err(as_unsent)?
     {
-        return told(context.output, &written);
+        return print_outcome(context.output, &written);
     }
     let (ops, conditions) = resolve.choice.lines()?;
     let conflict = conflict?;
@@ -328,23 +335,23 @@ fn nothing_to_take(conflict: &Conflict) -> CommandError {
     }
 }
 
-/// What the decision came to before, if it was taken under this id.
-async fn taken(
+/// Returns the result of an earlier decision with this request id, if there was one.
+async fn earlier_decision(
     context: &Context,
     id: ConflictId,
     request: RequestId,
 ) -> Result<Option<Written>, CommandError> {
     let namespace = context.namespace();
-    let traces = namespace.outcome(request).shard(id.shard).look_only().await;
-    let traces = traces.map_err(|error| CommandError::of("asking for the request", &error))?;
-    if traces.unserved_shards.contains(&id.shard) {
-        let what = format!("whether {request} ran cannot be told");
+    let lookup = namespace.outcome(request).shard(id.shard).look_only().await;
+    let lookup = lookup.map_err(|error| CommandError::of("asking for the request", &error))?;
+    if lookup.unserved_shards.contains(&id.shard) {
+        let what = format!("whether {request} ran is unknown");
         let why = format!("shard {} has no primary at the moment", id.shard);
         return Err(CommandError::new(Exit::Unavailable, what, why, "try again"));
     }
-    let ran = traces.found.into_iter();
-    let ran = ran.filter(|trace| trace.place == Where::Log);
-    let Some((trace, outcome)) = ran
+    let logged = lookup.found.into_iter();
+    let logged = logged.filter(|trace| trace.place == Where::Log);
+    let Some((trace, outcome)) = logged
         .filter_map(|trace| Some((trace.clone(), trace.outcome?)))
         .next()
     else {
@@ -378,7 +385,7 @@ async fn taken(
     }))
 }
 
-/// Whether the record with that pair decided this conflict; one that is no longer kept is taken at the caller's word.
+/// Fails unless the record at `at` resolved this conflict. If the log no longer has the record, the caller is trusted.
 async fn check_resolves(
     namespace: &Namespace,
     id: ConflictId,
@@ -401,32 +408,32 @@ async fn check_resolves(
     }
     let what = format!("{request} did something else, at {at}");
     let why = format!("the conflict {id} is resolved, or there never was one");
-    let todo = "a decision has an id of its own";
+    let todo = "use a new request id for each decision";
     Err(CommandError::new(Exit::NotFound, what, why, todo))
 }
 
 impl Choice {
-    /// What `--write-lines` says; the other choices have no lines.
+    /// Parses the file of `--write-lines`. Returns empty lists for the other choices.
     fn lines(&self) -> Result<(Vec<v1::Op>, Vec<v1::Precondition>), CommandError> {
         let Some(file) = &self.write_lines else {
             return Ok((Vec::new(), Vec::new()));
         };
-        let cannot = |error: std::io::Error| {
+        let unreadable = |error: std::io::Error| {
             let what = format!("{} cannot be read: {error}", file.display());
             CommandError::usage(what, "")
         };
         let text = match file.as_os_str() == "-" {
-            true => std::io::read_to_string(std::io::stdin()).map_err(cannot)?,
-            false => std::fs::read_to_string(file).map_err(cannot)?,
+            true => std::io::read_to_string(std::io::stdin()).map_err(unreadable)?,
+            false => std::fs::read_to_string(file).map_err(unreadable)?,
         };
         let (mut ops, mut conditions) = (Vec::new(), Vec::new());
         for (number, line) in text.as_bytes().lines().enumerate() {
-            let line = line.map_err(cannot)?;
+            let line = line.map_err(unreadable)?;
             if line.trim().is_empty() {
                 continue;
             }
-            let wrong = |why| CommandError::usage(format!("line {}: {why}", number + 1), "");
-            match parse(&line).map_err(wrong)? {
+            let invalid = |why| CommandError::usage(format!("line {}: {why}", number + 1), "");
+            match parse(&line).map_err(invalid)? {
                 Line::Op(op) => ops.push(op),
                 Line::Condition(condition) => conditions.push(condition),
                 Line::Object(all) => ops.extend(all),

@@ -1,4 +1,5 @@
-//! Consent on the command line: the flags of what subscribers have to accept first, who stood in the way, and who is waited for.
+//! Consent on the command line. In a distribution, a write can require that subscribers accept it first. This file has
+//! the flags, and reports which subscribers refused or have not responded.
 
 use super::bytes::to_text;
 use super::exit::one_line;
@@ -9,10 +10,10 @@ use understudy_client::object::request_id;
 use understudy_client::v1::OpenUpdate;
 use understudy_client::{DeclineCause, Declined, Refusal, Write};
 
-/// Those that are named of an update that waits.
-const NAMED_MAX: usize = 10;
+/// The maximum number of subscribers that are listed for a pending update.
+const LISTED_MAX: usize = 10;
 
-/// In a distribution: who has to accept a write.
+/// The flags that make a write to a distribution wait for the subscribers' consent.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Consent of subscribers")]
 pub struct ConsentFlags {
@@ -37,12 +38,12 @@ impl ConsentFlags {
     }
 }
 
-/// Why a write did not take effect, with each subscriber on a line.
-pub fn tell_declined(declined: &Declined) {
+/// Reports why a write was declined, with one line per subscriber.
+pub fn report_declined(declined: &Declined) {
     let why = match declined.cause {
         DeclineCause::Refused => "declined by subscribers",
         DeclineCause::TimeOver => "declined, as not all subscribers answered in time",
-        DeclineCause::Cancelled => "declined, as somebody cancelled it",
+        DeclineCause::Cancelled => "declined, as it was cancelled",
         _ => "declined",
     };
     note!("{why}; nothing was changed");
@@ -54,27 +55,27 @@ pub fn tell_declined(declined: &Declined) {
     }
 }
 
-/// Who has not accepted an update that waits, and until when it waits.
-pub fn tell_open(open: &OpenUpdate) {
+/// Reports which subscribers have not accepted a pending update, and how much time is left.
+pub fn report_pending(open: &OpenUpdate) {
     let id = open.request_id.as_ref().and_then(request_id);
     let id = id.map(|id| id.to_string()).unwrap_or_default();
-    let (accepted, asked) = (open.accepted, open.asked);
+    let (accepted, total) = (open.accepted, open.asked);
     let seconds = open.left_ms.div_ceil(1_000);
     note!(
-        "{id} waits for consent: {accepted} of {asked} subscribers accepted it, {seconds} s are left"
+        "{id} waits for consent: {accepted} of {total} subscribers accepted it, {seconds} s are left"
     );
     let missing = open.missing.iter().cloned().map(Refusal::from);
-    for refusal in missing.take(NAMED_MAX) {
+    for refusal in missing.take(LISTED_MAX) {
         note!("{}", refusal_text(&refusal));
     }
-    let named = open.missing.len().min(NAMED_MAX) as u32;
-    let more = asked.saturating_sub(accepted).saturating_sub(named);
+    let listed = open.missing.len().min(LISTED_MAX) as u32;
+    let more = total.saturating_sub(accepted).saturating_sub(listed);
     if more > 0 {
         note!("and {more} more");
     }
 }
 
-/// In one line, whatever an application says.
+/// Formats a refusal as one line, whatever text the application sent.
 fn refusal_text(refusal: &Refusal) -> String {
     let name = to_text(refusal.name.as_bytes());
     match one_line(&refusal.reason).as_str() {

@@ -1,12 +1,12 @@
-//! `understudy delete`: removes one object, or one component of it, or all objects whose keys begin so. Removing what is absent is no
-//! error.
+//! `understudy delete`: deletes one object, one component, or all objects with a key prefix. Deleting an absent object
+//! is not an error.
 
 use super::bytes::Encoding;
 use super::client::{ClientFlags, Context};
 use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, Rows, note};
-use super::write::{ConditionFlags, WriteFlags, failed, named, send};
+use super::write::{ConditionFlags, WriteFlags, describe, failed, send};
 use bytes::Bytes;
 use serde_json::json;
 use understudy_client::Error;
@@ -67,17 +67,17 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let write = args.condition.apply(write, &key);
     let write = args.consent.apply(write);
-    send(&context, write, &args.write, &named("delete", &key)).await
+    send(&context, write, &args.write, &describe("delete", &key)).await
 }
 
-/// One shard after the other. What some of them deleted stays so when another cannot.
+/// Deletes the prefix shard by shard. If one shard fails, the deletions in earlier shards remain.
 async fn delete_all(
     context: &Context,
     prefix: Bytes,
     flags: &WriteFlags,
 ) -> Result<u64, CommandError> {
     let namespace = context.namespace();
-    let what = named("prefix deletion", &prefix);
+    let what = describe("prefix deletion", &prefix);
     let shards = namespace.shards_of_prefix(&prefix).await;
     let shards = shards
         .map_err(|error| CommandError::of(what.clone(), &error).before_write(flags.request_id))?;
@@ -103,7 +103,7 @@ async fn delete_all(
                     ..CommandError::of(what, &error)
                 }
             }
-            Err(error) => stopped(context, &what, &error),
+            Err(error) => prefix_error(context, &what, &error),
         };
         if deleted > 0 {
             note!("{deleted} objects of other shards were deleted");
@@ -124,7 +124,7 @@ async fn delete_in_batches(
     prefix: Bytes,
     flags: &WriteFlags,
 ) -> Result<u64, CommandError> {
-    let what = named("prefix deletion", &prefix);
+    let what = describe("prefix deletion", &prefix);
     let batches = context.namespace().delete_prefix_in_batches(prefix);
     let mut batches = batches.copies(flags.copies);
     let (mut deleted, mut progress) = (0, Progress::new());
@@ -137,15 +137,15 @@ async fn delete_in_batches(
                 if deleted > 0 {
                     note!("{deleted} objects of earlier batches were deleted");
                 }
-                return Err(stopped(context, &what, &error));
+                return Err(prefix_error(context, &what, &error));
             }
         }
-        progress.tell(|| format!("{deleted} objects deleted"));
+        progress.update(|| format!("{deleted} objects deleted"));
     }
 }
 
-/// The deletion of a prefix has no request id to retry with.
-fn stopped(context: &Context, what: &str, error: &Error) -> CommandError {
+/// Converts the error of a prefix deletion, which has no request id to retry with.
+fn prefix_error(context: &Context, what: &str, error: &Error) -> CommandError {
     let is_final = error.failure().is_some_and(|it| it.ends_retries());
     let mut error = failed(context.output, what, error);
     if error.exit == Exit::Unknown && !is_final {

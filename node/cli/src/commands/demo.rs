@@ -1,10 +1,10 @@
-//! `understudy demo`: the demo, until it ends or a signal comes.
+//! `understudy demo`: runs the demo until it finishes or a signal arrives.
 
-pub use understudy_tools::demo::Args;
+pub use understudy_devcluster::demo::Args;
 
 use super::exit::{CommandError, CommandResult, Exit};
 use super::signals::StopSignals;
-use understudy_tools::demo;
+use understudy_devcluster::demo;
 
 /// Exit status 0 only when every acknowledged request is accounted for, and none ran twice.
 pub async fn run(mut args: Args) -> CommandResult {
@@ -18,16 +18,16 @@ pub async fn run(mut args: Args) -> CommandResult {
         Ok(report) if report.passed => Ok(Exit::Done),
         Ok(_) => Ok(Exit::Failed),
         Err(error) => {
-            let again = format!(
-                "look at what it says, and repeat it with `{}`",
-                args.repeat()
+            let todo = format!(
+                "check the cause, and repeat it with `{}`",
+                args.repeat_command()
             );
             let why = format!("{error:#}");
             Err(CommandError::new(
                 Exit::Failed,
-                "the demo did not come to its end",
+                "the demo did not finish",
                 why,
-                again,
+                todo,
             ))
         }
     }

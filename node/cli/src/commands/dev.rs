@@ -1,4 +1,4 @@
-//! `understudy dev`: a whole cluster on this machine for trying things out, loopback only.
+//! `understudy dev`: runs a complete cluster on this machine for experiments, on loopback only.
 
 use super::etcd;
 use super::exit::{CommandError, CommandResult, Exit};
@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Settings};
-use understudy_ports::log_files;
-use understudy_tools::local_cluster::{ClusterError, LocalCluster, Member, Shape};
+use understudy_devcluster::local_cluster::{ClusterError, LocalCluster, Member, Shape};
+use understudy_runtime::log_files;
 
 /// Run a whole cluster on this machine, loopback only.
 ///
@@ -29,7 +29,7 @@ pub struct Args {
     /// Sites and their numbers of nodes, instead of --nodes: eu=2,us=3
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = site, conflicts_with = "nodes")]
     site: Vec<(String, u16)>,
-    /// Keep the data in this folder. By default it is in a temporary one, and removed when the cluster ends
+    /// Keep the data in this directory. By default it is in a temporary one, and removed when the cluster ends
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
     /// The first port. Every further process takes the next ten. 0: free ports
@@ -47,16 +47,16 @@ pub struct Args {
 }
 
 /// How long the cluster may take to be ready.
-const READY_LIMIT: Duration = Duration::from_secs(60);
-/// How long a process that ended stays away.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay before a process that exited is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(3);
 
 fn site(text: &str) -> Result<(String, u16), String> {
-    let wrong = || format!("'{text}': write SITE=NODES");
-    let (name, count) = text.split_once('=').ok_or_else(wrong)?;
+    let invalid = || format!("'{text}': write SITE=NODES");
+    let (name, count) = text.split_once('=').ok_or_else(invalid)?;
     match count.parse() {
         Ok(count @ 1..=100) if !name.is_empty() => Ok((name.to_string(), count)),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
@@ -68,27 +68,27 @@ pub async fn run(args: Args) -> CommandResult {
         ));
     }
     let mut stop = StopSignals::new()?;
-    let folder = Folder::open(args.data_dir.as_deref())?;
+    let dir = DataDir::open(args.data_dir.as_deref())?;
     let shape = Shape {
         sites: match args.site.is_empty() {
             true => vec![(String::new(), args.nodes)],
             false => args.site.clone(),
         },
         port_base: args.port_base,
-        ..Shape::new(args.managers, args.nodes, folder.path())
+        ..Shape::new(args.managers, args.nodes, dir.path())
     };
     let mut cluster = LocalCluster::start(&shape).map_err(not_started)?;
     let logs = cluster.members().iter().map(|member| member.log.clone());
     let logs: Vec<PathBuf> = logs.collect();
-    let bounding = tokio::spawn(log_files::keep_small(move || Ok(logs.clone())));
+    let log_rotation = tokio::spawn(log_files::rotate_periodically(move || Ok(logs.clone())));
     let started = tokio::select! {
-        ready = ready(&args, &mut cluster) => ready,
+        ready = wait_ready(&args, &mut cluster) => ready,
         () = stop.wait() => Ok(()),
     };
-    let ended = match started {
-        Ok(()) if !stop.came => {
-            tell(&args, &cluster, &folder);
-            stay(&args, &mut cluster, &mut stop).await
+    let result = match started {
+        Ok(()) if !stop.received => {
+            print_addresses(&args, &cluster, &dir);
+            supervise(&args, &mut cluster, &mut stop).await
         }
         other => other,
     };
@@ -96,10 +96,10 @@ pub async fn run(args: Args) -> CommandResult {
     for unclean in cluster.stop().await {
         note!("{unclean}");
     }
-    bounding.abort();
-    ended
+    log_rotation.abort();
+    result
         .map(|()| Exit::Done)
-        .map_err(|error| folder.keep_for(error))
+        .map_err(|error| dir.keep_for(error))
 }
 
 fn not_started(error: ClusterError) -> CommandError {
@@ -112,9 +112,12 @@ fn not_started(error: ClusterError) -> CommandError {
     )
 }
 
-/// Every process is ready, and there is a namespace to begin with.
-async fn ready(args: &Args, cluster: &mut LocalCluster) -> Result<(), CommandError> {
-    cluster.wait_ready(READY_LIMIT).await.map_err(not_started)?;
+/// Waits until every process is ready, and creates the initial namespaces.
+async fn wait_ready(args: &Args, cluster: &mut LocalCluster) -> Result<(), CommandError> {
+    cluster
+        .wait_ready(READY_TIMEOUT)
+        .await
+        .map_err(not_started)?;
     let settings = Settings {
         deadline: Duration::from_secs(30),
         ..Settings::default()
@@ -125,30 +128,30 @@ async fn ready(args: &Args, cluster: &mut LocalCluster) -> Result<(), CommandErr
         mode: Mode::Lazy.into(),
         ..NamespacePolicy::default()
     };
-    let made = client
+    let created = client
         .cluster()
         .create_namespace("default", policy, true)
         .await;
-    made.map_err(|error| CommandError::of("creating the namespace 'default'", &error))?;
+    created.map_err(|error| CommandError::of("creating the namespace 'default'", &error))?;
     let nodes = cluster.members().len() as u32 - u32::from(args.managers);
     if args.etcd {
-        let made = etcd::enable(&client, nodes.min(3)).await;
-        made.map_err(|error| CommandError::of("creating the namespace for etcd", &error))?;
+        let created = etcd::enable(&client, nodes.min(3)).await;
+        created.map_err(|error| CommandError::of("creating the namespace for etcd", &error))?;
     }
-    let until = Instant::now() + READY_LIMIT;
-    while let Err(waits) = has_primaries(&client, args.etcd).await {
+    let until = Instant::now() + READY_TIMEOUT;
+    while let Err(error) = check_primaries(&client, args.etcd).await {
         if Instant::now() >= until {
-            return Err(waits);
+            return Err(error);
         }
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }
 
-/// What there is serves when each shard has a primary.
-async fn has_primaries(client: &Client, etcd: bool) -> Result<(), CommandError> {
-    let wanted = if etcd { None } else { Some("default") };
-    let shards = client.cluster().shards(wanted).await;
+/// Fails unless every shard of the initial namespaces has a primary.
+async fn check_primaries(client: &Client, etcd: bool) -> Result<(), CommandError> {
+    let namespace = if etcd { None } else { Some("default") };
+    let shards = client.cluster().shards(namespace).await;
     let shards =
         shards.map_err(|error| CommandError::of("waiting for the namespace 'default'", &error))?;
     match shards
@@ -158,8 +161,8 @@ async fn has_primaries(client: &Client, etcd: bool) -> Result<(), CommandError> 
         .count()
     {
         0 => Ok(()),
-        without => {
-            let why = format!("{without} shards have no primary");
+        missing => {
+            let why = format!("{missing} shards have no primary");
             Err(CommandError::new(
                 Exit::Failed,
                 "the cluster is not ready",
@@ -170,15 +173,15 @@ async fn has_primaries(client: &Client, etcd: bool) -> Result<(), CommandError> 
     }
 }
 
-fn tell(args: &Args, cluster: &LocalCluster, folder: &Folder) {
+fn print_addresses(args: &Args, cluster: &LocalCluster, dir: &DataDir) {
     let members: Vec<Value> = cluster.members().iter().map(member_json).collect();
     let document = json!({
         "endpoints": cluster.endpoints(),
-        "data_dir": folder.path(),
+        "data_dir": dir.path(),
         "namespace": "default",
         "members": members,
     });
-    // A cluster that runs goes on also when nobody reads its addresses.
+    // The cluster keeps running even if standard output is closed.
     args.output
         .print_done(&document, || rows(cluster.members()));
     if args.output == Output::Table {
@@ -191,7 +194,7 @@ fn tell(args: &Args, cluster: &LocalCluster, folder: &Folder) {
         let _ = report!(
             "\nready; data and logs are in {}\n\
              try: understudy put apple '3 baskets'{flag}\n     understudy get apple{flag}\nCtrl-C ends it",
-            folder.path().display()
+            dir.path().display()
         );
         if args.etcd {
             let nodes = cluster
@@ -233,8 +236,8 @@ fn member_json(member: &Member) -> Value {
     })
 }
 
-/// Until it is told to stop: reports what ends, and starts it again.
-async fn stay(
+/// Reports and restarts processes that exit, until a stop signal arrives.
+async fn supervise(
     args: &Args,
     cluster: &mut LocalCluster,
     stop: &mut StopSignals,
@@ -245,7 +248,7 @@ async fn stay(
             () = stop.wait() => return Ok(()),
             () = sleep(Duration::from_millis(100)) => {}
         }
-        for (name, status) in cluster.ended() {
+        for (name, status) in cluster.take_exited() {
             note!("{name} ended: {status}");
             match will_restart(args, status) {
                 true => drop(due.insert(name, Instant::now() + RESTART_AFTER)),
@@ -270,23 +273,23 @@ async fn stay(
     }
 }
 
-/// Wrong settings, an unusable folder and a removal are the same the next time.
+/// A restart does not help after invalid settings, an unusable directory or removal from the cluster (statuses 2 to 4).
 fn will_restart(args: &Args, status: ExitStatus) -> bool {
     !args.no_restart && !matches!(status.code(), Some(2..=4))
 }
 
-/// Where the data are. A temporary folder goes with the cluster.
-enum Folder {
+/// The cluster's data directory. A temporary one is deleted when the cluster stops.
+enum DataDir {
     Kept(PathBuf),
     Temporary(tempfile::TempDir),
 }
 
-impl Folder {
-    fn open(chosen: Option<&Path>) -> Result<Folder, CommandError> {
+impl DataDir {
+    fn open(chosen: Option<&Path>) -> Result<DataDir, CommandError> {
         let failed = |error: std::io::Error| {
             CommandError::new(
                 Exit::Failed,
-                "the data folder cannot be made",
+                "the data directory cannot be created",
                 error.to_string(),
                 "name another with --data-dir",
             )
@@ -294,27 +297,27 @@ impl Folder {
         match chosen {
             Some(path) => {
                 std::fs::create_dir_all(path).map_err(failed)?;
-                Ok(Folder::Kept(std::path::absolute(path).map_err(failed)?))
+                Ok(DataDir::Kept(std::path::absolute(path).map_err(failed)?))
             }
             None => {
-                let made = tempfile::Builder::new().prefix("understudy-dev-").tempdir();
-                Ok(Folder::Temporary(made.map_err(failed)?))
+                let created = tempfile::Builder::new().prefix("understudy-dev-").tempdir();
+                Ok(DataDir::Temporary(created.map_err(failed)?))
             }
         }
     }
 
     fn path(&self) -> &Path {
         match self {
-            Folder::Kept(path) => path,
-            Folder::Temporary(folder) => folder.path(),
+            DataDir::Kept(path) => path,
+            DataDir::Temporary(dir) => dir.path(),
         }
     }
 
-    /// After trouble the logs are what helps.
+    /// Keeps the directory after a failure, and adds the location of the logs to the error.
     fn keep_for(self, mut error: CommandError) -> CommandError {
         let path = match self {
-            Folder::Kept(path) => path,
-            Folder::Temporary(folder) => folder.keep(),
+            DataDir::Kept(path) => path,
+            DataDir::Temporary(dir) => dir.keep(),
         };
         error.todo = format!("{}; the logs are in {}", error.todo, path.display());
         error

@@ -1,4 +1,4 @@
-//! `understudy etcd`: the namespace that etcd's clients use, and where they find it.
+//! `understudy etcd`: creates the namespace that etcd clients use, and prints its endpoints.
 
 use super::client::{ClientFlags, Context};
 use super::etcd_copy;
@@ -11,9 +11,10 @@ use understudy_client::proto::limits;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Error};
 
-/// Its name is fixed: clients of etcd cannot name any.
+/// The name is fixed, because etcd clients cannot choose a namespace.
 pub const NAMESPACE: &str = "etcd";
-/// Watches begin in the past, and lists of many pages are of one revision, as far as the log reaches back.
+/// A large log, because watches from past revisions and paginated lists at one revision work only as far back as the
+/// log reaches.
 const LOG_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Serve programs that speak etcd v3.
@@ -33,7 +34,7 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Copy the keys of an etcd with their leases, and go on copying its changes until Ctrl-C
+    /// Copy the keys of an etcd with their leases, and keep copying its changes until Ctrl-C
     Copy(etcd_copy::Args),
 }
 
@@ -43,21 +44,22 @@ pub async fn run(args: Args) -> CommandResult {
         Verb::Copy(args) => return etcd_copy::run(args).await,
     };
     let context = client.connect().await?;
-    let made = match copies {
-        // Whoever names a number is told if there is another.
-        Some(copies) => make(&context.client, copies).await,
+    let created = match copies {
+        // With an explicit `--copies`, fail if the namespace exists with another number.
+        Some(copies) => create(&context.client, copies).await,
         None => enable(&context.client, 0).await,
     };
-    made.map_err(|error| CommandError::of(format!("creating namespace '{NAMESPACE}'"), &error))?;
-    tell(&context).await
+    created
+        .map_err(|error| CommandError::of(format!("creating namespace '{NAMESPACE}'"), &error))?;
+    print_endpoints(&context).await
 }
 
-/// Makes the namespace, or leaves the one that is there if etcd's clients can use it.
+/// Creates the namespace, or accepts an existing one if etcd clients can use it.
 pub async fn enable(client: &Client, copies: u32) -> Result<(), Error> {
-    match make(client, copies).await {
-        Err(error) if is_there(&error) => {
-            let there = client.cluster().namespaces().await?;
-            let mut policies = there
+    match create(client, copies).await {
+        Err(error) if is_already_exists(&error) => {
+            let existing = client.cluster().namespaces().await?;
+            let mut policies = existing
                 .namespaces
                 .into_iter()
                 .filter(|it| it.name == NAMESPACE);
@@ -67,21 +69,22 @@ pub async fn enable(client: &Client, copies: u32) -> Result<(), Error> {
                 false => Err(error),
             }
         }
-        made => made,
+        result => result,
     }
 }
 
-fn is_there(error: &Error) -> bool {
+fn is_already_exists(error: &Error) -> bool {
     matches!(error, Error::Refused(failure) if failure.reason == Reason::AlreadyExists)
 }
 
-/// One order of all updates on several disks, and a log that is kept by its size alone: a watch of an idle store must not age out.
-async fn make(client: &Client, copies: u32) -> Result<(), Error> {
+/// Creates an `in_sync` namespace with one shard, so that all updates have one order and are on several disks. The log
+/// is limited by size only, because a watch on an idle store must not expire.
+async fn create(client: &Client, copies: u32) -> Result<(), Error> {
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
         shards: 1,
         copies,
-        // The default is more than one copy can be.
+        // With one replica, the default `min_in_sync` could not be met.
         min_in_sync: u32::from(copies == 1),
         log_bytes: LOG_BYTES,
         log_age_ms: limits::LOG_AGE_MS_MAX,
@@ -92,14 +95,14 @@ async fn make(client: &Client, copies: u32) -> Result<(), Error> {
     Ok(())
 }
 
-async fn tell(context: &Context) -> CommandResult {
+async fn print_endpoints(context: &Context) -> CommandResult {
     let nodes = context.client.cluster().nodes().await;
     let nodes = nodes.map_err(|error| CommandError::of("listing the nodes", &error))?;
-    let there = nodes
+    let members = nodes
         .nodes
         .into_iter()
         .filter(|node| node.state != "removed");
-    let endpoints: Vec<String> = there.map(|node| node.inside_address).collect();
+    let endpoints: Vec<String> = members.map(|node| node.inside_address).collect();
     let document = json!({ "namespace": NAMESPACE, "endpoints": endpoints });
     context.output.print_done(&document, || {
         Rows::facts([

@@ -1,14 +1,14 @@
-//! How a verb ends: its exit status, and an error that says what, why, and what to do.
+//! The result of a command: its exit status, and an error that says what failed, why, and what to do.
 //!
-//! Wrong input is one line. What the cluster could not do is three, because a person then has to decide something; an
-//! unknown outcome always bears the request id that settles it.
+//! A usage error is one line. A failure in the cluster is three lines, because the user has to decide what to do. An
+//! unknown outcome always includes the request id with which to retry safely.
 
 use std::fmt;
 use std::io;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::{Class, Error, RequestId};
 
-/// The exit statuses of every client verb; docs/cli.md is their contract.
+/// The exit statuses of all client commands, as documented in docs/cli.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
@@ -18,24 +18,27 @@ pub enum Exit {
     Usage = 2,
     NotFound = 3,
     ConditionNotMet = 4,
-    /// No server could do it; it certainly did not run.
+    /// No server could run the request, and it certainly did not run.
     Unavailable = 5,
-    /// It may have run; the same request id settles it.
+    /// The request may have run. A retry with the same request id is safe.
     Unknown = 6,
 }
 
-/// Why a verb ended without doing what it was to do. Empty parts are left out.
+/// The reason why a command failed. Empty parts are not printed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandError {
     pub exit: Exit,
+    /// The action that failed.
     pub what: String,
+    /// The cause of the failure.
     pub why: String,
+    /// The advice to the user.
     pub todo: String,
-    /// Nothing is left to say: nobody reads our output any more, or it was said.
+    /// Print nothing, because the output is closed or the error was already reported.
     pub silent: bool,
 }
 
-/// How a verb ends.
+/// The result of a command.
 pub type CommandResult = Result<Exit, CommandError>;
 
 impl CommandError {
@@ -54,15 +57,15 @@ impl CommandError {
         }
     }
 
-    /// Wrong input, told in one line.
+    /// Returns a one-line error for invalid input.
     pub fn usage(what: impl Into<String>, todo: impl Into<String>) -> CommandError {
         CommandError::new(Exit::Usage, what, "", todo)
     }
 
-    /// What the client said, about something that was tried ("the put of 'apple'").
+    /// Converts a client error. `what` names the attempted action, such as "the put of 'apple'".
     pub fn of(what: impl fmt::Display, error: &Error) -> CommandError {
         let what = printable(&what.to_string());
-        let why = why(error);
+        let why = cause_text(error);
         match error.class() {
             Class::Invalid => CommandError::new(
                 Exit::Usage,
@@ -70,9 +73,12 @@ impl CommandError {
                 why,
                 "correct it; nothing was changed",
             ),
-            Class::NotFound => {
-                CommandError::new(Exit::NotFound, what.to_string(), why, not_found(error))
-            }
+            Class::NotFound => CommandError::new(
+                Exit::NotFound,
+                what.to_string(),
+                why,
+                not_found_advice(error),
+            ),
             Class::Refused => CommandError::new(
                 Exit::Failed,
                 format!("{what} was refused"),
@@ -93,12 +99,12 @@ impl CommandError {
                         "start managers until a majority of them runs (`understudy cluster status --stale` names them), and try again"
                             .to_string()
                     }
-                    Some(failure) if failure.reason == Reason::AwaitsConsent => awaits(failure),
+                    Some(failure) if failure.reason == Reason::AwaitsConsent => consent_advice(failure),
                     None if why.contains("cluster id mismatch") => {
                         "check --endpoints and --cluster-id, and try again; a restored cluster has a new id"
                             .to_string()
                     }
-                    // Every other command would be refused, too.
+                    // With a bad certificate, `cluster status` would be refused too.
                     None if why.contains("certificate") => {
                         "do that, and try again; `understudy cert show FILE` says what a certificate is for"
                             .to_string()
@@ -116,12 +122,13 @@ impl CommandError {
                 Exit::Unknown,
                 format!("{what} may have run"),
                 why,
-                settle(error),
+                unknown_outcome_advice(error),
             ),
         }
     }
 
-    /// For the failure of a step that prepares a write. With `--request-id`, an earlier command may already have made that write.
+    /// Converts the failure of a step that prepares a write. With `--request-id`, an earlier command may already have
+    /// made that write, so the outcome becomes unknown.
     pub fn before_write(self, request_id: Option<RequestId>) -> CommandError {
         let Some(id) = request_id.filter(|_| self.exit != Exit::Usage) else {
             return self;
@@ -136,9 +143,9 @@ impl CommandError {
     }
 }
 
-fn why(error: &Error) -> String {
+fn cause_text(error: &Error) -> String {
     let text = match error.failure() {
-        Some(failure) => format!("{} ({})", plain(failure), failure.reason),
+        Some(failure) => format!("{} ({})", plain_message(failure), failure.reason),
         None => match error {
             Error::Unavailable(last) | Error::OutcomeUnknown { last, .. } => last.to_string(),
             other => other.to_string(),
@@ -147,8 +154,8 @@ fn why(error: &Error) -> String {
     one_line(&text)
 }
 
-/// The field as a person calls it.
-fn plain(failure: &Failure) -> String {
+/// Returns the failure's message, with protocol field names replaced by plain words.
+fn plain_message(failure: &Failure) -> String {
     let names = [
         ("ops.key", "the key"),
         ("ops.value", "the value"),
@@ -161,15 +168,15 @@ fn plain(failure: &Failure) -> String {
     for (field, name) in names {
         message = message.replace(field, name);
     }
-    let of_bytes = ["ops.key", "ops.value", "ops.name", "preconditions.key"];
+    let byte_fields = ["ops.key", "ops.value", "ops.name", "preconditions.key"];
     let field = failure.metadata.get("field").map_or("", String::as_str);
-    if failure.reason == Reason::TooLarge && of_bytes.contains(&field) {
+    if failure.reason == Reason::TooLarge && byte_fields.contains(&field) {
         message = message.replace(", the limit", " bytes, the limit");
     }
     message
 }
 
-fn not_found(error: &Error) -> &'static str {
+fn not_found_advice(error: &Error) -> &'static str {
     match error.failure().map(|failure| failure.reason) {
         Some(Reason::NamespaceUnknown) => {
             "create it with `understudy namespace create NAME`, or name another with --namespace"
@@ -178,8 +185,8 @@ fn not_found(error: &Error) -> &'static str {
     }
 }
 
-/// Of a write that another one keeps waiting.
-fn awaits(failure: &Failure) -> String {
+/// Returns the advice for a write that is blocked by an update waiting for consent.
+fn consent_advice(failure: &Failure) -> String {
     match failure.metadata.get("update") {
         Some(update) => format!(
             "try again when that update is decided: `understudy request {update} --look-only` says who has not answered, and with --cancel \
@@ -189,7 +196,7 @@ fn awaits(failure: &Failure) -> String {
     }
 }
 
-fn settle(error: &Error) -> String {
+fn unknown_outcome_advice(error: &Error) -> String {
     match error.request_id() {
         Some(id) if matches!(error, Error::Expired { .. }) => {
             format!(
@@ -201,17 +208,17 @@ fn settle(error: &Error) -> String {
              --request-id {id}; it runs at most once"
         ),
         Some(id) => format!("repeat the same command with --request-id {id}; it runs at most once"),
-        None => "look whether it happened before you repeat it".to_string(),
+        None => "check whether it happened before you repeat it".to_string(),
     }
 }
 
-/// What somebody typed, in a line of ours: a name with a line break must not make two lines of it.
+/// Escapes control characters in user input, so that a name with a line break does not split the message.
 fn printable(text: &str) -> String {
-    let shown = |c: char| match c.is_control() {
+    let escape = |c: char| match c.is_control() {
         true => c.escape_default().to_string(),
         false => c.to_string(),
     };
-    text.chars().map(shown).collect()
+    text.chars().map(escape).collect()
 }
 
 pub fn one_line(text: &str) -> String {
@@ -221,28 +228,28 @@ pub fn one_line(text: &str) -> String {
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let one_line = matches!(self.exit, Exit::Usage | Exit::NotFound);
-        let (to_why, to_do) = match one_line {
+        let (why_prefix, todo_prefix) = match one_line {
             true => (": ", "; "),
             false => ("\nwhy: ", "\nto do: "),
         };
         write!(f, "error: {}", self.what)?;
         if !self.why.is_empty() {
-            write!(f, "{to_why}{}", self.why)?;
+            write!(f, "{why_prefix}{}", self.why)?;
         }
         if !self.todo.is_empty() {
-            write!(f, "{to_do}{}", self.todo)?;
+            write!(f, "{todo_prefix}{}", self.todo)?;
         }
         Ok(())
     }
 }
 
 impl From<io::Error> for CommandError {
-    /// Of writing our output. A reader that went away (`| head`) has what it wanted: that is a good end, without a word.
+    /// Converts an error from writing the output. A closed pipe (`| head`) counts as a silent success.
     fn from(error: io::Error) -> CommandError {
-        let unread = error.kind() == io::ErrorKind::BrokenPipe;
-        let exit = if unread { Exit::Done } else { Exit::Failed };
+        let is_closed = error.kind() == io::ErrorKind::BrokenPipe;
+        let exit = if is_closed { Exit::Done } else { Exit::Failed };
         CommandError {
-            silent: unread,
+            silent: is_closed,
             ..CommandError::new(exit, "the output cannot be written", error.to_string(), "")
         }
     }

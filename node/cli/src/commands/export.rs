@@ -1,6 +1,7 @@
 //! `understudy export`: writes all objects as JSON lines that `import` reads.
 //!
-//! Consistent inside a shard and page only: a namespace that is written to meanwhile is not one moment.
+//! The export is consistent only within one page of one shard. It is not a snapshot of a namespace that is being
+//! written to.
 
 use super::bytes::Encoding;
 use super::client::ClientFlags;
@@ -36,7 +37,7 @@ pub async fn run(args: Args) -> CommandResult {
         .await
         .map_err(|error| CommandError::of("the export", &error))?;
     let mut out = args.open()?;
-    let failed = |error: io::Error| args.failed(error);
+    let failed = |error: io::Error| args.write_error(error);
     let mut progress = Progress::new();
     let mut count = 0_u64;
     while let Some(objects) = page {
@@ -44,7 +45,7 @@ pub async fn run(args: Args) -> CommandResult {
             out.line(&object_json(object).to_string()).map_err(failed)?;
             count += 1;
         }
-        progress.tell(|| format!("{count} objects"));
+        progress.update(|| format!("{count} objects"));
         page = scan
             .next_page()
             .await
@@ -78,7 +79,7 @@ impl Out {
 }
 
 impl Args {
-    /// Never over what is there.
+    /// Opens the output. Never overwrites an existing file, except for an interrupted export.
     fn open(&self) -> Result<Out, CommandError> {
         let Some(path) = &self.file else {
             return Ok(Out::Stdout(BufWriter::new(io::stdout())));
@@ -86,18 +87,18 @@ impl Args {
         UnfinishedExport::create(path)
             .map(Out::File)
             .map_err(|error| {
-                let what = format!("{} cannot be made", path.display());
-                let todo = "name a file that is not there yet";
+                let what = format!("{} cannot be created", path.display());
+                let todo = "name a file that does not exist yet";
                 CommandError::new(Exit::Usage, what, error.to_string(), todo)
             })
     }
 
-    fn failed(&self, error: io::Error) -> CommandError {
+    fn write_error(&self, error: io::Error) -> CommandError {
         match &self.file {
             None => CommandError::from(error),
             Some(path) => {
                 let what = format!("{} is unfinished", path.display());
-                let todo = "make room, and repeat the command";
+                let todo = "free some disk space, and repeat the command";
                 CommandError::new(Exit::Failed, what, error.to_string(), todo)
             }
         }

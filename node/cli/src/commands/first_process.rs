@@ -1,7 +1,8 @@
-//! The first process of a container: everybody's parent in the end, to whom no signal comes that it does not ask for.
+//! A minimal init for running as PID 1 in a container. PID 1 inherits all orphaned processes, and receives only the
+//! signals that it handles.
 //!
-//! So it does not do the work itself. It starts this program once more, hands on the signals that it gets, takes in what others leave
-//! behind, and ends as the second process does.
+//! So PID 1 does no work itself. It starts this program again as a child, forwards signals to it, reaps zombies, and
+//! exits with the child's status.
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use std::env;
@@ -11,8 +12,8 @@ use std::process::{Child, Command, ExitStatus};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// Those that somebody sends to have something done, in the order of their use.
-const HANDED_ON: [Signal; 6] = [
+/// The signals that are forwarded to the child, most common first.
+const FORWARDED: [Signal; 6] = [
     Signal::TERM,
     Signal::HUP,
     Signal::INT,
@@ -21,33 +22,34 @@ const HANDED_ON: [Signal; 6] = [
     Signal::USR2,
 ];
 
-/// The status with which it ended. `None`: this is not the first process, or has to do the work itself.
-pub fn stand_in() -> Option<u8> {
+/// If this is PID 1, runs the program as a child and returns its exit status. `None` means that the caller has to do
+/// the work itself.
+pub fn run_as_init() -> Option<u8> {
     if std::process::id() != 1 {
         return None;
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    runtime.ok()?.block_on(look_after())
+    runtime.ok()?.block_on(supervise())
 }
 
-async fn look_after() -> Option<u8> {
-    // Before the start: the child may end at once.
+async fn supervise() -> Option<u8> {
+    // Listen for SIGCHLD before the start, because the child may exit at once.
     let mut ends = signal(SignalKind::child()).ok()?;
-    let mut signals = hear().ok()?;
+    let mut signals = listen_for_signals().ok()?;
     let child = start().ok()?;
     let worker = Pid::from_child(&child);
     loop {
         tokio::select! {
             _ = ends.recv() => {
-                if let Some(status) = take_in(worker) {
+                if let Some(status) = reap(worker) {
                     return Some(status);
                 }
             }
             signal = signals.recv() => {
-                let signal = signal.expect("its senders wait for signals for ever");
-                // It may have ended just now.
+                let signal = signal.expect("the signal tasks never end");
+                // The child may have just exited.
                 let _ = kill_process(worker, signal);
             }
         }
@@ -61,34 +63,35 @@ fn start() -> io::Result<Child> {
     command.arg0(name).args(arguments).spawn()
 }
 
-fn hear() -> io::Result<mpsc::Receiver<Signal>> {
-    let (tell, signals) = mpsc::channel(HANDED_ON.len());
-    // A terminal sends them to both, and a second one means more than the first.
-    let of_terminal = |kind: &Signal| {
+fn listen_for_signals() -> io::Result<mpsc::Receiver<Signal>> {
+    let (sender, signals) = mpsc::channel(FORWARDED.len());
+    // A terminal sends these signals to both processes. Forwarding would deliver a second one, which has a stronger
+    // effect than the first.
+    let from_terminal = |kind: &Signal| {
         io::stdin().is_terminal() && (*kind == Signal::INT || *kind == Signal::QUIT)
     };
-    for kind in HANDED_ON.into_iter().filter(|kind| !of_terminal(kind)) {
-        let mut heard = signal(SignalKind::from_raw(kind.as_raw()))?;
-        let tell = tell.clone();
+    for kind in FORWARDED.into_iter().filter(|kind| !from_terminal(kind)) {
+        let mut stream = signal(SignalKind::from_raw(kind.as_raw()))?;
+        let sender = sender.clone();
         tokio::spawn(async move {
-            while heard.recv().await.is_some() && tell.send(kind).await.is_ok() {}
+            while stream.recv().await.is_some() && sender.send(kind).await.is_ok() {}
         });
     }
     Ok(signals)
 }
 
-/// All that ended, whoever started it. Gives the status when the worker did.
-fn take_in(worker: Pid) -> Option<u8> {
-    let mut ended = None;
+/// Reaps all exited children, including adopted ones. Returns the worker's status if the worker is among them.
+fn reap(worker: Pid) -> Option<u8> {
+    let mut exit_status = None;
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
         if pid == worker {
-            ended = Some(as_shells_do(ExitStatus::from_raw(status.as_raw())));
+            exit_status = Some(shell_status(ExitStatus::from_raw(status.as_raw())));
         }
     }
-    ended
+    exit_status
 }
 
-fn as_shells_do(status: ExitStatus) -> u8 {
+fn shell_status(status: ExitStatus) -> u8 {
     let signal = status.signal().unwrap_or_default();
     let status = status.code().unwrap_or(128 + signal);
     u8::try_from(status).unwrap_or(u8::MAX)
@@ -99,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_ends_as_the_second_process_does() {
-        let status = |raw| as_shells_do(ExitStatus::from_raw(raw));
+    fn the_exit_status_is_the_child_s() {
+        let status = |raw| shell_status(ExitStatus::from_raw(raw));
         assert_eq!((status(0), status(3 << 8)), (0, 3));
         assert_eq!(status(Signal::KILL.as_raw()), 137);
-        assert_eq!(stand_in(), None, "a test is not the first process");
+        assert_eq!(run_as_init(), None, "a test is not the first process");
     }
 }

@@ -1,7 +1,7 @@
-//! `understudy forecast`: reads a scenario, computes all its combinations on threads, and prints them.
+//! `understudy forecast`: reads a scenario, computes all its combinations in parallel, and prints the results.
 //!
-//! What is computed is `understudy-forecast`'s. Each combination comes from the file alone, so the output does not depend on the
-//! number of threads.
+//! `understudy-forecast` does the computation. Each combination depends only on the file, so the output does not depend
+//! on the number of threads.
 
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, Progress, Rows, note, print_raw};
@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
 use understudy_forecast::result::{Table, by_site, costs, html, summary};
 use understudy_forecast::{Forecast, Scenario};
-use understudy_ports::machine::Machine;
+use understudy_runtime::machine::Machine;
 
-/// A scenario is written by hand.
+/// Scenario files are written by hand, so they are small.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Compute how a deployment would behave, from a file that describes it.
@@ -39,9 +39,9 @@ pub struct Args {
 pub fn run(args: &Args) -> CommandResult {
     let name = args.file.display().to_string();
     let text = read(&args.file)?;
-    let scenarios = Scenario::read(&name, &text).map_err(|mistakes| {
-        note!("{mistakes}");
-        let what = match mistakes.list.len() {
+    let scenarios = Scenario::read(&name, &text).map_err(|errors| {
+        note!("{errors}");
+        let what = match errors.list.len() {
             1 => format!("{name} has a mistake"),
             count => format!("{name} has {count} mistakes"),
         };
@@ -66,20 +66,20 @@ pub fn run(args: &Args) -> CommandResult {
 }
 
 fn read(path: &Path) -> Result<String, CommandError> {
-    let wrong = |why: String| CommandError::new(Exit::Usage, path.display().to_string(), why, "");
+    let invalid = |why: String| CommandError::new(Exit::Usage, path.display().to_string(), why, "");
     let mut bytes = Vec::new();
-    let file = File::open(path).map_err(|error| wrong(error.to_string()))?;
+    let file = File::open(path).map_err(|error| invalid(error.to_string()))?;
     let read = file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| wrong(error.to_string()))?;
+    read.map_err(|error| invalid(error.to_string()))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(wrong(format!(
+        return Err(invalid(format!(
             "a scenario has {FILE_BYTES_MAX} bytes at most"
         )));
     }
-    String::from_utf8(bytes).map_err(|_| wrong("this is no text in UTF-8".to_string()))
+    String::from_utf8(bytes).map_err(|_| invalid("this is not UTF-8 text".to_string()))
 }
 
-/// All forecasts, in the order of their scenarios.
+/// Computes the forecasts, and returns them in the order of their scenarios.
 pub(super) fn compute(scenarios: &[Scenario], threads: usize) -> Vec<Forecast> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -89,7 +89,7 @@ pub(super) fn compute(scenarios: &[Scenario], threads: usize) -> Vec<Forecast> {
             let Some(scenario) = scenarios.get(index) else {
                 return done;
             };
-            progress.tell(|| format!("{} of {}", index + 1, scenarios.len()));
+            progress.update(|| format!("{} of {}", index + 1, scenarios.len()));
             done.push((index, scenario.forecast()));
         }
     };

@@ -1,11 +1,11 @@
-//! `understudy get`: reads objects. One plain value is printed as it is, so that a shell can use it.
+//! `understudy get`: reads objects. A single plain value is printed unformatted, for use in shell scripts.
 
 use super::bytes::{Encoding, to_text};
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, Rows, note, print_raw};
 use super::show::{object_text, value_text};
-use super::write::named;
+use super::write::describe;
 use bytes::Bytes;
 use clap::ValueEnum;
 use futures::future::try_join_all;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::time::Duration;
 use understudy_client::{Found, LogPosition, Object, ReadLevel, Value as ObjectValue};
-use understudy_ports::json::found_json;
+use understudy_wire::json::found_json;
 
 /// Read objects.
 #[derive(Debug, clap::Args)]
@@ -101,13 +101,13 @@ pub async fn run(args: Args) -> CommandResult {
     })
 }
 
-/// Each read asks for one object.
+/// Returns the object of a response. Each read requests exactly one object.
 fn object_of(answer: &Found) -> Option<Object> {
     answer.objects.first().cloned().flatten()
 }
 
-fn missing(args: &Args, keys: &[Bytes], found: &[Option<Object>]) -> Vec<String> {
-    let pairs = keys.iter().zip(found).filter_map(|(key, object)| {
+fn missing(args: &Args, keys: &[Bytes], objects: &[Option<Object>]) -> Vec<String> {
+    let names = keys.iter().zip(objects).filter_map(|(key, object)| {
         let key = to_text(key);
         match (object, &args.component) {
             (None, _) => Some(format!("'{key}'")),
@@ -117,7 +117,7 @@ fn missing(args: &Args, keys: &[Bytes], found: &[Option<Object>]) -> Vec<String>
             _ => None,
         }
     });
-    pairs.collect()
+    names.collect()
 }
 
 impl Args {
@@ -131,10 +131,10 @@ impl Args {
             None => read,
         };
         read.await
-            .map_err(|error| CommandError::of(named("read", key), &error))
+            .map_err(|error| CommandError::of(describe("read", key), &error))
     }
 
-    /// With each object what the answering copy had reached, and how old it was at most.
+    /// Prints each object with the log position and the maximum staleness of the replica that responded.
     fn print_json(
         &self,
         output: Output,
@@ -142,29 +142,29 @@ impl Args {
         answers: &[Found],
     ) -> Result<(), CommandError> {
         let objects = keys.iter().zip(answers).map(|(key, answer)| {
-            let object = object_of(answer).map(|object| self.chosen(&object));
+            let object = object_of(answer).map(|object| self.select(&object));
             found_json(key, object.as_ref(), answer)
         });
         let document = json!({ "objects": objects.collect::<Vec<Value>>() });
         Ok(output.print(&document, || Rows::new([]))?)
     }
 
-    fn print(&self, found: &[Option<Object>]) -> Result<(), CommandError> {
-        match found {
+    fn print(&self, objects: &[Option<Object>]) -> Result<(), CommandError> {
+        match objects {
             [Some(object)] if self.component.is_none() && object.large_file().is_some() => {
-                // Nobody is to take this for the value.
+                // Warn, so that this description is not mistaken for the file's contents.
                 let (key, what) = (to_text(&object.key), object_text(object));
                 note!("'{key}' is {what}; `understudy subscribe` writes it");
                 print_raw(self.rows([object]).into_text().as_bytes())
             }
             [Some(object)] => self.print_one(object),
             [None] => Ok(()),
-            _ => print_raw(self.rows(found.iter().flatten()).into_text().as_bytes()),
+            _ => print_raw(self.rows(objects.iter().flatten()).into_text().as_bytes()),
         }
     }
 
-    /// The object with only the component that was asked for.
-    fn chosen(&self, object: &Object) -> Object {
+    /// Returns the object with only the requested component.
+    fn select(&self, object: &Object) -> Object {
         let mut object = object.clone();
         if let Some(name) = &self.component {
             object
@@ -175,7 +175,7 @@ impl Args {
     }
 
     fn print_one(&self, object: &Object) -> Result<(), CommandError> {
-        let chosen = self.chosen(object);
+        let chosen = self.select(object);
         let [component] = chosen.components.as_slice() else {
             return print_raw(self.rows([object]).into_text().as_bytes());
         };
@@ -189,14 +189,14 @@ impl Args {
         }
     }
 
-    /// With a line end, unless that would spoil bytes that are no text.
+    /// Prints a value, and adds a newline unless the value is binary or `--raw` is set.
     fn print_value(&self, data: &[u8]) -> Result<(), CommandError> {
-        let text = std::str::from_utf8(data).is_ok();
-        if !text && !self.raw && std::io::stdout().is_terminal() {
+        let is_text = std::str::from_utf8(data).is_ok();
+        if !is_text && !self.raw && std::io::stdout().is_terminal() {
             return print_raw(format!("{}\n", to_text(data)).as_bytes());
         }
         print_raw(data)?;
-        if self.raw || !text {
+        if self.raw || !is_text {
             return Ok(());
         }
         print_raw(b"\n")
@@ -205,7 +205,7 @@ impl Args {
     fn rows<'a>(&self, objects: impl IntoIterator<Item = &'a Object>) -> Rows {
         let mut rows = Rows::new(["KEY", "COMPONENT", "VALUE", "PAIR"]);
         for object in objects {
-            for component in self.chosen(object).components {
+            for component in self.select(object).components {
                 let name = to_text(&component.name);
                 let pair = component.pair.to_string();
                 let name = super::show::or_dash(name);

@@ -1,10 +1,10 @@
-//! `understudy grant` and `understudy revoke`: who may do what. One takes back what the other gave, in the same words.
+//! `understudy grant` and `understudy revoke`: change permissions. `revoke` undoes a `grant` with the same arguments.
 
 use super::bytes::{Encoding, to_text};
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
-use super::show_grants::{behind_json, grant_json, right_text, rows, tell_of_change};
+use super::show_grants::{behind_json, grant_json, right_text, rows, warn_after_change};
 use bytes::Bytes;
 use clap::ValueEnum;
 use serde_json::{Value, json};
@@ -62,7 +62,7 @@ impl Right {
     }
 }
 
-/// What a grant is for.
+/// The scope of a grant.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "What it is for")]
 struct ScopeFlags {
@@ -103,9 +103,9 @@ impl ScopeFlags {
             }
         };
         if self.prefix.as_deref() == Some("") {
-            // So a shell gives a variable that is not set. It would be a right to all keys.
+            // An unset shell variable expands to an empty prefix, which would grant the right on all keys.
             let what = "the prefix is empty, so every key begins with it";
-            let todo = "write one, or leave --prefix away; nothing was changed";
+            let todo = "write one, or leave out --prefix; nothing was changed";
             return Err(CommandError::usage(what, todo));
         }
         let prefix = self.prefix.as_deref();
@@ -128,7 +128,7 @@ pub async fn grant(args: GrantArgs) -> CommandResult {
         granted.map_err(|error| failed(&format!("the grant to {}", args.name), &error))?;
     let document = document(&grant, &granted, json!({}));
     context.output.print_done(&document, || rows([&grant]));
-    tell_of_change(&granted);
+    warn_after_change(&granted);
     Ok(Exit::Done)
 }
 
@@ -139,14 +139,18 @@ pub async fn revoke(args: RevokeArgs) -> CommandResult {
     let grant = args.scope.grant(&args.name, right)?;
     let context = args.client.connect().await?;
     let revoked = context.client.cluster().revoke(grant.clone()).await;
-    let revoked = revoked.map_err(|error| failed(&of_revoking(&args.name), &error))?;
-    let still: Vec<Value> = revoked.still.iter().map(grant_json).collect();
-    let document = document(&grant, &revoked, json!({ "revoked": true, "still": still }));
+    let revoked = revoked.map_err(|error| failed(&revoke_action(&args.name), &error))?;
+    let remaining: Vec<Value> = revoked.still.iter().map(grant_json).collect();
+    let document = document(
+        &grant,
+        &revoked,
+        json!({ "revoked": true, "still": remaining }),
+    );
     let name = to_text(args.name.as_bytes());
     context.output.print_done(&document, || {
         Rows::facts([("revoked", format!("{name}: {}", right_text(&grant)))])
     });
-    tell_of_change(&revoked);
+    warn_after_change(&revoked);
     if !revoked.still.is_empty() {
         note!("{name} still has rights there, by these grants:");
         note!("{}", rows(&revoked.still).into_text().trim_end());
@@ -156,7 +160,7 @@ pub async fn revoke(args: RevokeArgs) -> CommandResult {
 
 async fn revoke_all(context: &Context, name: &str) -> CommandResult {
     let revoked = context.client.cluster().revoke_all(name).await;
-    let revoked = revoked.map_err(|error| failed(&of_revoking(name), &error))?;
+    let revoked = revoked.map_err(|error| failed(&revoke_action(name), &error))?;
     let document = json!({
         "name": name,
         "revoked": true,
@@ -167,31 +171,31 @@ async fn revoke_all(context: &Context, name: &str) -> CommandResult {
     context.output.print_done(&document, || {
         Rows::facts([("revoked", format!("all grants and tokens of {name}"))])
     });
-    tell_of_change(&revoked);
+    warn_after_change(&revoked);
     Ok(Exit::Done)
 }
 
-fn of_revoking(name: &str) -> String {
-    format!("revoking what {name} may")
+fn revoke_action(name: &str) -> String {
+    format!("revoking the rights of {name}")
 }
 
-/// What was changed, and where it does not count yet.
-fn document(grant: &v1::Grant, changed: &v1::ChangeGrantsResponse, more: Value) -> Value {
+/// Describes the change as JSON, including the servers on which it is not in effect yet.
+fn document(grant: &v1::Grant, changed: &v1::ChangeGrantsResponse, extra: Value) -> Value {
     let mut document = grant_json(grant);
     let changed_json = json!({
         "revision": changed.revision,
         "on": changed.on,
         "behind": behind_json(changed),
     });
-    for further in [changed_json, more] {
-        if let (Value::Object(all), Value::Object(further)) = (&mut document, further) {
-            all.extend(further);
+    for fields in [changed_json, extra] {
+        if let (Value::Object(all), Value::Object(fields)) = (&mut document, fields) {
+            all.extend(fields);
         }
     }
     document
 }
 
-/// The commands bear no request id of a person's, and need none.
+/// Converts a client error. These commands are idempotent, so a retry needs no request id.
 pub fn failed(what: &str, error: &understudy_client::Error) -> CommandError {
     let mut failed = CommandError::of(what, error);
     if failed.exit == Exit::Unknown {

@@ -1,14 +1,14 @@
-//! `understudy grants`: lists them, and switches for the whole cluster whether they are asked for.
+//! `understudy grants`: lists the grants, and turns their enforcement on or off for the entire cluster.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandResult, Exit};
 use super::grant::failed;
 use super::output::{Rows, note};
-use super::show_grants::{behind_json, grant_json, rows, tell_of_change};
+use super::show_grants::{behind_json, grant_json, rows, warn_after_change};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-/// List what was granted, and say whether it holds.
+/// List the grants, and show whether they are enforced.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -17,7 +17,7 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List them
+    /// List the grants
     List {
         /// Only the grants of this name
         name: Option<String>,
@@ -54,12 +54,12 @@ pub async fn run(args: Args) -> CommandResult {
 async fn list(context: &Context, name: Option<&str>, stale: bool) -> CommandResult {
     let cluster = context.client.cluster();
     let cluster = if stale { cluster.stale() } else { cluster };
-    let found = cluster.grants(name).await;
-    let found = found.map_err(|error| failed("listing the grants", &error))?;
-    let list: Vec<Value> = found.grants.iter().map(grant_json).collect();
-    let document = json!({ "on": found.on, "grants": list, "revision": found.revision });
-    context.output.print(&document, || rows(&found.grants))?;
-    if !found.on {
+    let listed = cluster.grants(name).await;
+    let listed = listed.map_err(|error| failed("listing the grants", &error))?;
+    let list: Vec<Value> = listed.grants.iter().map(grant_json).collect();
+    let document = json!({ "on": listed.on, "grants": list, "revision": listed.revision });
+    context.output.print(&document, || rows(&listed.grants))?;
+    if !listed.on {
         note!(
             "grants are off: whoever can connect may do everything, until `understudy grants on`"
         );
@@ -79,6 +79,6 @@ async fn switch(context: &Context, on: bool) -> CommandResult {
     context
         .output
         .print_done(&document, || Rows::facts([("grants", what.to_string())]));
-    tell_of_change(&switched);
+    warn_after_change(&switched);
     Ok(Exit::Done)
 }

@@ -6,7 +6,7 @@
 use super::output::{Output, Rows};
 use serde_json::Value;
 use std::io::{self, Write};
-use understudy_tools::terminal::unless_unread;
+use understudy_devcluster::terminal::ignore_broken_pipe;
 
 /// Rows of a table that are aligned together.
 const BLOCK_ROWS: usize = 2_000;
@@ -26,14 +26,14 @@ pub enum Listing<W = io::Stdout> {
 impl Listing {
     /// `field` names the list in the JSON document.
     pub fn new(output: Output, field: &'static str, heading: &[&str]) -> Listing {
-        Listing::to(io::stdout(), output, field, heading)
+        Listing::with_writer(io::stdout(), output, field, heading)
     }
 }
 
 impl<W: Write> Listing<W> {
-    fn to(out: W, output: Output, field: &'static str, heading: &[&str]) -> Listing<W> {
+    fn with_writer(out: W, output: Output, field: &'static str, heading: &[&str]) -> Listing<W> {
         match output {
-            Output::Table => Listing::Table(Table::to(out, heading)),
+            Output::Table => Listing::Table(Table::with_writer(out, heading)),
             Output::Json => Listing::Json(Document {
                 out,
                 field,
@@ -60,7 +60,7 @@ impl<W: Write> Listing<W> {
     pub fn finish(self, others: &Value) -> io::Result<()> {
         match self {
             Listing::Table(table) => table.finish(),
-            Listing::Json(document) => unless_unread(document.finish(others)),
+            Listing::Json(document) => ignore_broken_pipe(document.finish(others)),
         }
     }
 }
@@ -71,7 +71,7 @@ pub struct Table<W = io::Stdout> {
     /// Empty after the first block.
     heading: Vec<String>,
     rows: Vec<Vec<String>>,
-    /// The widest cell of each column in this block, in characters, and at least what is kept of earlier blocks.
+    /// The widest cell of each column in this block, in characters, but at least the width kept from earlier blocks.
     widths: Vec<usize>,
     /// Lines of this block, with those of wrapped cells.
     lines: usize,
@@ -79,12 +79,12 @@ pub struct Table<W = io::Stdout> {
 
 impl Table {
     pub fn new(heading: &[&str]) -> Table {
-        Table::to(io::stdout(), heading)
+        Table::with_writer(io::stdout(), heading)
     }
 }
 
 impl<W: Write> Table<W> {
-    fn to(out: W, heading: &[&str]) -> Table<W> {
+    fn with_writer(out: W, heading: &[&str]) -> Table<W> {
         Table {
             out,
             heading: heading.iter().map(ToString::to_string).collect(),
@@ -116,7 +116,7 @@ impl<W: Write> Table<W> {
     }
 
     pub fn finish(mut self) -> io::Result<()> {
-        unless_unread(self.write_block())
+        ignore_broken_pipe(self.write_block())
     }
 
     fn write_block(&mut self) -> io::Result<()> {
@@ -142,8 +142,8 @@ impl<W: Write> Table<W> {
     }
 }
 
-/// A JSON object that has one long list among its fields. The fields are in alphabetical order, except that a list which is written
-/// before its end comes first.
+/// A JSON object that has one long list among its fields. The fields are in alphabetical order. The exception is a list
+/// so long that its output starts before the other fields are known: that list comes first.
 pub struct Document<W> {
     out: W,
     field: &'static str,
@@ -165,7 +165,8 @@ impl<W: Write> Document<W> {
         Ok(())
     }
 
-    /// `before`: the fields that precede the list, if the document is not open yet.
+    /// Writes the collected items. `before` has the fields that precede the list, and is used only if the document is
+    /// not open yet.
     fn write_items(&mut self, before: &str) -> io::Result<()> {
         if !std::mem::replace(&mut self.is_open, true) {
             write!(self.out, "{{\n{before}  \"{}\": [", self.field)?;
@@ -206,7 +207,8 @@ mod tests {
 
     fn list(output: Output, values: &[String], finishes: bool) -> String {
         let mut out = Vec::new();
-        let mut listing = Listing::to(&mut out, output, "orphans", &["KEY", "VALUE", "PAIR"]);
+        let mut listing =
+            Listing::with_writer(&mut out, output, "orphans", &["KEY", "VALUE", "PAIR"]);
         for (number, value) in values.iter().enumerate() {
             let row = || [format!("k{}", number % 7), value.clone(), "1.2".to_string()];
             listing.push(|| item(number, value), row).unwrap();
@@ -218,13 +220,13 @@ mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    fn whole_document(values: &[String]) -> Value {
+    fn full_document(values: &[String]) -> Value {
         let items = values.iter().enumerate();
         let items: Vec<Value> = items.map(|(number, value)| item(number, value)).collect();
         json!({ "orphans": items, "more": false, "unreachable_nodes": [3] })
     }
 
-    fn whole_table(values: &[String]) -> String {
+    fn full_table(values: &[String]) -> String {
         let mut rows = Rows::new(["KEY", "VALUE", "PAIR"]);
         for (number, value) in values.iter().enumerate() {
             rows.row([format!("k{}", number % 7), value.clone(), "1.2".to_string()]);
@@ -236,9 +238,9 @@ mod tests {
     fn a_short_list_is_printed_like_any_other_output_and_only_at_its_end() {
         for count in [0, 1, 30] {
             let values: Vec<String> = (0..count).map(|length| "ä".repeat(length)).collect();
-            let document = format!("{:#}\n", whole_document(&values));
+            let document = format!("{:#}\n", full_document(&values));
             assert_eq!(list(Output::Json, &values, true), document);
-            assert_eq!(list(Output::Table, &values, true), whole_table(&values));
+            assert_eq!(list(Output::Table, &values, true), full_table(&values));
             assert_eq!(list(Output::Json, &values, false), "");
             assert_eq!(list(Output::Table, &values, false), "");
         }
@@ -250,7 +252,7 @@ mod tests {
         values[0] = "the widest value".to_string();
         let written = list(Output::Table, &values, false);
         assert_eq!(written.lines().count(), 1 + 2 * BLOCK_ROWS);
-        assert!(list(Output::Table, &values, true) == whole_table(&values));
+        assert!(list(Output::Table, &values, true) == full_table(&values));
     }
 
     #[test]
@@ -267,6 +269,6 @@ mod tests {
         let values = vec!["v".repeat(BLOCK_BYTES / 4); 5];
         assert!(list(Output::Json, &values, false).len() > BLOCK_BYTES);
         let parsed: Value = serde_json::from_str(&list(Output::Json, &values, true)).unwrap();
-        assert!(parsed == whole_document(&values));
+        assert!(parsed == full_document(&values));
     }
 }

@@ -1,9 +1,10 @@
-//! `understudy log`: a shard's deduplicated request log, one record a line: each request once, with its outcome.
+//! `understudy log`: prints a shard's deduplicated request log, one record per line: each request once, with its
+//! outcome.
 
 use super::bytes::Encoding;
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::Reader;
+use super::output::StdoutWatcher;
 use super::show::{record_json, record_text};
 use serde_json::json;
 use understudy_client::v1::follow_request::View as LogView;
@@ -25,7 +26,7 @@ pub struct Args {
     /// Begin after this record
     #[arg(long, value_name = "EPOCH.VERSION", conflicts_with = "from")]
     after: Option<LogPosition>,
-    /// Go on as records come
+    /// Keep printing records as they arrive
     #[arg(long, short = 'f')]
     follow: bool,
     /// End after this many records
@@ -85,30 +86,30 @@ pub async fn run(args: Args) -> CommandResult {
         Some(View::Changes) => log.view(LogView::Changes),
         None => log,
     };
-    let begins = args.from.is_some() || args.after.is_some();
-    let mut told = false;
-    let mut reader = Reader::new();
+    let has_start = args.from.is_some() || args.after.is_some();
+    let mut started = false;
+    let mut reader = StdoutWatcher::new();
     loop {
         let event = tokio::select! {
-            event = log.next() => event.map_err(|error| reading(&error))?,
-            () = reader.gone() => break,
+            event = log.next() => event.map_err(|error| read_error(&error))?,
+            () = reader.closed() => break,
         };
         match event {
             None => break,
-            Some(LogEvent::Progress { .. }) => told = true,
+            Some(LogEvent::Progress { .. }) => started = true,
             Some(LogEvent::Record(record)) => {
-                told = true;
+                started = true;
                 context
                     .output
                     .line(&record_json(&record), || record_text(&record))?;
             }
-            // Nothing that was asked for is missing in silence: a start that is gone is an error.
-            Some(LogEvent::Gap { first_version }) if !told && begins => {
+            // Never skip requested records silently: a start position that was compacted is an error.
+            Some(LogEvent::Gap { first_version }) if !started && has_start => {
                 return Err(CommandError::new(
                     Exit::Failed,
                     "the log does not reach back so far",
                     format!("the first version that is kept is {first_version}"),
-                    format!("begin there (--from {first_version}), or read the objects anew"),
+                    format!("begin there (--from {first_version}), or read the objects again"),
                 ));
             }
             Some(LogEvent::Gap { first_version }) => {
@@ -122,15 +123,15 @@ pub async fn run(args: Args) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// Of a position that a failover cut off: where to go on.
-fn reading(error: &Error) -> CommandError {
+/// Converts a read error. If a failover truncated the log before the position, says where to resume.
+fn read_error(error: &Error) -> CommandError {
     match Follow::cut_of(error) {
         Some(cut) => CommandError::new(
             Exit::Failed,
             "the log does not have that position any more",
             format!("a failover cut off at least what came after {cut}"),
             format!(
-                "take back what was read after the last record that you have up to {cut}, and go on after that one (--after)"
+                "discard what you read after your last record up to {cut}, and resume after that record (--after)"
             ),
         ),
         None => CommandError::of("reading the log", error),

@@ -1,4 +1,4 @@
-//! `understudy gen man`: the manual pages, one for each verb, made from the same words as `--help`.
+//! `understudy gen man`: generates a manual page for each command from the `--help` texts.
 
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::print_raw;
@@ -16,7 +16,7 @@ pub struct Args {
 enum Document {
     /// The manual pages
     Man {
-        /// Write a manual page for each command into this folder. By default the main page goes to standard output
+        /// Write a manual page for each command into this directory. By default the main page goes to standard output
         #[arg(long, value_name = "FOLDER")]
         dir: Option<PathBuf>,
     },
@@ -44,7 +44,7 @@ fn write_all(dir: &Path) -> Result<(), CommandError> {
             Exit::Failed,
             what,
             error.to_string(),
-            "name another folder with --dir",
+            "name another directory with --dir",
         )
     })
 }

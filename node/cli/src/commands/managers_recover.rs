@@ -1,5 +1,5 @@
-//! `understudy cluster managers recover`: the way back when a majority of the managers is lost. It shows everything that it found
-//! and would change, and changes it with `--yes`.
+//! `understudy cluster managers recover`: recovers from the loss of a majority of the managers. It prints what it found
+//! and would change, and makes the changes only with `--yes`.
 
 use super::client::TlsFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
@@ -9,13 +9,13 @@ use crate::recovery::{NodeResponse, Recovery, RecoveryAction, RecoveryOptions, R
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use understudy_ports::process::RoleError;
-use understudy_ports::transport::connector;
+use understudy_runtime::process::RoleError;
+use understudy_runtime::transport::connector;
 
 /// `cluster managers recover`
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The data folder of one manager, or a copy of it. The manager has to be stopped
+    /// The data directory of one manager, or a copy of it. The manager has to be stopped
     #[arg(long, value_name = "FOLDER")]
     data_dir: PathBuf,
     /// The new manager's id, which was never used before. By default the next one
@@ -27,10 +27,10 @@ pub struct Args {
     /// host:port of its public port. By default the old manager's
     #[arg(long, value_name = "ADDRESS")]
     public: Option<String>,
-    /// Internal addresses of nodes that joined after the folder was copied. The others are known
+    /// Internal addresses of nodes that joined after the directory was copied. The others are known
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     nodes: Vec<String>,
-    /// The data folder of a node that is stopped
+    /// The data directory of a node that is stopped
     #[arg(long, value_name = "FOLDER")]
     node_dir: Vec<PathBuf>,
     /// Ids of nodes that do not answer. You declare that their processes have stopped
@@ -49,11 +49,11 @@ pub struct Args {
 pub async fn run(args: Args) -> CommandResult {
     let addresses = args.internal.iter().chain(&args.public).chain(&args.nodes);
     for address in addresses {
-        let checked = understudy_ports::config::check_remote_address(address);
+        let checked = understudy_runtime::config::check_remote_address(address);
         checked.map_err(|why| CommandError::usage(why, "nothing was changed"))?;
     }
     let output = args.output.unwrap_or(Output::Table);
-    let wanted = RecoveryOptions {
+    let options = RecoveryOptions {
         data_dir: args.data_dir,
         id: args.id,
         internal: args.internal,
@@ -62,11 +62,11 @@ pub async fn run(args: Args) -> CommandResult {
         node_dirs: args.node_dir,
         connector: connector(args.tls.load()?.as_ref()),
     };
-    let found = Recovery::look(&wanted).await.map_err(command_error)?;
+    let plan = Recovery::plan(&options).await.map_err(command_error)?;
     let without: BTreeSet<u64> = args.without.into_iter().collect();
-    let refused = refusal(&found, &without);
+    let refused = refusal(&plan, &without);
     if !args.yes {
-        show(output, &found)?;
+        show(output, &plan)?;
         let next = match refused {
             Some((why, todo)) => format!("It cannot be done yet: {why}; {todo}."),
             None => "To do it, add: --yes".to_string(),
@@ -80,16 +80,16 @@ pub async fn run(args: Args) -> CommandResult {
         let what = "the managers were not recovered; nothing was changed";
         return Err(CommandError::new(Exit::Failed, what, why, todo));
     }
-    let mut done = document(&found);
-    let (id, internal) = (found.id, found.node.internal_address.clone());
-    let kept = found.carry_out().await.map_err(command_error)?;
-    let kept = kept.display().to_string();
-    done["kept"] = json!(kept);
+    let mut done = document(&plan);
+    let (id, internal) = (plan.id, plan.node.internal_address.clone());
+    let old_dir = plan.apply().await.map_err(command_error)?;
+    let old_dir = old_dir.display().to_string();
+    done["kept"] = json!(old_dir);
     output.print(&done, || {
         Rows::facts([
             ("manager", id.to_string()),
             ("internal address", internal),
-            ("old contents", kept.clone()),
+            ("old contents", old_dir.clone()),
         ])
     })?;
     if !output.is_json() {
@@ -104,24 +104,24 @@ fn command_error(error: RoleError) -> CommandError {
     let exit = match &error {
         RoleError::Failed(_) => Exit::Failed,
         RoleError::Config(_) => Exit::Usage,
-        RoleError::FolderUnusable(_) => Exit::NotFound,
+        RoleError::DirUnusable(_) => Exit::NotFound,
         RoleError::Removed(_) => Exit::ConditionNotMet,
     };
     CommandError::new(exit, one_line(&error.to_string()), "", "")
 }
 
-/// Why it is not done as it stands, and what a person does about it.
-fn refusal(found: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)> {
-    if let Some((id, address)) = found.running.first() {
+/// Returns the reason why the recovery cannot run yet, and what the operator has to do.
+fn refusal(plan: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)> {
+    if let Some((id, address)) = plan.running.first() {
         let why = format!("manager {id} at {address} runs");
         let todo = "if a majority runs, nothing is lost: start the others. Otherwise stop it";
         return Some((why, todo.to_string()));
     }
-    if found.node.internal_address.is_empty() {
-        let why = "nobody knows an address of the new manager".to_string();
+    if plan.node.internal_address.is_empty() {
+        let why = "the address of the new manager is unknown".to_string();
         return Some((why, "name it with --internal and --public".to_string()));
     }
-    let missing = found.missing();
+    let missing = plan.missing();
     if &missing != without {
         let list = |ids: &BTreeSet<u64>| {
             let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
@@ -130,7 +130,7 @@ fn refusal(found: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)
         let (why, flag) = match missing.is_empty() {
             true => (
                 "every node answers".to_string(),
-                "leave --without away".to_string(),
+                "leave out --without".to_string(),
             ),
             false => (
                 format!("no answer from nodes {}", list(&missing)),
@@ -145,13 +145,13 @@ fn refusal(found: &Recovery, without: &BTreeSet<u64>) -> Option<(String, String)
     None
 }
 
-fn show(output: Output, found: &Recovery) -> Result<(), CommandError> {
-    let document = document(found);
+fn show(output: Output, plan: &Recovery) -> Result<(), CommandError> {
+    let document = document(plan);
     if output.is_json() {
         return Ok(output.print(&document, || Rows::new([]))?);
     }
-    let report = &found.report;
-    output.print(&document, || summary(found))?;
+    let report = &plan.report;
+    output.print(&document, || summary(plan))?;
     output.line(&Value::Null, String::new)?;
     output.print(&document, || nodes(report))?;
     output.line(&Value::Null, String::new)?;
@@ -170,31 +170,31 @@ fn show(output: Output, found: &Recovery) -> Result<(), CommandError> {
             )
         })?;
     }
-    if found.uncommitted() > 0 {
+    if plan.uncommitted() > 0 {
         output.line(&Value::Null, || {
             format!(
-                "Entries at the end of the folder's log that may never have counted: {}. Each is left out unless a node has seen it.",
-                found.uncommitted()
+                "Entries at the end of the directory's log that may never have counted: {}. Each is left out unless a node has seen it.",
+                plan.uncommitted()
             )
         })?;
     }
-    for (address, why) in &found.silent {
+    for (address, why) in &plan.unreachable {
         output.line(&Value::Null, || format!("{address}: {why}"))?;
     }
     Ok(())
 }
 
-fn summary(found: &Recovery) -> Rows {
-    let report = &found.report;
+fn summary(plan: &Recovery) -> Rows {
+    let report = &plan.report;
     let from = match report.newer {
         Some((node, revision)) => format!("node {node}, which followed them up to {revision}"),
-        None => "the folder".to_string(),
+        None => "the directory".to_string(),
     };
     Rows::facts([
-        ("cluster", found.cluster.to_string()),
+        ("cluster", plan.cluster.to_string()),
         (
             "new manager",
-            format!("{} at {}", found.id, found.node.internal_address),
+            format!("{} at {}", plan.id, plan.node.internal_address),
         ),
         ("newest tables", from),
         (
@@ -215,7 +215,7 @@ fn nodes(report: &RecoveryReport) -> Rows {
             node.node.to_string(),
             node.name.clone(),
             or_dash(node.address.clone()),
-            answered(node.answered).to_string(),
+            response_text(node.response).to_string(),
             node.store.to_string(),
             node.copies.to_string(),
         ]);
@@ -223,10 +223,10 @@ fn nodes(report: &RecoveryReport) -> Rows {
     rows
 }
 
-fn answered(answered: NodeResponse) -> &'static str {
+fn response_text(answered: NodeResponse) -> &'static str {
     match answered {
-        NodeResponse::Runs => "runs",
-        NodeResponse::Holds => "waits for managers",
+        NodeResponse::Running => "runs",
+        NodeResponse::Inactive => "waits for managers",
         NodeResponse::No => "no",
     }
 }
@@ -250,24 +250,26 @@ fn shards(report: &RecoveryReport) -> Rows {
             shard.index.to_string(),
             shard.epoch.to_string(),
             shard.new_epoch.to_string(),
-            action(shard.action).to_string(),
+            action_text(shard.action).to_string(),
             or_dash(copies.collect::<Vec<_>>().join(", ")),
         ]);
     }
     rows
 }
 
-fn action(action: RecoveryAction) -> &'static str {
+fn action_text(action: RecoveryAction) -> &'static str {
     match action {
-        RecoveryAction::Stays => "with its primary",
+        RecoveryAction::KeepPrimary => "with its primary",
         RecoveryAction::Failover => "by a failover",
-        RecoveryAction::Person => "when a person chooses a copy: cluster promote --force",
+        RecoveryAction::OperatorChoice => {
+            "when the operator chooses a copy: cluster promote --force"
+        }
         RecoveryAction::Placement => "when it is placed",
     }
 }
 
-fn document(found: &Recovery) -> Value {
-    let report = &found.report;
+fn document(plan: &Recovery) -> Value {
+    let report = &plan.report;
     let copies = |copies: &[crate::recovery::CopyFound]| {
         let copies = copies.iter().map(|copy| {
             json!({
@@ -278,33 +280,33 @@ fn document(found: &Recovery) -> Value {
         copies.collect::<Vec<_>>()
     };
     json!({
-        "cluster_id": found.cluster.to_string(),
-        "manager": { "id": found.id, "internal_address": found.node.internal_address, "public_address": found.node.public_address },
+        "cluster_id": plan.cluster.to_string(),
+        "manager": { "id": plan.id, "internal_address": plan.node.internal_address, "public_address": plan.node.public_address },
         "revision": report.revision.0,
-        "uncommitted_entries": found.uncommitted(),
+        "uncommitted_entries": plan.uncommitted(),
         "new_revision": report.new_revision.0,
         "newer_tables": report.newer.map(|(node, revision)| json!({ "node": node.0, "revision": revision.0 })),
         "registration_floor_ms": report.registration_floor_ms,
         "nodes": report.nodes.iter().map(|node| json!({
-            "id": node.node.0, "name": node.name, "internal_address": node.address, "answered": node.answered != NodeResponse::No,
-            "runs": node.answered == NodeResponse::Runs, "store_id": node.store.to_string(), "incarnation": node.incarnation.0,
+            "id": node.node.0, "name": node.name, "internal_address": node.address, "answered": node.response != NodeResponse::No,
+            "runs": node.response == NodeResponse::Running, "store_id": node.store.to_string(), "incarnation": node.incarnation.0,
             "copies": node.copies,
         })).collect::<Vec<_>>(),
         "shards": report.shards.iter().map(|shard| json!({
             "namespace": shard.namespace, "shard": shard.index, "shard_id": shard.shard.0, "epoch": shard.epoch.0,
             "new_epoch": shard.new_epoch.0, "copies": copies(&shard.copies),
             "goes_on": match shard.action {
-                RecoveryAction::Stays => "stays",
+                RecoveryAction::KeepPrimary => "stays",
                 RecoveryAction::Failover => "failover",
-                RecoveryAction::Person => "person",
+                RecoveryAction::OperatorChoice => "person",
                 RecoveryAction::Placement => "placement",
             },
         })).collect::<Vec<_>>(),
         "unknown_shards": report.unknown.iter().map(|shard| json!({
             "shard_id": shard.shard.0, "copies": copies(&shard.copies),
         })).collect::<Vec<_>>(),
-        "managers_that_run": found.running.iter().map(|(id, _)| id).collect::<Vec<_>>(),
-        "not_reached": found.silent.iter().map(|(address, why)| json!({ "address": address, "why": why })).collect::<Vec<_>>(),
+        "managers_that_run": plan.running.iter().map(|(id, _)| id).collect::<Vec<_>>(),
+        "not_reached": plan.unreachable.iter().map(|(address, why)| json!({ "address": address, "why": why })).collect::<Vec<_>>(),
         "kept": null,
     })
 }

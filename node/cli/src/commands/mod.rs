@@ -1,7 +1,7 @@
-//! What a person types: one binary, one file a verb or noun.
+//! The command line of the `understudy` binary, with one file per subcommand.
 //!
-//! Client verbs stand on `understudy-client` and know nothing of the servers' insides. Each ends with an exit status of
-//! `exit`, prints on standard output what was asked for, and everything else on standard error.
+//! Client commands use `understudy-client` and none of the servers' internals. Each command ends with a status from
+//! `exit`, prints its result to standard output, and prints everything else to standard error.
 
 mod advise;
 mod agent;
@@ -70,13 +70,13 @@ use exit::{CommandResult, Exit};
 use output::note;
 use std::io::Write;
 use std::process::ExitCode;
-use understudy_ports::config::{ManagerConfig, NodeConfig};
+use understudy_runtime::config::{ManagerConfig, NodeConfig};
 
 /// A replicated key-value store for data that must not get lost and changes that must not run twice.
 ///
 /// Commands for clients ask http://127.0.0.1:7420, unless --endpoints or UNDERSTUDY_ENDPOINTS names other servers.
 /// Exit status: 0 done, 1 failed, 2 wrong usage, 3 not found, 4 a condition was not met, 5 unavailable,
-/// 6 outcome unknown (repeat with the same --request-id). Servers: 3 = the data folder is unusable.
+/// 6 outcome unknown (repeat with the same --request-id). Servers: 3 = the data directory is unusable.
 #[derive(Debug, Parser)]
 #[command(
     name = "understudy",
@@ -115,9 +115,9 @@ enum Verb {
     Txn(txn::Args),
     /// Follow the changes of keys
     Watch(watch::Args),
-    /// Make the keys below a prefix equal to a folder
+    /// Make the keys below a prefix equal to a directory
     Publish(publish::Args),
-    /// Keep a folder up to date with the files of a distribution
+    /// Keep a directory up to date with the files of a distribution
     Subscribe(subscribe::Args),
     /// List the subscribers of a distribution, and which version each uses
     Subscribers(subscribers::Args),
@@ -127,7 +127,7 @@ enum Verb {
     Export(export::Args),
     /// Read a shard's request log: each request once, with its outcome
     Log(log::Args),
-    /// Ask what became of one request
+    /// Look up the outcome of one request
     Request(request::Args),
     /// List writes that failovers cut off, and that have not come back yet
     Orphans(orphans::Args),
@@ -151,7 +151,7 @@ enum Verb {
     Grants(grants::Args),
     /// Make, list and revoke access tokens, which take the place of certificates
     Token(token::Args),
-    /// Back up the cluster into a folder, and check such folders
+    /// Back up the cluster into a directory, and check such directories
     Backup(backup::Args),
     /// Put a backup into a cluster without namespaces
     Restore(restore::Args),
@@ -171,18 +171,18 @@ enum Verb {
     Gen(man::Args),
 }
 
-/// Parses, runs, reports.
+/// Parses the arguments, runs the command and reports errors.
 pub fn main() -> ExitCode {
     let matches = path_args::expanding_home(command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    if let Some(status) = first_process::stand_in() {
+    if let Some(status) = first_process::run_as_init() {
         return ExitCode::from(status);
     }
-    if let Err(wrong) = version::choose_mistake() {
-        note!("error: UNDERSTUDY_MUTANT: {wrong}");
+    if let Err(why) = version::choose_mutant() {
+        note!("error: UNDERSTUDY_MUTANT: {why}");
         return ExitCode::from(Exit::Usage as u8);
     }
-    let machine = match understudy_ports::machine::Machine::load() {
+    let machine = match understudy_runtime::machine::Machine::load() {
         Ok(machine) => machine,
         Err(why) => {
             note!("error: UNDERSTUDY_MACHINE: {why}");
@@ -192,7 +192,7 @@ pub fn main() -> ExitCode {
     let runtime = match machine.runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
-            note!("error: no threads can be started: {error}");
+            note!("error: cannot start threads: {error}");
             return ExitCode::from(Exit::Failed as u8);
         }
     };
@@ -205,18 +205,18 @@ pub fn main() -> ExitCode {
             error.exit as u8
         }
     };
-    // A server that did not come to its end in time is not waited for a second time.
+    // Do not wait a second time for a server that missed its shutdown timeout.
     runtime.shutdown_background();
-    end(status)
+    exit_now(status)
 }
 
-/// Ends the process at once. Returning from `main` would destroy the static objects of RocksDB while threads that are not
-/// waited for may still use them, which aborts the process. What was acknowledged is on the disk.
+/// Exits the process immediately. Returning from `main` would destroy RocksDB's static objects while detached threads
+/// may still use them, which aborts the process. All acknowledged writes are already on disk.
 #[allow(unsafe_code)] // The standard library's exit runs these destructors too.
-fn end(status: u8) -> ! {
-    // Nobody is left to be told.
+fn exit_now(status: u8) -> ! {
+    // A flush error can no longer be reported.
     let _ = std::io::stdout().flush();
-    // SAFETY: it takes no pointer and never returns.
+    // SAFETY: `_exit` takes no pointer and never returns.
     unsafe { libc::_exit(i32::from(status)) }
 }
 
@@ -264,7 +264,7 @@ async fn run(verb: Verb) -> CommandResult {
     }
 }
 
-/// The whole command line, for completion and manual pages.
+/// Returns the clap definition of all commands, for completion and manual pages.
 fn command() -> clap::Command {
     Cli::command()
 }
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_holds_together() {
+    fn the_clap_definition_is_consistent() {
         command().debug_assert();
     }
 }

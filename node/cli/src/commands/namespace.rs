@@ -1,4 +1,4 @@
-//! `understudy namespace`: namespaces and what holds for the objects in them.
+//! `understudy namespace`: creates, lists, alters and deletes namespaces.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
@@ -70,7 +70,7 @@ enum Mode {
     InSync,
 }
 
-/// What can be changed later too.
+/// The settings that can also be changed later.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Policy")]
 struct PolicyFlags {
@@ -130,11 +130,11 @@ impl Forward {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum CutOff {
-    /// They are applied if nobody has changed their objects. Otherwise a person decides
+    /// They are applied if their objects have not changed. Otherwise the operator decides
     ReapplyIfUnchanged,
     /// They are discarded. The request log shows them
     Discard,
-    /// A person decides on each, even if it could be applied
+    /// The operator decides on each, even if it could be applied
     Hold,
 }
 
@@ -197,7 +197,7 @@ pub async fn run(args: Args) -> CommandResult {
                 .cluster()
                 .alter_namespace(&name, policy)
                 .await;
-            told(
+            print_namespace(
                 &context,
                 altered.map_err(|error| {
                     CommandError::of(format!("altering namespace '{name}'"), &error)
@@ -219,14 +219,14 @@ async fn create(
         .cluster()
         .create_namespace(name, policy, if_not_exists)
         .await;
-    told(
+    print_namespace(
         context,
         created
             .map_err(|error| CommandError::of(format!("creating namespace '{name}'"), &error))?,
     )
 }
 
-fn told(context: &Context, info: NamespaceInfo) -> CommandResult {
+fn print_namespace(context: &Context, info: NamespaceInfo) -> CommandResult {
     context
         .output
         .print_done(&info_json(&info), || rows([&info]));
@@ -236,13 +236,13 @@ fn told(context: &Context, info: NamespaceInfo) -> CommandResult {
 async fn list(context: &Context, stale: bool) -> CommandResult {
     let cluster = context.client.cluster();
     let cluster = if stale { cluster.stale() } else { cluster };
-    let found = cluster.namespaces().await;
-    let found = found.map_err(|error| CommandError::of("listing the namespaces", &error))?;
-    let list: Vec<Value> = found.namespaces.iter().map(info_json).collect();
-    let document = json!({ "namespaces": list, "revision": found.revision });
+    let listed = cluster.namespaces().await;
+    let listed = listed.map_err(|error| CommandError::of("listing the namespaces", &error))?;
+    let list: Vec<Value> = listed.namespaces.iter().map(info_json).collect();
+    let document = json!({ "namespaces": list, "revision": listed.revision });
     context
         .output
-        .print(&document, || rows(&found.namespaces))?;
+        .print(&document, || rows(&listed.namespaces))?;
     Ok(Exit::Done)
 }
 

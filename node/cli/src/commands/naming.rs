@@ -1,9 +1,9 @@
-//! `understudy naming`: names that applications bind to endpoints, so that others find them.
+//! `understudy naming`: service discovery. Applications bind names to endpoints, and others look them up.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Listing;
-use super::output::{Output, Reader, Rows};
+use super::output::{Output, Rows, StdoutWatcher};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -79,7 +79,7 @@ enum Verb {
 
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
-        Verb::List { prefix, client } => list(&client.connect().await?, below(&prefix)).await,
+        Verb::List { prefix, client } => list(&client.connect().await?, trim_prefix(&prefix)).await,
         Verb::Lookup { name, client } => lookup(&client.connect().await?, &name).await,
         Verb::Watch {
             prefix,
@@ -87,7 +87,16 @@ pub async fn run(args: Args) -> CommandResult {
             after,
             limit,
             client,
-        } => watch(&client.connect().await?, below(&prefix), all, after, limit).await,
+        } => {
+            watch(
+                &client.connect().await?,
+                trim_prefix(&prefix),
+                all,
+                after,
+                limit,
+            )
+            .await
+        }
         Verb::Bind {
             name,
             endpoints,
@@ -108,8 +117,8 @@ pub async fn run(args: Args) -> CommandResult {
     }
 }
 
-/// `svc/` and `svc` mean the same.
-fn below(prefix: &str) -> &str {
+/// Normalises a prefix, so that `svc/` and `svc` mean the same.
+fn trim_prefix(prefix: &str) -> &str {
     prefix.trim_end_matches('/')
 }
 
@@ -188,7 +197,7 @@ async fn bind(
         .naming()
         .bind(name, endpoints, lease, when)
         .await;
-    let revision = bound.map_err(|error| conditional(format!("binding '{name}'"), &error, when))?;
+    let revision = bound.map_err(|error| bind_error(format!("binding '{name}'"), &error, when))?;
     let document = json!({ "name": name, "revision": revision });
     context.output.print_done(&document, || {
         Rows::facts([
@@ -199,8 +208,8 @@ async fn bind(
     Ok(Exit::Done)
 }
 
-/// A refusal of a bind with a condition is the condition's.
-fn conditional(what: String, error: &Error, when: BindWhen) -> CommandError {
+/// Converts the error of a bind. If a conditional bind is refused, its condition was not met.
+fn bind_error(what: String, error: &Error, when: BindWhen) -> CommandError {
     let mut command_error = CommandError::of(what, error);
     if when != BindWhen::Always && command_error.exit == Exit::Failed {
         command_error.exit = Exit::ConditionNotMet;
@@ -236,18 +245,18 @@ async fn watch(
     if let Some(revision) = after {
         watch = watch.after(revision);
     }
-    let mut reader = Reader::new();
+    let mut reader = StdoutWatcher::new();
     for _ in 0..limit.unwrap_or(u64::MAX) {
         let event = tokio::select! {
             event = watch.next() => event.map_err(|error| CommandError::of("the watch", &error))?,
-            () = reader.gone() => break,
+            () = reader.closed() => break,
         };
-        tell(context.output, &event)?;
+        print_event(context.output, &event)?;
     }
     Ok(Exit::Done)
 }
 
-fn tell(output: Output, event: &NamingEvent) -> Result<(), CommandError> {
+fn print_event(output: Output, event: &NamingEvent) -> Result<(), CommandError> {
     let (revision, event) = match event {
         NamingEvent::Change { revision, event } => (*revision, event),
         NamingEvent::Gap { first } => {

@@ -1,5 +1,5 @@
-//! `understudy orphans`: what failovers cut off and the nodes still hold. Acknowledged writes of a lazy namespace can be
-//! among them, so nothing here is thrown away without a word.
+//! `understudy orphans`: lists the orphans that nodes still hold: writes that a failover left unreplicated. They can
+//! include acknowledged writes of a lazy namespace, so they are never discarded silently.
 
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
@@ -27,8 +27,8 @@ pub struct Args {
 pub async fn run(args: Args) -> CommandResult {
     debug_assert_eq!(args.verb, "list");
     let context = args.client.connect().await?;
-    // As in a request, 0 stands for the default.
-    let mut left = if args.limit == 0 {
+    // As in a request, 0 means the default.
+    let mut remaining = if args.limit == 0 {
         1_000
     } else {
         args.limit as usize
@@ -37,14 +37,14 @@ pub async fn run(args: Args) -> CommandResult {
     let heading = ["NODE", "SHARD ID", "PAIR", "CUT", "REQUEST ID", "CHANGES"];
     let mut listing = Listing::new(context.output, "orphans", &heading);
     let (mut unreachable, mut more) = (BTreeSet::new(), false);
-    while left > 0 {
+    while remaining > 0 {
         let page = pages.next_page().await;
         let page = page.map_err(|error| CommandError::of("listing the orphans", &error))?;
         let Some(page) = page else { break };
-        more = page.more || page.orphans.len() > left;
-        for orphan in page.orphans.iter().take(left) {
+        more = page.more || page.orphans.len() > remaining;
+        for orphan in page.orphans.iter().take(remaining) {
             listing.push(|| orphan_json(orphan), || row(orphan))?;
-            left -= 1;
+            remaining -= 1;
         }
         unreachable.extend(page.unreachable_nodes);
     }

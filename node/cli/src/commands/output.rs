@@ -1,13 +1,13 @@
-//! What verbs print: a table for people or JSON for programs, on standard output and nowhere else.
+//! The output of commands: a table or JSON, on standard output only.
 //!
-//! A command prints one JSON document; a stream prints one a line, flushed one by one. Tables have a heading on a
-//! terminal, and neither colour nor borders anywhere.
+//! A command prints one JSON document. A stream prints one document per line, and flushes each. Tables have a heading
+//! on a terminal, and never colours or borders.
 //!
-//! Output that cannot be written is an error of what only reads. A command that changed something only warns of it and keeps
-//! its status, because the change stays.
+//! A failure to write the output is an error for a read-only command. A command that changed something only warns and
+//! keeps its exit status, because the change remains.
 
-pub use understudy_tools::terminal::{Output, Rows};
-pub(crate) use understudy_tools::terminal::{note, report};
+pub use understudy_devcluster::terminal::{Output, Rows};
+pub(crate) use understudy_devcluster::terminal::{note, report};
 
 use super::exit::CommandError;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -15,41 +15,42 @@ use std::future::pending;
 use std::io::{self, IsTerminal, Write};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
-use understudy_tools::terminal::unless_unread;
+use understudy_devcluster::terminal::ignore_broken_pipe;
 
-/// Writes bytes as they are.
+/// Writes the bytes to standard output, unformatted.
 pub fn print_raw(bytes: &[u8]) -> Result<(), CommandError> {
     let mut out = io::stdout().lock();
-    Ok(unless_unread(
+    Ok(ignore_broken_pipe(
         out.write_all(bytes).and_then(|()| out.flush()),
     )?)
 }
 
-/// Whoever reads a stream of ours. It may go away while nothing is written: then nothing but this notices it.
+/// Detects that the consumer of a streaming command is gone, even while nothing is being written.
 #[derive(Debug)]
-pub struct Reader {
+pub struct StdoutWatcher {
     gone: oneshot::Receiver<()>,
-    /// Heard all the time: in a busy stream Ctrl-C hardly ever comes while somebody waits for it. `None`: it ends the process.
+    /// Registered all the time, because in a busy stream Ctrl-C rarely arrives during a wait for it. With `None`,
+    /// Ctrl-C kills the process.
     interrupt: Option<Signal>,
 }
 
-impl Reader {
-    pub fn new() -> Reader {
-        let (tell, gone) = oneshot::channel();
-        // It waits as long as the process lives, and ends with it.
+impl StdoutWatcher {
+    pub fn new() -> StdoutWatcher {
+        let (sender, gone) = oneshot::channel();
+        // The thread is never joined, and ends with the process.
         std::thread::spawn(move || {
             let out = io::stdout();
-            let mut looked_at = [PollFd::new(&out, PollFlags::empty())];
-            while poll(&mut looked_at, None) == Err(rustix::io::Errno::INTR) {}
-            let _ = tell.send(());
+            let mut fds = [PollFd::new(&out, PollFlags::empty())];
+            while poll(&mut fds, None) == Err(rustix::io::Errno::INTR) {}
+            let _ = sender.send(());
         });
         let interrupt = signal(SignalKind::interrupt()).ok();
-        Reader { gone, interrupt }
+        StdoutWatcher { gone, interrupt }
     }
 
-    /// Ends when nobody wants more: the reader went away, or it is Ctrl-C.
-    pub async fn gone(&mut self) {
-        let Reader { gone, interrupt } = self;
+    /// Completes when standard output is closed or Ctrl-C is pressed.
+    pub async fn closed(&mut self) {
+        let StdoutWatcher { gone, interrupt } = self;
         let interrupted = async {
             match interrupt {
                 Some(interrupt) => interrupt.recv().await,
@@ -63,28 +64,28 @@ impl Reader {
     }
 }
 
-/// A word on standard error about long work; nothing where nobody looks.
+/// A progress line on standard error for long operations. It is shown only on a terminal.
 #[derive(Debug)]
 pub struct Progress {
-    shown: bool,
+    is_visible: bool,
     last: std::time::Instant,
 }
 
 impl Progress {
     pub fn new() -> Progress {
         Progress {
-            shown: false,
+            is_visible: false,
             last: std::time::Instant::now(),
         }
     }
 
-    /// At most ten times a second, and only on a terminal.
-    pub fn tell(&mut self, text: impl FnOnce() -> String) {
+    /// Updates the line, at most ten times per second.
+    pub fn update(&mut self, text: impl FnOnce() -> String) {
         if self.last.elapsed().as_millis() < 100 || !io::stderr().is_terminal() {
             return;
         }
         self.last = std::time::Instant::now();
-        self.shown = true;
+        self.is_visible = true;
         let _ = write!(io::stderr(), "\r{}\x1b[K", text());
     }
 }
@@ -97,7 +98,7 @@ impl Default for Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.shown {
+        if self.is_visible {
             let _ = write!(io::stderr(), "\r\x1b[K");
         }
     }

@@ -1,16 +1,17 @@
-//! Expands `~` in every argument of the command line that is a path. It goes by the argument's type, so a new one cannot be forgotten.
+//! Expands `~` in every command-line argument that is a path. Arguments are selected by type, so a new one cannot be
+//! forgotten.
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Arg, Command};
 use std::any::TypeId;
 use std::path::{Path, PathBuf};
-use understudy_ports::config::expand_home;
+use understudy_runtime::config::expand_home;
 
 pub fn expanding_home(command: Command) -> Command {
-    command.mut_args(expanding).mut_subcommands(expanding_home)
+    command.mut_args(expand_arg).mut_subcommands(expanding_home)
 }
 
-fn expanding(arg: Arg) -> Arg {
+fn expand_arg(arg: Arg) -> Arg {
     if arg.get_value_parser().type_id() != TypeId::of::<PathBuf>() {
         return arg;
     }

@@ -1,5 +1,5 @@
-//! What a person decides with loss: `cluster promote --force` and `cluster declare-lost`. Each first shows what it would lose,
-//! and does it only with the flag that the first look named.
+//! The operator's decisions that can lose data: `cluster promote --force` and `cluster declare-lost`. Each command
+//! first shows what would be lost, and acts only when it is run again with the flag that it printed.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
@@ -47,7 +47,7 @@ pub struct DeclareLostArgs {
     /// Do it. Without this flag the command only shows what would be lost
     #[arg(long)]
     yes: bool,
-    /// The data folder is there after all: take it back
+    /// The data directory is there after all: take it back
     #[arg(long, conflicts_with = "yes")]
     undo: bool,
     #[command(flatten)]
@@ -93,41 +93,41 @@ pub async fn promote(args: &PromoteArgs) -> CommandResult {
 async fn show(context: &Context, args: &PromoteArgs) -> CommandResult {
     let namespace = context.namespace_name();
     let cluster = context.client.cluster();
-    let shown = cluster.show_promotion(namespace, args.shard, args.to, args.after, args.first);
-    let shown = shown.await;
+    let preview = cluster.show_promotion(namespace, args.shard, args.to, args.after, args.first);
+    let preview = preview.await;
     let what = || format!("looking at shard {} of '{namespace}'", args.shard);
-    let shown = shown.map_err(|error| CommandError::of(what(), &error))?;
-    let unknown: Vec<&v1::PromotionCopy> = shown.copies.iter().filter(|c| !c.answered).collect();
+    let preview = preview.map_err(|error| CommandError::of(what(), &error))?;
+    let unknown: Vec<&v1::PromotionCopy> = preview.copies.iter().filter(|c| !c.answered).collect();
     let document = json!({
         "namespace": namespace,
         "shard": args.shard,
         "to": args.to,
-        "state": shown.state,
-        "epoch": shown.epoch,
-        "revision": shown.revision,
-        "primary": (shown.primary != 0)
-            .then(|| json!({ "node": shown.primary, "incarnation": shown.primary_incarnation })),
-        "failover_begun": shown.begun,
-        "forced_to": (shown.forced_node != 0).then_some(shown.forced_node),
-        "waits_for": shown.waits_for,
-        "copies": shown.copies.iter().map(copy_json).collect::<Vec<_>>(),
+        "state": preview.state,
+        "epoch": preview.epoch,
+        "revision": preview.revision,
+        "primary": (preview.primary != 0)
+            .then(|| json!({ "node": preview.primary, "incarnation": preview.primary_incarnation })),
+        "failover_begun": preview.begun,
+        "forced_to": (preview.forced_node != 0).then_some(preview.forced_node),
+        "waits_for": preview.waits_for,
+        "copies": preview.copies.iter().map(copy_json).collect::<Vec<_>>(),
         "unknown": unknown.iter().map(|copy| copy.node).collect::<Vec<_>>(),
-        "records_beyond": shown.records_beyond,
-        "lacking": shown.lacking.iter().map(lacking_json).collect::<Vec<_>>(),
-        "more": shown.more,
+        "records_beyond": preview.records_beyond,
+        "lacking": preview.lacking.iter().map(lacking_json).collect::<Vec<_>>(),
+        "more": preview.more,
     });
     if context.output.is_json() {
         context.output.print(&document, || Rows::new([]))?;
         return Ok(Exit::Done);
     }
-    context.output.print(&document, || copies_table(&shown))?;
+    context.output.print(&document, || copies_table(&preview))?;
     context
         .output
-        .line(&Value::Null, || in_words(args, &shown))?;
+        .line(&Value::Null, || explanation(args, &preview))?;
     Ok(Exit::Done)
 }
 
-fn copies_table(shown: &v1::ShowPromotionResponse) -> Rows {
+fn copies_table(preview: &v1::ShowPromotionResponse) -> Rows {
     let mut rows = Rows::new([
         "NODE",
         "ROLE",
@@ -137,12 +137,12 @@ fn copies_table(shown: &v1::ShowPromotionResponse) -> Rows {
         "BEYOND",
         "ORPHANS",
     ]);
-    for copy in &shown.copies {
-        let at =
+    for copy in &preview.copies {
+        let text =
             |p: Option<v1::Pair>| or_dash(p.map(|p| pair(Some(p)).to_string()).unwrap_or_default());
         let (ends, beyond, orphans) = match copy.answered {
             true => (
-                at(copy.last),
+                text(copy.last),
                 copy.records_beyond.to_string(),
                 copy.orphans.to_string(),
             ),
@@ -155,9 +155,9 @@ fn copies_table(shown: &v1::ShowPromotionResponse) -> Rows {
         rows.row([
             copy.node.to_string(),
             copy.role.clone(),
-            super::show::yes(copy.candidate),
+            super::show::yes_no(copy.candidate),
             ends,
-            at(copy.cut),
+            text(copy.cut),
             beyond,
             orphans,
         ]);
@@ -165,17 +165,17 @@ fn copies_table(shown: &v1::ShowPromotionResponse) -> Rows {
     rows
 }
 
-fn in_words(args: &PromoteArgs, shown: &v1::ShowPromotionResponse) -> String {
+fn explanation(args: &PromoteArgs, preview: &v1::ShowPromotionResponse) -> String {
     let mut lines = Vec::new();
-    for lacking in &shown.lacking {
+    for lacking in &preview.lacking {
         let id = lacking.request_id.as_ref().and_then(request_id);
         let id = id.map(|id| id.to_string()).unwrap_or_default();
         let at = pair(lacking.pair);
         let nodes: Vec<String> = lacking.nodes.iter().map(u64::to_string).collect();
         lines.push(format!("lacks {id} at {at} (has it: {})", nodes.join(", ")));
     }
-    if shown.more
-        && let Some(last) = shown.lacking.last()
+    if preview.more
+        && let Some(last) = preview.lacking.last()
     {
         lines.push(format!(
             "and more: look again with --after {}",
@@ -184,15 +184,15 @@ fn in_words(args: &PromoteArgs, shown: &v1::ShowPromotionResponse) -> String {
     }
     lines.push(format!(
         "node {} lacks {} records of copies that answered.",
-        args.to, shown.records_beyond
+        args.to, preview.records_beyond
     ));
-    if shown.copies.iter().any(|copy| copy.trimmed) {
+    if preview.copies.iter().any(|copy| copy.trimmed) {
         lines.push(
             "Not all of them are listed, because the other logs no longer go back so far."
                 .to_string(),
         );
     }
-    let unknown: Vec<String> = shown
+    let unknown: Vec<String> = preview
         .copies
         .iter()
         .filter(|copy| !copy.answered)
@@ -200,41 +200,41 @@ fn in_words(args: &PromoteArgs, shown: &v1::ShowPromotionResponse) -> String {
         .collect();
     if !unknown.is_empty() {
         lines.push(format!(
-            "The stores of nodes {} may have more writes, which nobody can know now. When these stores come back, their writes are \
+            "The stores of nodes {} may have more writes, which cannot be checked now. When these stores come back, their writes are \
              applied again, or become conflicts.",
             unknown.join(", ")
         ));
     }
-    let better =
+    let is_rival =
         |copy: &&v1::PromotionCopy| copy.candidate && copy.answered && copy.node != args.to;
-    if let Some(copy) = shown.copies.iter().find(better) {
+    if let Some(copy) = preview.copies.iter().find(is_rival) {
         lines.push(format!(
             "Node {} answers and may be promoted without being forced: perhaps only a lease is waited for.",
             copy.node
         ));
     }
-    for awaited in &shown.waits_for {
+    for awaited in &preview.waits_for {
         lines.push(format!("The failover waits until {awaited}."));
     }
-    if shown.state.is_empty() {
+    if preview.state.is_empty() {
         let broken = |copy: &v1::PromotionCopy| copy.node == args.to && copy.answered;
-        let why = match shown.copies.iter().any(broken) {
+        let why = match preview.copies.iter().any(broken) {
             true => "has a copy that is broken, or rebuilt at the moment",
             false => "does not answer",
         };
         lines.push(format!("Node {} {why}: it cannot be promoted.", args.to));
     } else {
-        lines.push(format!("To do it, add: --lose-from {}", shown.state));
+        lines.push(format!("To do it, add: --lose-from {}", preview.state));
         lines.push(format!(
             "If you stopped the old primary's process, and it certainly runs nowhere, also add: --old-primary-stopped {}@{}",
-            shown.primary, shown.primary_incarnation
+            preview.primary, preview.primary_incarnation
         ));
     }
     lines.join("\n")
 }
 
 fn copy_json(copy: &v1::PromotionCopy) -> Value {
-    let told = |value: Value| if copy.answered { value } else { Value::Null };
+    let if_answered = |value: Value| if copy.answered { value } else { Value::Null };
     let at = |p: Option<v1::Pair>| p.map_or(Value::Null, |p| position_json(pair(Some(p))));
     json!({
         "node": copy.node,
@@ -245,10 +245,10 @@ fn copy_json(copy: &v1::PromotionCopy) -> Value {
         "why": (!copy.answered).then_some(&copy.why),
         "last": at(copy.last),
         "cut": at(copy.cut),
-        "records_beyond": told(json!(copy.records_beyond)),
-        "trimmed": told(json!(copy.trimmed)),
-        "orphans": told(json!(copy.orphans)),
-        "complete": told(json!(copy.complete)),
+        "records_beyond": if_answered(json!(copy.records_beyond)),
+        "trimmed": if_answered(json!(copy.trimmed)),
+        "orphans": if_answered(json!(copy.orphans)),
+        "complete": if_answered(json!(copy.complete)),
     })
 }
 
@@ -287,7 +287,7 @@ async fn force(context: &Context, args: &PromoteArgs, state: &str) -> CommandRes
         rows.row([
             namespace.to_string(),
             args.shard.to_string(),
-            super::show::yes(answer.promoted),
+            super::show::yes_no(answer.promoted),
             answer.epoch.to_string(),
             answer.primary.to_string(),
         ]);
@@ -299,7 +299,9 @@ async fn force(context: &Context, args: &PromoteArgs, state: &str) -> CommandRes
     if answer.promoted {
         return Ok(Exit::Done);
     }
-    note!("it was begun and goes on by itself; `understudy cluster shards` shows when it is done");
+    note!(
+        "the promotion has started and continues by itself; `understudy cluster shards` shows when it is done"
+    );
     Ok(Exit::Unknown)
 }
 
@@ -307,11 +309,11 @@ pub async fn declare_lost(args: &DeclareLostArgs) -> CommandResult {
     let context = args.client.connect().await?;
     let cluster = context.client.cluster();
     if args.undo {
-        return take_back(&context, args).await;
+        return undo_declaration(&context, args).await;
     }
-    let named = named(&cluster, args).await;
+    let cuts = affected_shards(&cluster, args).await;
     let what = || format!("declaring store {} of node {} lost", args.store, args.node);
-    let (named, primary_of) = named.map_err(|error| CommandError::of(what(), &error))?;
+    let (cuts, primary_of) = cuts.map_err(|error| CommandError::of(what(), &error))?;
     let mut revision = None;
     if args.yes {
         let declared = cluster.declare_store_lost(args.node, args.store).await;
@@ -323,7 +325,7 @@ pub async fn declare_lost(args: &DeclareLostArgs) -> CommandResult {
         "store_id": args.store.to_string(),
         "declared": args.yes,
         "revision": revision,
-        "open_cuts": named.iter().map(|(shard, cut)| json!({
+        "open_cuts": cuts.iter().map(|(shard, cut)| json!({
             "namespace": shard.namespace,
             "shard": shard.index,
             "old_epoch": cut.old_epoch,
@@ -342,7 +344,7 @@ pub async fn declare_lost(args: &DeclareLostArgs) -> CommandResult {
     }
     context.output.print_after(args.yes, &document, || {
         let mut rows = Rows::new(["NAMESPACE", "SHARD", "OPEN CUT OF EPOCH", "AFTER"]);
-        for (shard, cut) in &named {
+        for (shard, cut) in &cuts {
             rows.row([
                 shard.namespace.clone(),
                 shard.index.to_string(),
@@ -364,13 +366,13 @@ pub async fn declare_lost(args: &DeclareLostArgs) -> CommandResult {
             .to_string(),
     };
     match (report!("{text}"), args.yes) {
-        // The table before it was told not to be written already.
+        // After a change, a failure to write the output was already reported with the table.
         (_, true) | (Ok(()), false) => Ok(Exit::Done),
         (Err(error), false) => Err(error.into()),
     }
 }
 
-async fn take_back(context: &Context, args: &DeclareLostArgs) -> CommandResult {
+async fn undo_declaration(context: &Context, args: &DeclareLostArgs) -> CommandResult {
     let (node, store) = (args.node, args.store);
     let taken = context.client.cluster().take_store_back(node, store).await;
     let what = || format!("taking store {store} of node {node} back");
@@ -389,28 +391,28 @@ async fn take_back(context: &Context, args: &DeclareLostArgs) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// The open cuts, of all namespaces, that list the store, and the shards whose primary it is: their cuts come with the
-/// failover.
-async fn named(
+/// Returns the open cuts of all namespaces that list the store (failovers after which it may still hold unreplicated
+/// writes), and the shards of which it is the primary. Those shards get their cuts at the next failover.
+async fn affected_shards(
     cluster: &Cluster,
     args: &DeclareLostArgs,
 ) -> Result<(Vec<(v1::ShardInfo, v1::OpenCut)>, Vec<v1::ShardInfo>), Error> {
-    let found = cluster.shards(None).await?;
+    let listed = cluster.shards(None).await?;
     let nodes = cluster.nodes().await?.nodes;
     let store = args.store.to_bytes();
     let current = |node: &v1::NodeInfo| node.node == args.node && node.store_id[..] == store[..];
-    let is_here = nodes.iter().any(current);
-    let (mut named, mut primary_of) = (Vec::new(), Vec::new());
-    for shard in found.shards {
-        if is_here && shard.primary == args.node {
+    let is_current = nodes.iter().any(current);
+    let (mut cuts, mut primary_of) = (Vec::new(), Vec::new());
+    for shard in listed.shards {
+        if is_current && shard.primary == args.node {
             primary_of.push(shard.clone());
         }
         for cut in &shard.open_cuts {
             let mut stores = cut.nodes.iter().zip(&cut.store_ids);
             if stores.any(|(node, id)| *node == args.node && id[..] == store[..]) {
-                named.push((shard.clone(), cut.clone()));
+                cuts.push((shard.clone(), cut.clone()));
             }
         }
     }
-    Ok((named, primary_of))
+    Ok((cuts, primary_of))
 }

@@ -4,7 +4,7 @@ use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::write::{ConditionFlags, WriteFlags, named, send};
+use super::write::{ConditionFlags, WriteFlags, describe, send};
 use bytes::Bytes;
 use std::io::Read;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let write = args.condition.apply(write, &key);
     let write = args.consent.apply(write);
-    send(&context, write, &args.write, &named("put", &key)).await
+    send(&context, write, &args.write, &describe("put", &key)).await
 }
 
 impl Args {
@@ -64,7 +64,7 @@ impl Args {
     }
 }
 
-/// Never reads more than a value may have, and one byte that tells that it is too long.
+/// Reads at most the maximum value size, plus one byte to detect a value that is too long.
 fn read_value(from: std::io::Result<impl Read>, name: &str) -> Result<Bytes, CommandError> {
     let mut value = Vec::new();
     let read = from.and_then(|from| {

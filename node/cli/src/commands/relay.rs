@@ -1,24 +1,25 @@
-//! `understudy relay`: settings, ports, signals; the role itself is elsewhere.
+//! `understudy relay`: loads the settings, binds the ports and handles signals. The relay itself is in
+//! `understudy-server`.
 
 use super::client::wrong_settings;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::server::{
-    Signals, ended, last_word, settled, until_the_end, warn_of_mistaken, warn_of_open,
-    write_for_nobody_else,
+    Signals, checked_config, exit_result, log_final_error, restrict_umask, run_until_stopped,
+    warn_of_ignored_variables, warn_of_insecure_addresses,
 };
 use crate::page::{About, Page};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use understudy_ports::admin::Admin;
-use understudy_ports::config::{Layers, Reached, RelayConfig, SettingFlags, load};
-use understudy_ports::listening::ConnectionLimits;
-use understudy_ports::process::{RoleError, Stop, bind, stopper};
-use understudy_ports::share::{Refusals, Shares};
-use understudy_ports::telemetry::{self, Log};
-use understudy_ports::transport::Transport;
-use understudy_server::relay::{self, Started};
+use understudy_runtime::admin::Admin;
+use understudy_runtime::config::{Advertised, Layers, RelayConfig, SettingFlags, load};
+use understudy_runtime::listening::ConnectionLimits;
+use understudy_runtime::process::{RoleError, Stop, bind, stopper};
+use understudy_runtime::share::{Refusals, Shares};
+use understudy_runtime::telemetry::{self, Log};
+use understudy_runtime::transport::Transport;
+use understudy_server::relay::{self, Resources};
 
 const ROLE: &str = "relay";
 
@@ -47,35 +48,36 @@ pub async fn run(args: Args) -> CommandResult {
     let layers = Layers::from_process(args.config, args.settings.given);
     let loaded = load::<RelayConfig>(&layers).map_err(|problems| wrong_settings(&problems))?;
     let problems = loaded.config.validate();
-    let Some((config, mistaken)) = settled(loaded, args.print_config, problems)? else {
+    let Some((config, ignored)) = checked_config(loaded, args.print_config, problems)? else {
         return Ok(Exit::Done);
     };
     let log = telemetry::start_log(&config.log).map_err(|why| CommandError::usage(why, ""))?;
-    write_for_nobody_else();
-    warn_of_mistaken(&mistaken);
+    restrict_umask();
+    warn_of_ignored_variables(&ignored);
     if !config.tls.is_on() {
-        warn_of_open([&config.listen.public, &config.listen.admin]);
+        warn_of_insecure_addresses([&config.listen.public, &config.listen.admin]);
     }
     let (stopper, stop) = stopper();
     let signals = Signals::new(args.exit_with_parent)?;
     let limit = Duration::from_millis(config.shutdown_timeout_ms);
     let running = start(config, stop, &log);
-    let result = until_the_end(running, signals, stopper, limit).await;
-    last_word(&log, ended(result, ROLE))
+    let result = run_until_stopped(running, signals, stopper, limit).await;
+    log_final_error(&log, exit_result(result, ROLE))
 }
 
 async fn start(config: RelayConfig, stop: Stop, log: &Log) -> Result<(), RoleError> {
-    // Not as wrong settings: by the next start the clock may be set, or half-written files be whole.
+    // Report these as failures, not as invalid settings: by the next start the clock may be set, or half-written files
+    // may be complete.
     let transport = Transport::load(&config.tls).map_err(RoleError::Failed)?;
-    let transport = transport.reached_at(config.hosts());
-    let told = transport.audit_to(&config.audit);
-    told.map_err(RoleError::Failed)?;
-    transport.wait_for_tables(Duration::ZERO);
+    let transport = transport.with_hosts(config.hosts());
+    let audit = transport.start_audit(&config.audit);
+    audit.map_err(RoleError::Failed)?;
+    transport.expect_tables(Duration::ZERO);
     let public = bind("listen.public", &config.listen.public).await?;
     let admin_port = bind("listen.admin", &config.listen.admin).await?;
     let (bound, admin_bound) = (address(&public)?, address(&admin_port)?);
     tracing::info!(role = ROLE, public = %bound, admin = %admin_bound, version = env!("CARGO_PKG_VERSION"), "listening");
-    let connections_max = ConnectionLimits::of_process(0);
+    let connections_max = ConnectionLimits::for_process(0);
     let admin = Admin::default();
     telemetry::register_process(&admin, ROLE);
     log.register(&admin);
@@ -83,16 +85,16 @@ async fn start(config: RelayConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
     transport.follow_certificate(&admin);
     let refusals = Refusals::default();
     admin.register(|registry| refusals.register(registry));
-    let shared = |port, max| {
+    let with_limits = |port, max| {
         let shares = Shares::new(&config.per_client, max, &refusals);
-        transport.listen(port).shared(shares)
+        transport.listen(port).with_shares(shares)
     };
-    let public = shared(public, connections_max.public);
-    // Probes of Kubernetes show no certificate.
-    let admin_port = shared(admin_port, connections_max.admin).and_tokens();
+    let public = with_limits(public, connections_max.public);
+    // Kubernetes probes present no certificate.
+    let admin_port = with_limits(admin_port, connections_max.admin).with_tokens();
     let about = About {
         process: ROLE.to_string(),
-        ask: config.follow.clone(),
+        endpoints: config.follow.clone(),
         knows_grants: true,
         addresses: vec![
             config.listen.admin.clone(),
@@ -109,7 +111,7 @@ async fn start(config: RelayConfig, stop: Stop, log: &Log) -> Result<(), RoleErr
             .clone()
             .serve(admin_port, connections_max.admin, admin_stop),
     );
-    let started = Started {
+    let started = Resources {
         public,
         tls: transport.tls().cloned(),
         bound,

@@ -1,20 +1,20 @@
-//! `understudy request`: what became of one request, wherever it is.
+//! `understudy request`: looks up the outcome of one request, in the logs and among the orphans.
 
 use super::client::{ClientFlags, Context};
-use super::consent::{tell_declined, tell_open};
+use super::consent::{report_declined, report_pending};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
 use super::show::outcome_text;
 use understudy_client::object::pair;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Error, Explained, RequestId};
-use understudy_ports::json::{explained_json, place_text};
+use understudy_wire::json::{explained_json, location_text};
 
-/// Ask what became of one request.
+/// Look up the outcome of one request.
 ///
-/// Exit status 3: nobody has it, and it never runs: the servers refuse it from now on, so it may be sent again under another id.
-/// 6: nobody that could be asked has it, but it may yet run, or come back; standard error says what to wait for. So it is with an update
-/// that waits for the consent of subscribers.
+/// Exit status 3: no server has it, and it never runs: the servers refuse it from now on, so it may be sent again under
+/// another id. 6: no reachable server has it, but it may yet run, or come back; standard error says what to wait for.
+/// An update that waits for the consent of subscribers also gives status 6.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The request's id, CLIENT:SEQ
@@ -22,7 +22,7 @@ pub struct Args {
     /// Ask only this shard of the namespace (index)
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
-    /// Only look: the exit status is then never 3. Without this flag, servers refuse the request from now on if nobody has it
+    /// Only look: the exit status is then never 3. Without this flag, servers refuse the request from now on if none of them has it
     #[arg(long)]
     look_only: bool,
     /// End an update that waits for the consent of subscribers, without effect. Exit status 1: it already has another outcome
@@ -37,14 +37,14 @@ pub async fn run(args: Args) -> CommandResult {
     if args.cancel {
         cancel(&context, args.request_id).await?;
     }
-    let mut look_up = context.namespace().outcome(args.request_id);
+    let mut lookup = context.namespace().outcome(args.request_id);
     if let Some(index) = args.shard {
-        look_up = look_up.shard(index);
+        lookup = lookup.shard(index);
     }
     if args.look_only {
-        look_up = look_up.look_only();
+        lookup = lookup.look_only();
     }
-    let explained = look_up
+    let explained = lookup
         .explain()
         .await
         .map_err(|error| CommandError::of("asking for the request", &error))?;
@@ -63,8 +63,8 @@ pub async fn run(args: Args) -> CommandResult {
         .found
         .iter()
         .find_map(|trace| trace.declined.as_ref());
-    declined.into_iter().for_each(tell_declined);
-    open.iter().for_each(tell_open);
+    declined.into_iter().for_each(report_declined);
+    open.iter().for_each(report_pending);
     for reason in &reasons {
         note!("{reason}");
     }
@@ -88,7 +88,7 @@ pub async fn run(args: Args) -> CommandResult {
     })
 }
 
-/// One that does not wait any more has its outcome, which is told afterwards.
+/// Cancels a pending update. One that is no longer pending already has an outcome, which the caller prints afterwards.
 async fn cancel(context: &Context, id: RequestId) -> Result<(), CommandError> {
     match context.namespace().cancel(id).await {
         Ok(()) => Ok(()),
@@ -107,7 +107,7 @@ fn rows(explained: &Explained) -> Rows {
         let outcome = trace.outcome.as_ref();
         let outcome = outcome.map(|outcome| outcome_text(outcome, trace.declined.as_ref()));
         rows.row([
-            place_text(trace).to_string(),
+            location_text(trace).to_string(),
             outcome.unwrap_or("-").to_string(),
             trace.shard.to_string(),
             trace.pair.to_string(),

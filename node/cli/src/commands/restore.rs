@@ -1,8 +1,8 @@
-//! `understudy restore`: puts a backup into a cluster without namespaces.
+//! `understudy restore`: restores a backup into a cluster without namespaces.
 //!
-//! The backup is read once to know that it is whole, before anything is asked of the cluster. Each shard goes to one node, with what
-//! later backups have of it; the managers then name all of them in one command, and give them their other copies. Until then nobody
-//! sees anything of it but bindings, and the same command begins anew.
+//! The backup is verified before the cluster is contacted. Each shard is sent to one node, with its records from later
+//! backups. The managers then register all shards in one command, and create their other replicas. Until then only the
+//! naming bindings are visible, and running the command again starts over.
 
 mod partial;
 mod parts;
@@ -12,7 +12,7 @@ use super::backup::check_admin;
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Progress, Rows, note};
-use crate::backup::{BackupFolder, Chain, Moment, SavedShard, ShardSource, time_text};
+use crate::backup::{BackupDir, Chain, RestorePoint, SavedShard, ShardSource, time_text};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use partial::Partial;
@@ -22,15 +22,15 @@ use serde_json::json;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
-use targets::{Target, place};
+use targets::{Target, assign_shards};
 use tokio::time::{Instant, sleep};
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Cluster, Error, v1};
-use understudy_ports::config::date;
+use understudy_runtime::config::date;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder of the backup. Earlier backups that it builds on have to be beside it, or where they were
+    /// The directory of the backup. Earlier backups that it builds on have to be beside it, or where they were
     dir: PathBuf,
     /// Leave out what was written after this time, such as 2027-02-01T14:30:00Z. For a backup that was made with --since
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
@@ -43,87 +43,90 @@ pub struct Args {
 }
 
 fn unix_ms(text: &str) -> Result<u64, String> {
-    let time = date::moment(text)?.ok_or("is empty")?;
+    let time = date::parse_time(text)?.ok_or("is empty")?;
     let ms = time.unix_timestamp_nanos() / 1_000_000;
     u64::try_from(ms).map_err(|_| "is before 1970".to_string())
 }
 
-/// Shards that are written at the same time: while one waits for a disk, another is sent.
-const AT_A_TIME: usize = 4;
-/// How long the members of a new cluster may take to learn of one another what they know.
-const LEVEL_LIMIT: Duration = Duration::from_secs(30);
-/// How long the shards may take until they have primaries.
-const PRIMARIES_LIMIT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
-const AGAIN: &str = "run the same command again";
+/// The number of shards that are restored concurrently, so that one is sent while another waits for a disk.
+const CONCURRENT_SHARDS: usize = 4;
+/// How long the members of a new cluster may take to agree on the feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the restored shards may take to get primaries.
+const PRIMARIES_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_ADVICE: &str = "run the same command again";
 
 pub async fn run(args: Args) -> CommandResult {
     let chain = Chain::open(&args.dir)?;
-    let moment = match args.until {
-        None => Moment::newest(&chain),
-        Some(until_ms) => Moment::at(&chain, until_ms)?,
+    let point = match args.until {
+        None => RestorePoint::newest(&chain),
+        Some(until_ms) => RestorePoint::at(&chain, until_ms)?,
     };
     let mut progress = Progress::new();
-    chain.verify(|folder, file| {
-        progress.tell(|| format!("checking {}/{}", folder.path().display(), file.name));
+    chain.verify(|dir, file| {
+        progress.update(|| format!("checking {}/{}", dir.path().display(), file.name));
     })?;
-    let sources = moment.shards()?;
-    for lacking in &moment.base().manifest.lacks {
+    let sources = point.shards()?;
+    for lacking in &point.base().manifest.lacks {
         note!("{lacking}");
     }
-    let mut partial = Partial::known_before(&moment, &sources);
+    let mut partial = Partial::from_manifests(&point, &sources);
     let context = args.client.connect().await?;
     let cluster = context.client.cluster();
     let admin = check_admin(&cluster).await;
     admin.map_err(|error| failed("the restore", &error))?;
     check_empty(&cluster).await?;
-    wait_for_level(&cluster, moment.feature_level()).await?;
+    wait_for_level(&cluster, point.feature_level()).await?;
 
-    let tables = read_tables(moment.base())?;
-    let newest = moment.newest_tables().map(read_tables).transpose()?;
+    let tables = read_tables(point.base())?;
+    let newest = point.newest_tables().map(read_tables).transpose()?;
     let newest = newest.unwrap_or_default();
     let with_grants = args.with_grants;
-    let begun = cluster.restore_tables(0, tables.clone(), newest.clone(), Vec::new(), with_grants);
-    let begun = begun.await.map_err(|error| failed("the restore", &error))?;
-    let restore = begun.restore;
-    if begun.grants_left_out > 0 {
+    let started =
+        cluster.restore_tables(0, tables.clone(), newest.clone(), Vec::new(), with_grants);
+    let started = started
+        .await
+        .map_err(|error| failed("the restore", &error))?;
+    let restore = started.restore;
+    if started.grants_left_out > 0 {
         note!(
-            "{} grants of the backup are left out. To take them in, interrupt this, or delete the restored namespaces, and run it again with \
+            "{} grants of the backup are left out. To include them, interrupt this, or delete the restored namespaces, and run it again with \
              --with-grants",
-            begun.grants_left_out
+            started.grants_left_out
         );
     }
     let site = &context.client.settings().site;
     let targets = Target::prepare(&cluster, site, restore).await?;
-    let restoring = Restoring {
+    let job = RestoreJob {
         cluster: &cluster,
         restore,
-        until_ms: moment.until_ms().unwrap_or_default(),
-        places: place(&moment.base().manifest, &sources, &targets),
+        until_ms: point.until_ms().unwrap_or_default(),
+        placement: assign_shards(&point.base().manifest, &sources, &targets),
         targets,
     };
-    restoring.orphans(moment.base(), 0).await?;
-    for folder in moment.later() {
-        restoring.orphans(folder, restoring.until_ms).await?;
+    job.restore_orphans(point.base(), 0).await?;
+    for dir in point.later_backups() {
+        job.restore_orphans(dir, job.until_ms).await?;
     }
     let Restored {
         shards,
         objects,
         behind,
-    } = restoring.shards(&sources, &mut progress).await?;
+    } = job.restore_shards(&sources, &mut progress).await?;
     partial.add_behind(&behind);
-    let named = cluster.restore_tables(restore, tables, newest, shards, false);
-    named.await.map_err(|error| not_named(&error))?;
-    progress.tell(|| "waiting for primaries".to_string());
+    let committed = cluster.restore_tables(restore, tables, newest, shards, false);
+    committed.await.map_err(|error| commit_error(&error))?;
+    progress.update(|| "waiting for primaries".to_string());
     let missing = wait_for_primaries(&cluster).await;
     drop(progress);
 
-    let manifest = &moment.base().manifest;
+    let manifest = &point.base().manifest;
     let counts = [
         ("namespaces", manifest.namespaces.len() as u64),
         ("shards", manifest.shards.len() as u64),
         ("objects", objects),
-        ("nodes", restoring.targets.len() as u64),
+        ("nodes", job.targets.len() as u64),
     ];
     let document = json!({
         "folder": args.dir.display().to_string(),
@@ -147,49 +150,54 @@ pub async fn run(args: Args) -> CommandResult {
 }
 
 async fn check_empty(cluster: &Cluster) -> Result<(), CommandError> {
-    let found = cluster.namespaces().await;
-    let found = found.map_err(|error| failed("the restore", &error))?;
-    let names: Vec<&str> = found.namespaces.iter().map(|it| it.name.as_str()).collect();
+    let listed = cluster.namespaces().await;
+    let listed = listed.map_err(|error| failed("the restore", &error))?;
+    let names: Vec<&str> = listed
+        .namespaces
+        .iter()
+        .map(|it| it.name.as_str())
+        .collect();
     if names.is_empty() {
         return Ok(());
     }
-    let few = names.iter().take(3).copied().collect::<Vec<_>>().join(", ");
+    let sample = names.iter().take(3).copied().collect::<Vec<_>>().join(", ");
     let what = format!(
-        "the cluster has data, namespace {few}{}; restore into a new cluster, or delete its namespaces first",
+        "the cluster has data, namespace {sample}{}; restore into a new cluster, or delete its namespaces first",
         if names.len() > 3 { " and others" } else { "" }
     );
     Err(CommandError::new(Exit::Failed, what, "", ""))
 }
 
-/// A new cluster uses what all its members know a moment after it began.
+/// Waits until the cluster has the feature level that the backup needs. A new cluster raises its level shortly after it
+/// starts.
 async fn wait_for_level(cluster: &Cluster, needed: u32) -> Result<(), CommandError> {
-    let until = Instant::now() + LEVEL_LIMIT;
+    let until = Instant::now() + LEVEL_TIMEOUT;
     loop {
         let status = cluster.status().await;
         let status = status.map_err(|error| failed("the restore", &error))?;
-        let found = status.feature_level.unwrap_or_default();
-        if found.level >= needed && found.level >= found.newest {
+        let features = status.feature_level.unwrap_or_default();
+        if features.level >= needed && features.level >= features.newest {
             return Ok(());
         }
         if Instant::now() >= until {
-            if found.level >= needed {
-                // Somebody holds it back; the managers know whether it is enough.
+            if features.level >= needed {
+                // The level is held back below the newest. The managers decide whether it is enough.
                 return Ok(());
             }
             let what = format!(
                 "the backup needs feature level {needed}, and the cluster has {} of {}",
-                found.level, found.newest
+                features.level, features.newest
             );
-            let why = found.waits_for.join("; ");
+            let why = features.waits_for.join("; ");
             let todo = "install the newest version on all managers and nodes";
             return Err(CommandError::new(Exit::Failed, what, why, todo));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn wait_for_primaries(cluster: &Cluster) -> u64 {
-    let until = Instant::now() + PRIMARIES_LIMIT;
+    let until = Instant::now() + PRIMARIES_TIMEOUT;
     loop {
         let missing = match cluster.status().await {
             Ok(status) => status.shards_without_primary,
@@ -198,14 +206,14 @@ async fn wait_for_primaries(cluster: &Cluster) -> u64 {
         if missing == 0 || Instant::now() >= until {
             return missing;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// As the manager gave them.
-fn read_tables(folder: &BackupFolder) -> Result<Vec<Bytes>, CommandError> {
-    let file = folder.manifest.file("tables");
-    let mut reader = folder.read(file.expect("a backup without it is not complete"))?;
+/// Reads the parts of the tables, exactly as the manager returned them.
+fn read_tables(dir: &BackupDir) -> Result<Vec<Bytes>, CommandError> {
+    let file = dir.manifest.file("tables");
+    let mut reader = dir.read(file.expect("a backup without it is not complete"))?;
     let mut parts = Vec::new();
     while let Some(bytes) = reader.next_part()? {
         let part = v1::TablesPart::decode(Bytes::from(bytes)).map_err(|_| reader.unreadable())?;
@@ -214,36 +222,37 @@ fn read_tables(folder: &BackupFolder) -> Result<Vec<Bytes>, CommandError> {
     Ok(parts)
 }
 
-/// A restore under way.
-struct Restoring<'a> {
+/// A restore in progress.
+struct RestoreJob<'a> {
     cluster: &'a Cluster,
     restore: u64,
-    /// 0: up to the end.
+    /// The target time, or 0 to restore everything.
     until_ms: u64,
     targets: Vec<Target>,
-    /// For each shard the place of its node in the list.
-    places: HashMap<u64, usize>,
+    /// For each shard id, the index of its node in `targets`.
+    placement: HashMap<u64, usize>,
 }
 
-/// Where the shards are now, and how many objects they have.
+/// The restored shards with their nodes, and the total number of objects.
 #[derive(Default)]
 struct Restored<'a> {
     shards: Vec<v1::RestoredShard>,
     objects: u64,
-    /// Those of which something had to be left out, and up to when they are known.
+    /// The shards for which records had to be left out, each with the time up to which it is restored.
     behind: Vec<(&'a SavedShard, u64)>,
 }
 
-impl Restoring<'_> {
-    /// What failovers cut off goes where its shard goes, and is judged there. `until_ms`: what was written later is left out.
-    async fn orphans(&self, folder: &BackupFolder, until_ms: u64) -> Result<(), CommandError> {
-        let files = folder.manifest.files.iter();
+impl RestoreJob<'_> {
+    /// Sends a backup's orphans (writes that a failover left unreplicated) to the nodes of their shards, which decide
+    /// on them. Orphans written after `until_ms` are skipped.
+    async fn restore_orphans(&self, dir: &BackupDir, until_ms: u64) -> Result<(), CommandError> {
+        let files = dir.manifest.files.iter();
         for file in files.filter(|file| file.name.starts_with("orphans-")) {
-            let parts = FileParts::new(vec![folder.place(file)]);
-            let told = parts.told();
+            let parts = FileParts::new(vec![dir.file_ref(file)]);
+            let findings = parts.findings();
             for part in parts {
                 let shard = part.shard;
-                let Some(place) = self.places.get(&shard) else {
+                let Some(index) = self.placement.get(&shard) else {
                     continue;
                 };
                 let end = v1::ShardPart {
@@ -252,31 +261,31 @@ impl Restoring<'_> {
                     ..v1::ShardPart::default()
                 };
                 let parts = stream::iter([part, end]);
-                let address = &self.targets[*place].address;
+                let address = &self.targets[*index].address;
                 let sent = self
                     .cluster
                     .restore_shard(address, self.restore, until_ms, parts);
                 let what = format!("the restore of what failovers cut off in shard {shard}");
                 sent.await.map_err(|error| failed(&what, &error))?;
             }
-            told.check()?;
+            findings.check()?;
         }
         Ok(())
     }
 
-    async fn shards<'a>(
+    async fn restore_shards<'a>(
         &self,
         sources: &'a [ShardSource<'a>],
         progress: &mut Progress,
     ) -> Result<Restored<'a>, CommandError> {
         let count = sources.len();
         let written = |source: &'a ShardSource<'a>| async move {
-            let (shard, answer) = self.shard(source).await?;
+            let (shard, answer) = self.restore_shard(source).await?;
             Ok::<_, CommandError>((source.saved, shard, answer))
         };
         let mut written = stream::iter(sources)
             .map(written)
-            .buffer_unordered(AT_A_TIME);
+            .buffer_unordered(CONCURRENT_SHARDS);
         let mut restored = Restored::default();
         while let Some((saved, shard, answer)) = written.try_next().await? {
             restored.shards.push(shard);
@@ -284,26 +293,26 @@ impl Restoring<'_> {
             if answer.reaches_ms > 0 {
                 restored.behind.push((saved, answer.reaches_ms));
             }
-            progress.tell(|| format!("{} of {count} shards", restored.shards.len()));
+            progress.update(|| format!("{} of {count} shards", restored.shards.len()));
         }
         Ok(restored)
     }
 
-    /// With what its node says of it.
-    async fn shard(
+    /// Restores one shard, and returns it with its node's response.
+    async fn restore_shard(
         &self,
         source: &ShardSource<'_>,
     ) -> Result<(v1::RestoredShard, v1::RestoreResponse), CommandError> {
         let saved = source.saved;
         let parts = FileParts::new(source.files.clone());
-        let told = parts.told();
-        let target = &self.targets[self.places[&saved.shard_id]];
+        let findings = parts.findings();
+        let target = &self.targets[self.placement[&saved.shard_id]];
         let (address, parts) = (&target.address, stream::iter(parts));
         let sent = self
             .cluster
             .restore_shard(address, self.restore, self.until_ms, parts);
         let sent = sent.await;
-        told.check()?;
+        findings.check()?;
         let what = format!(
             "the restore of shard {} of {}",
             saved.shard, saved.namespace
@@ -315,12 +324,15 @@ impl Restoring<'_> {
             ..answer.clone()
         };
         if process != target.process {
-            let what = format!("node {} was started again meanwhile; {AGAIN}", process.node);
+            let what = format!(
+                "node {} was started again meanwhile; {RETRY_ADVICE}",
+                process.node
+            );
             return Err(CommandError::new(Exit::Unavailable, what, "", ""));
         }
         let shard = v1::RestoredShard {
             shard: saved.shard_id,
-            epoch: told.epoch(),
+            epoch: findings.epoch(),
             node: process.node,
             store_id: process.store_id,
             incarnation: process.incarnation,
@@ -329,25 +341,25 @@ impl Restoring<'_> {
     }
 }
 
-/// No namespace of the restore is to be seen yet.
+/// Converts an error from before the final command, when no restored namespace is visible yet.
 fn failed(what: &str, error: &Error) -> CommandError {
     let reason = error.failure().map(|failure| failure.reason);
     if reason == Some(Reason::Unimplemented) {
-        let what = "a server of the cluster is of a version that restores no backups; install this version on all managers and nodes";
+        let what = "a server of the cluster runs a version that cannot restore backups; install this version on all managers and nodes";
         return CommandError::new(Exit::Failed, what, "", "");
     }
     let error = CommandError::of(what, error);
     match error.todo.is_empty() {
         true => CommandError {
-            todo: AGAIN.to_string(),
+            todo: RETRY_ADVICE.to_string(),
             ..error
         },
         false => error,
     }
 }
 
-/// The last command is all or nothing.
-fn not_named(error: &Error) -> CommandError {
+/// Converts an error of the final command, which is atomic.
+fn commit_error(error: &Error) -> CommandError {
     if error.class() != Class::Unknown {
         return failed("the restore", error);
     }
@@ -355,6 +367,6 @@ fn not_named(error: &Error) -> CommandError {
         Exit::Unknown,
         "the restore may be complete",
         error.to_string(),
-        "look at `understudy namespace list`: if the namespaces are there, all is; else run the same command again",
+        "look at `understudy namespace list`: if the namespaces are there, the restore is complete; otherwise run the same command again",
     )
 }

@@ -1,4 +1,4 @@
-//! `understudy scan`: objects of a range of keys, in key order. JSON is one object a line.
+//! `understudy scan`: lists the objects of a key range in key order. JSON output has one object per line.
 
 use super::bytes::{Encoding, to_json, to_text};
 use super::client::ClientFlags;
@@ -54,10 +54,10 @@ pub async fn run(args: Args) -> CommandResult {
             .await
             .map_err(|error| CommandError::of("the scan", &error))?;
         let Some(page) = page else { break };
-        let wanted = usize::try_from(left).unwrap_or(usize::MAX);
-        for object in page.objects.iter().take(wanted) {
+        let limit = usize::try_from(left).unwrap_or(usize::MAX);
+        for object in page.objects.iter().take(limit) {
             left -= 1;
-            args.tell(context.output, object, &mut table)?;
+            args.print_object(context.output, object, &mut table)?;
         }
     }
     if context.output == Output::Table {
@@ -92,7 +92,12 @@ impl Args {
         })
     }
 
-    fn tell(&self, output: Output, object: &Object, table: &mut Table) -> Result<(), CommandError> {
+    fn print_object(
+        &self,
+        output: Output,
+        object: &Object,
+        table: &mut Table,
+    ) -> Result<(), CommandError> {
         match (output, self.keys_only) {
             (Output::Json, true) => {
                 Ok(output.line(&json!({ "key": to_json(&object.key) }), String::new)?)

@@ -1,6 +1,8 @@
-//! `understudy manager` and `understudy node`: settings, ports, signals; the role itself is elsewhere.
+//! `understudy manager` and `understudy node`: load the settings, bind the ports and handle signals. The roles
+//! themselves are in other crates.
 //!
-//! SIGTERM or Ctrl-C is a clean stop, a second one stops at once. Exit status 3: the data folder is unusable.
+//! SIGTERM or Ctrl-C starts a clean shutdown, and a second signal stops immediately. Exit status 3 means that the data
+//! directory is unusable.
 
 use super::client::wrong_settings;
 use super::config::show;
@@ -17,21 +19,23 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::oneshot;
+use understudy_devcluster::parent_end;
 use understudy_managers::manager;
-use understudy_ports::admin::Admin;
-use understudy_ports::config::{
-    AuditSettings, Given, Layers, Listen, Loaded, LogSettings, ManagerConfig, NodeConfig,
-    PerClient, Problem, Reached, Section, SettingFlags, TlsSettings, is_loopback, load,
+use understudy_runtime::admin::Admin;
+use understudy_runtime::config::{
+    Advertised, AuditSettings, FlagValue, Layers, Listen, Loaded, LogSettings, ManagerConfig,
+    NodeConfig, PerClient, Problem, Section, SettingFlags, TlsSettings, is_loopback, load,
 };
-use understudy_ports::listening::ConnectionLimits;
-use understudy_ports::machine::Machine;
-use understudy_ports::process::{Bound, Listeners, Process, RoleError, Stop, Stopper, stopper};
-use understudy_ports::room_to_start::to_be_started_again;
-use understudy_ports::share::{Refusals, Shares};
-use understudy_ports::telemetry::{self, Log};
-use understudy_ports::transport::Transport;
+use understudy_runtime::free_space::restartable_if_transient;
+use understudy_runtime::listening::ConnectionLimits;
+use understudy_runtime::machine::Machine;
+use understudy_runtime::process::{
+    BoundAddrs, Listeners, Process, RoleError, Stop, Stopper, stopper,
+};
+use understudy_runtime::share::{Refusals, Shares};
+use understudy_runtime::telemetry::{self, Log};
+use understudy_runtime::transport::Transport;
 use understudy_server::data_node;
-use understudy_tools::parent_end;
 
 /// The flags of a server.
 #[derive(Debug, clap::Args)]
@@ -57,8 +61,8 @@ pub struct ServerArgs<C: Section + Default> {
     settings: SettingFlags<C>,
 }
 
-/// What the two roles' settings have in common.
-pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Reached {
+/// The settings that managers and nodes have in common.
+pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Advertised {
     const ROLE: &'static str;
     fn problems(&self) -> Vec<Problem>;
     fn listen(&self) -> &Listen;
@@ -67,11 +71,11 @@ pub(super) trait RoleConfig: Section + Default + DeserializeOwned + Reached {
     fn audit(&self) -> &AuditSettings;
     fn per_client(&self) -> &PerClient;
     fn shutdown_timeout_ms(&self) -> u64;
-    /// Files that its store and its data threads may hold open.
+    /// The number of files that the store and the data threads may keep open.
     fn store_files(&self) -> u32;
-    /// What people call the process.
+    /// The name of the process on the web page.
     fn title(&self) -> String;
-    /// Where clients reach it, and everything else under which it is known; empty where nothing is set.
+    /// The advertised addresses, first the one for clients. Unset ones are empty.
     fn advertised(&self) -> [&str; 3];
 }
 
@@ -115,7 +119,7 @@ macro_rules! role_config {
         }
     };
 }
-// As the log of the managers' group is opened.
+// 64 is the limit on open files with which the managers' Raft log is opened.
 role_config!(
     ManagerConfig,
     "manager",
@@ -127,7 +131,7 @@ role_config!(
     NodeConfig,
     "node",
     |config| {
-        // The runtime of each data thread holds up to four: 256 on a machine with 128 processors.
+        // Each data thread's runtime holds up to four descriptors: 256 on a machine with 128 processors.
         let threads = Machine::current().data_threads(config.shard_threads);
         config.storage.open_files.saturating_add(4 * threads as u32)
     },
@@ -161,26 +165,27 @@ where
     let print_config = args.print_config;
     let loaded = args.load()?;
     let problems = loaded.config.problems();
-    let Some((config, mistaken)) = settled(loaded, print_config, problems)? else {
+    let Some((config, ignored)) = checked_config(loaded, print_config, problems)? else {
         return Ok(Exit::Done);
     };
     let log = telemetry::start_log(config.log()).map_err(|why| CommandError::usage(why, ""))?;
-    write_for_nobody_else();
-    warn_of_mistaken(&mistaken);
+    restrict_umask();
+    warn_of_ignored_variables(&ignored);
     if !config.tls().is_on() {
-        warn_if_open(config.listen());
+        warn_if_insecure(config.listen());
     }
     let (stopper, stop) = stopper();
-    // Signals are heard before anything begins that they would have to end.
+    // Install the signal handlers before starting anything that they would have to stop.
     let signals = Signals::new(watch_parent)?;
     let limit = Duration::from_millis(config.shutdown_timeout_ms());
     let running = start(config, role, stop, print_ports, &log);
-    let result = until_the_end(running, signals, stopper, limit).await;
-    last_word(&log, ended(result, C::ROLE))
+    let result = run_until_stopped(running, signals, stopper, limit).await;
+    log_final_error(&log, exit_result(result, C::ROLE))
 }
 
-/// The settings with which a process begins, and variables that change nothing. `None`: they were only to be shown.
-pub(super) fn settled<C>(
+/// Validates the settings. Returns them with the environment variables that have no effect, or `None` if
+/// `--print-config` only printed them.
+pub(super) fn checked_config<C>(
     loaded: Loaded<C>,
     print_config: bool,
     mut problems: Vec<Problem>,
@@ -189,12 +194,12 @@ pub(super) fn settled<C>(
         show(&loaded, Output::Table)?;
     }
     if print_config || !problems.is_empty() {
-        problems = loaded.with_mistaken(problems);
+        problems = loaded.with_ignored_variables(problems);
     }
     if !problems.is_empty() {
         return Err(wrong_settings(&problems));
     }
-    Ok((!print_config).then_some((loaded.config, loaded.mistaken)))
+    Ok((!print_config).then_some((loaded.config, loaded.ignored_variables)))
 }
 
 impl<C: RoleConfig> ServerArgs<C> {
@@ -206,7 +211,7 @@ impl<C: RoleConfig> ServerArgs<C> {
     }
 }
 
-fn ports(base: u16) -> impl Iterator<Item = Given> {
+fn ports(base: u16) -> impl Iterator<Item = FlagValue> {
     let keys = ["listen.public", "listen.internal", "listen.admin"];
     keys.into_iter().zip(0..).map(move |(key, step)| {
         let port = if base == 0 {
@@ -214,7 +219,7 @@ fn ports(base: u16) -> impl Iterator<Item = Given> {
         } else {
             base.saturating_add(step)
         };
-        Given {
+        FlagValue {
             key: key.to_string(),
             text: format!("127.0.0.1:{port}"),
             flag: "--port-base".to_string(),
@@ -222,24 +227,24 @@ fn ports(base: u16) -> impl Iterator<Item = Given> {
     })
 }
 
-/// Files of the data folder are not for every user of the machine, wherever they are moved later.
-pub(super) fn write_for_nobody_else() {
+/// Sets the umask to deny all access to other users, so that data files stay private even if they are moved later.
+pub(super) fn restrict_umask() {
     let others = Mode::RWXO;
     let before = umask(others);
     umask(before | others);
 }
 
-pub(super) fn warn_of_mistaken(variables: &[Problem]) {
+pub(super) fn warn_of_ignored_variables(variables: &[Problem]) {
     for variable in variables {
         tracing::warn!("{variable}; it is ignored");
     }
 }
 
-fn warn_if_open(listen: &Listen) {
-    warn_of_open([&listen.public, &listen.internal, &listen.admin]);
+fn warn_if_insecure(listen: &Listen) {
+    warn_of_insecure_addresses([&listen.public, &listen.internal, &listen.admin]);
 }
 
-pub(super) fn warn_of_open<'a>(addresses: impl IntoIterator<Item = &'a String>) {
+pub(super) fn warn_of_insecure_addresses<'a>(addresses: impl IntoIterator<Item = &'a String>) {
     for address in addresses {
         if !is_loopback(address) {
             tracing::warn!(%address, "insecure: others can connect, in plain text and without authentication");
@@ -259,16 +264,17 @@ where
     F: FnOnce(C, Process) -> R,
     R: Future<Output = Result<(), RoleError>>,
 {
-    // Not as wrong settings: by the next start the clock may be set, or half-written files be whole.
+    // Report these as failures, not as invalid settings: by the next start the clock may be set, or half-written files
+    // may be complete.
     let transport = Transport::load(config.tls()).map_err(RoleError::Failed)?;
-    let transport = transport.reached_at(config.hosts());
-    let told = transport.audit_to(config.audit());
-    told.map_err(RoleError::Failed)?;
-    transport.wait_for_tables(Duration::ZERO);
+    let transport = transport.with_hosts(config.hosts());
+    let audit = transport.start_audit(config.audit());
+    audit.map_err(RoleError::Failed)?;
+    transport.expect_tables(Duration::ZERO);
     let listeners = Listeners::bind(config.listen()).await?;
     let bound = listeners.bound()?;
-    tell_ports(C::ROLE, &bound, print_ports);
-    let connections_max = ConnectionLimits::of_process(config.store_files() as usize);
+    log_ports(C::ROLE, &bound, print_ports);
+    let connections_max = ConnectionLimits::for_process(config.store_files() as usize);
     let admin = Admin::default();
     telemetry::register_process(&admin, C::ROLE);
     log.register(&admin);
@@ -276,13 +282,13 @@ where
     transport.follow_certificate(&admin);
     let refusals = Refusals::default();
     admin.register(|registry| refusals.register(registry));
-    let shared = |port, max| {
+    let with_limits = |port, max| {
         let shares = Shares::new(config.per_client(), max, &refusals);
-        transport.listen(port).shared(shares)
+        transport.listen(port).with_shares(shares)
     };
-    let public = shared(listeners.public, connections_max.public).and_tokens();
-    let internal = shared(listeners.internal, connections_max.internal);
-    let admin_port = shared(listeners.admin, connections_max.admin).and_tokens();
+    let public = with_limits(listeners.public, connections_max.public).with_tokens();
+    let internal = with_limits(listeners.internal, connections_max.internal);
+    let admin_port = with_limits(listeners.admin, connections_max.admin).with_tokens();
     let page = Page::new(
         about(&config, &bound, &transport),
         admin.clone(),
@@ -305,13 +311,13 @@ where
     };
     let result = role(config, process).await;
     admin_stopper.stop();
-    // An open connection of a scraper is not waited for.
+    // Do not wait for open connections of metrics scrapers.
     serving.abort();
     result
 }
 
-/// The process asks the cluster at its own public port, wherever that listens.
-fn about<C: RoleConfig>(config: &C, bound: &Bound, transport: &Transport) -> About {
+/// Describes this process for the web page, which queries the cluster through the process's own public port.
+fn about<C: RoleConfig>(config: &C, bound: &BoundAddrs, transport: &Transport) -> About {
     let mut own = bound.public;
     match own.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => own.set_ip(Ipv4Addr::LOCALHOST.into()),
@@ -319,36 +325,37 @@ fn about<C: RoleConfig>(config: &C, bound: &Bound, transport: &Transport) -> Abo
         _ => {}
     }
     let advertised = config.advertised();
-    let ask = [own.to_string(), advertised[0].to_string()];
+    let endpoints = [own.to_string(), advertised[0].to_string()];
     let listen = [config.listen().admin.as_str()];
-    let known = advertised.into_iter().chain(listen);
+    let names = advertised.into_iter().chain(listen);
     About {
         process: config.title(),
-        ask: ask
+        endpoints: endpoints
             .into_iter()
             .filter(|address| !address.is_empty())
             .collect(),
-        addresses: known.map(str::to_string).collect(),
+        addresses: names.map(str::to_string).collect(),
         knows_grants: true,
         port: bound.admin.port(),
         tls: transport.tls().cloned(),
     }
 }
 
-fn tell_ports(role: &str, bound: &Bound, print: bool) {
-    let Bound {
+fn log_ports(role: &str, bound: &BoundAddrs, print: bool) {
+    let BoundAddrs {
         public,
         internal,
         admin,
     } = bound;
     tracing::info!(role, %public, %internal, %admin, version = env!("CARGO_PKG_VERSION"), "listening");
     if print {
-        // The log says it too.
+        // An output error is ignored, because the log has the ports too.
         let _ = report!("public {public} internal {internal} admin {admin}");
     }
 }
 
-/// The signals that end a server, and the end of its parent. SIGHUP (a terminal that closes, logrotate) ends none.
+/// The events that stop a server: SIGTERM, SIGINT and the exit of its parent. SIGHUP (a closed terminal, logrotate) is
+/// ignored.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -366,12 +373,12 @@ impl Signals {
         })
     }
 
-    /// What came first, and whether it was a signal.
-    async fn first(&mut self) -> (&'static str, bool) {
+    /// Waits for the first stop event. Returns its name, and whether it was a signal.
+    async fn first_event(&mut self) -> (&'static str, bool) {
         let mut parent = self.parent.take();
         tokio::select! {
-            word = self.signal() => (word, true),
-            () = parent_end::came(&mut parent) => ("the end of the parent process", false),
+            name = self.signal() => (name, true),
+            () = parent_end::exited(&mut parent) => ("the end of the parent process", false),
         }
     }
 
@@ -380,21 +387,23 @@ impl Signals {
             tokio::select! {
                 _ = self.terminate.recv() => return "SIGTERM",
                 _ = self.interrupt.recv() => return "SIGINT",
-                _ = self.hangup.recv() => tracing::info!("SIGHUP: goes on"),
+                _ = self.hangup.recv() => tracing::info!("SIGHUP ignored"),
             }
         }
     }
 
-    /// Somebody insists. A parent that sends a signal and goes away does not.
-    async fn second_signal(&mut self, first_was_one: bool) -> &'static str {
-        if !first_was_one {
+    /// Waits for the second signal, which forces a stop. A parent that sends one signal and then exits does not force
+    /// it.
+    async fn second_signal(&mut self, was_signal: bool) -> &'static str {
+        if !was_signal {
             self.signal().await;
         }
         self.signal().await
     }
 }
 
-pub(super) async fn until_the_end(
+/// Runs the server until it ends. After a stop event, allows at most `limit` for a clean shutdown.
+pub(super) async fn run_until_stopped(
     running: impl Future<Output = Result<(), RoleError>>,
     mut signals: Signals,
     stopper: Stopper,
@@ -403,7 +412,7 @@ pub(super) async fn until_the_end(
     tokio::pin!(running);
     let (word, signalled) = tokio::select! {
         result = &mut running => return result,
-        first = signals.first() => first,
+        first = signals.first_event() => first,
     };
     tracing::info!(word, "stopping");
     stopper.stop();
@@ -421,10 +430,11 @@ pub(super) async fn until_the_end(
     }
 }
 
-/// An error goes the way of the log, behind its last lines: a reader that stands still must not keep the process from ending.
-pub(super) fn last_word(log: &Log, ended: CommandResult) -> CommandResult {
-    ended.map_err(|error| {
-        log.say(&error.to_string());
+/// Writes the final error through the log, after its last lines. A direct write could block on a stalled reader and
+/// keep the process from exiting.
+pub(super) fn log_final_error(log: &Log, result: CommandResult) -> CommandResult {
+    result.map_err(|error| {
+        log.write_line(&error.to_string());
         CommandError {
             silent: true,
             ..error
@@ -432,8 +442,8 @@ pub(super) fn last_word(log: &Log, ended: CommandResult) -> CommandResult {
     })
 }
 
-pub(super) fn ended(result: Result<(), RoleError>, role: &str) -> CommandResult {
-    match result.map_err(to_be_started_again) {
+pub(super) fn exit_result(result: Result<(), RoleError>, role: &str) -> CommandResult {
+    match result.map_err(restartable_if_transient) {
         Ok(()) => {
             tracing::info!(role, "stopped");
             Ok(Exit::Done)
@@ -442,9 +452,9 @@ pub(super) fn ended(result: Result<(), RoleError>, role: &str) -> CommandResult 
             let exit = match &error {
                 RoleError::Failed(_) => Exit::Failed,
                 RoleError::Config(_) => Exit::Usage,
-                // Of a server, 3 means this.
-                RoleError::FolderUnusable(_) => Exit::NotFound,
-                // And 4 this.
+                // For a server, status 3 means an unusable data directory.
+                RoleError::DirUnusable(_) => Exit::NotFound,
+                // Status 4 means that the server was removed from the cluster.
                 RoleError::Removed(_) => Exit::ConditionNotMet,
             };
             debug_assert_eq!(exit as u8, error.exit_status());

@@ -1,10 +1,10 @@
-//! `understudy session`: client ids for `--request-id`. A client makes its id itself, dated by the cluster's clock; the first
-//! request registers it.
+//! `understudy session`: manages client ids for `--request-id`. A client generates its id itself, with a timestamp from
+//! the cluster's clock. The first request registers the id.
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
-use super::show::yes;
+use super::show::yes_no;
 use clap::Subcommand;
 use serde_json::json;
 use std::time::Duration;
@@ -56,11 +56,11 @@ pub async fn run(args: Args) -> CommandResult {
     }
 }
 
-/// How long the cluster may take to tell its time.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout for fetching the cluster's time.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 async fn new(context: &Context) -> CommandResult {
-    let (session, dated) = context.client.new_session_dated(TIME_LIMIT).await;
+    let (session, dated) = context.client.new_session_dated(CLOCK_TIMEOUT).await;
     if !dated {
         note!(
             "no manager answered: the id is dated by this machine's clock instead of the cluster's"
@@ -104,7 +104,7 @@ async fn list(context: &Context, limit: u32, stale: bool) -> CommandResult {
                 / 1_000;
             rows.row([
                 id(&session.client_id),
-                yes(session.closed),
+                yes_no(session.closed),
                 format!("{ago} s ago"),
             ]);
         }

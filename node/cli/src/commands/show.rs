@@ -1,7 +1,7 @@
-//! Records of the request log as JSON, and the short texts that tables show of objects, outcomes, records and changes.
+//! Formats records of the request log as JSON, and objects, outcomes, records and changes as short texts for tables.
 
 pub use understudy_client::object::request_id;
-pub use understudy_ports::json::{
+pub use understudy_wire::json::{
     failed_text, object_json, outcome_text, position_from_json, position_json, request_id_json,
     written_json,
 };
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use understudy_client::object::pair;
 use understudy_client::proto::large_file::is_part;
 use understudy_client::{Declined, Object, OpResult, Outcome, Value as ObjectValue, Written, v1};
-use understudy_ports::json::{change_json, level_text, outcome_fields, to_json, wire_value_json};
+use understudy_wire::json::{change_json, level_text, outcome_fields, to_json, wire_value_json};
 
 pub fn value_text(value: &ObjectValue) -> String {
     match value {
@@ -21,7 +21,7 @@ pub fn value_text(value: &ObjectValue) -> String {
     }
 }
 
-/// All components in one line.
+/// Formats all components of an object in one line.
 pub fn object_text(object: &Object) -> String {
     if let Some(file) = object.large_file() {
         let (bytes, parts, hash) = (file.bytes, file.parts(), file.hash);
@@ -34,14 +34,14 @@ pub fn object_text(object: &Object) -> String {
         },
         [plain] if plain.name.is_empty() => value_text(&plain.value),
         components => {
-            let shown = components.iter().map(|component| {
+            let formatted = components.iter().map(|component| {
                 format!(
                     "{}={}",
                     to_text(&component.name),
                     value_text(&component.value)
                 )
             });
-            shown.collect::<Vec<_>>().join(" ")
+            formatted.collect::<Vec<_>>().join(" ")
         }
     }
 }
@@ -71,17 +71,17 @@ pub fn written_rows(written: &Written) -> Rows {
         written.pair.to_string(),
         level_text(written.level).to_string(),
         written.copies_durable.to_string(),
-        yes(written.duplicate),
+        yes_no(written.duplicate),
         written.request_id.to_string(),
     ]);
     rows
 }
 
-pub fn yes(it: bool) -> String {
+pub fn yes_no(it: bool) -> String {
     if it { "yes" } else { "no" }.to_string()
 }
 
-/// An absent thing in a table.
+/// Returns the text, or a dash if it is empty.
 pub fn or_dash(text: impl Into<String>) -> String {
     let text = text.into();
     if text.is_empty() {
@@ -99,9 +99,9 @@ fn wire_value_text(value: Option<&v1::Value>) -> String {
     }
 }
 
-/// `key.name: old -> new`, `key.name: +5` or `key.name: + appended`, one for each component that changed.
+/// Formats each changed component as `key.name: old -> new`, `key.name: +5` or `key.name: + appended`.
 pub fn change_text(change: &v1::ObjectChange) -> String {
-    let shown = change.components.iter().map(|component| {
+    let formatted = change.components.iter().map(|component| {
         let name = match component.name.is_empty() {
             true => to_text(&change.key),
             false => format!("{}.{}", to_text(&change.key), to_text(&component.name)),
@@ -117,10 +117,10 @@ pub fn change_text(change: &v1::ObjectChange) -> String {
             ),
         }
     });
-    shown.collect::<Vec<_>>().join(", ")
+    formatted.collect::<Vec<_>>().join(", ")
 }
 
-/// The changes of a record in one line, without those that show nothing.
+/// Formats the changes of a record in one line, skipping empty ones.
 pub fn changes_text(changes: &[v1::ObjectChange]) -> String {
     let texts = changes.iter().map(change_text);
     let texts: Vec<String> = texts.filter(|text| !text.is_empty()).collect();
@@ -182,7 +182,7 @@ pub fn kind_text(kind: v1::log_record::Kind) -> &'static str {
     }
 }
 
-/// With who declined it.
+/// Returns the record's outcome, with the subscribers that declined it, if any.
 fn outcome_of(record: &v1::LogRecord) -> Option<(Outcome, Option<Declined>)> {
     let wire = record.outcome.clone()?;
     let declined = Declined::of(&wire);
@@ -204,17 +204,17 @@ pub fn record_json(record: &v1::LogRecord) -> Value {
         "outcome": outcome.map(Value::Object),
         "changes": record.changes.iter().map(change_json).collect::<Vec<_>>(),
         "checksum": format!("{:016x}", record.checksum),
-        "resolves": record.resolves.as_ref().and_then(resolved),
+        "resolves": record.resolves.as_ref().and_then(conflict_json),
     })
 }
 
-/// The conflict that a request resolves, without its shard: that of the record.
-fn resolved(wire: &v1::ConflictId) -> Option<Value> {
+/// Formats the conflict that a request resolves. The shard is omitted, because it is the record's shard.
+fn conflict_json(wire: &v1::ConflictId) -> Option<Value> {
     let id = wire.request_id.as_ref().and_then(request_id)?;
     Some(json!({ "request_id": id.to_string(), "cut_off": position_json(pair(wire.cut_off)) }))
 }
 
-/// One line: position, kind, request, what changed.
+/// Formats a record in one line: log position, kind, request id, outcome and changes.
 pub fn record_text(record: &v1::LogRecord) -> String {
     let id = record.request_id.as_ref().and_then(request_id);
     let outcome = outcome_of(record);
@@ -239,7 +239,7 @@ mod tests {
     use understudy_client::v1::{ComponentChange, value::Kind};
 
     #[test]
-    fn what_was_added_and_appended_is_shown() {
+    fn additions_and_appends_are_formatted() {
         let held = |text: &'static [u8]| v1::Value {
             kind: Some(Kind::Data(text.into())),
         };
@@ -270,9 +270,9 @@ mod tests {
             change_text(&change),
             "k.n: -3, k.log: + more, k: absent -> v"
         );
-        let shown = change_json(&change);
-        assert_eq!(shown["components"][0]["added"], -3);
-        assert_eq!(shown["components"][1]["appended_at"], 4);
-        assert_eq!(shown["components"][2].get("added"), None);
+        let formatted = change_json(&change);
+        assert_eq!(formatted["components"][0]["added"], -3);
+        assert_eq!(formatted["components"][1]["appended_at"], 4);
+        assert_eq!(formatted["components"][2].get("added"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Grants as JSON and in tables, and where a change of them does not count yet.
+//! Formats grants as JSON and tables, and reports the servers on which a change is not in effect yet.
 
 use super::bytes::{to_json, to_text};
 use super::output::{Rows, note};
@@ -34,7 +34,7 @@ pub fn grant_json(grant: &v1::Grant) -> Value {
     document
 }
 
-/// Like `write, for namespace shop`.
+/// Formats a grant like `write, for namespace shop`.
 pub fn right_text(grant: &v1::Grant) -> String {
     format!("{}, for {}", right(grant), scope_text(grant))
 }
@@ -67,15 +67,15 @@ fn scope_text(grant: &v1::Grant) -> String {
 
 pub fn behind_json(changed: &v1::ChangeGrantsResponse) -> Vec<Value> {
     let behind = changed.behind.iter();
-    let shown = behind.map(|member| match member.manager {
+    let formatted = behind.map(|member| match member.manager {
         true => json!({ "manager": member.id }),
         false => json!({ "node": member.id, "name": member.name, "state": member.state }),
     });
-    shown.collect()
+    formatted.collect()
 }
 
-/// On standard error, where there is something to know.
-pub fn tell_of_change(changed: &v1::ChangeGrantsResponse) {
+/// Warns on standard error about servers that lack the change, and if grants are off.
+pub fn warn_after_change(changed: &v1::ChangeGrantsResponse) {
     for member in &changed.behind {
         match member.manager {
             true => note!(

@@ -1,7 +1,7 @@
-//! The signals of a terminal, for what runs in one and has something to clear away: `dev`, `demo`, `bench`.
+//! Stop signals for foreground commands that have to clean up: `dev`, `demo` and `bench`.
 //!
-//! Ctrl-C, SIGTERM and the end of the terminal (SIGHUP) all ask for a clean end. Whoever was started so that it outlives its
-//! terminal (`nohup`) does.
+//! Ctrl-C, SIGTERM and a closed terminal (SIGHUP) all request a clean stop. A process started with `nohup` keeps
+//! ignoring SIGHUP.
 
 use super::exit::{CommandError, Exit};
 use std::future::pending;
@@ -10,14 +10,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// `None`: the end of the terminal is to be ignored.
+    /// `None` if SIGHUP is ignored.
     hangup: Option<Signal>,
-    pub came: bool,
+    pub received: bool,
 }
 
 impl StopSignals {
     pub fn new() -> Result<StopSignals, CommandError> {
-        // Before a handler takes the place of what was inherited.
+        // Check before a handler replaces the inherited disposition.
         let hangup = !hangup_is_ignored();
         Ok(StopSignals {
             terminate: listen(SignalKind::terminate())?,
@@ -26,7 +26,7 @@ impl StopSignals {
                 true => Some(listen(SignalKind::hangup())?),
                 false => None,
             },
-            came: false,
+            received: false,
         })
     }
 
@@ -42,25 +42,25 @@ impl StopSignals {
             _ = self.interrupt.recv() => {}
             _ = hangup => {}
         }
-        self.came = true;
+        self.received = true;
     }
 }
 
 pub fn listen(kind: SignalKind) -> Result<Signal, CommandError> {
     signal(kind).map_err(|error| {
-        let what = "signals cannot be heard";
+        let what = "cannot install signal handlers";
         CommandError::new(Exit::Failed, what, error.to_string(), "")
     })
 }
 
-/// As `nohup` leaves it. A system that does not say so has it heard.
+/// Returns whether SIGHUP is ignored, as under `nohup`. Returns false if `/proc` does not show it.
 fn hangup_is_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    ignored(&status).is_some_and(|signals| signals & 1 == 1)
+    ignored_mask(&status).is_some_and(|signals| signals & 1 == 1)
 }
 
-/// One bit a signal, the first for SIGHUP.
-fn ignored(status: &str) -> Option<u64> {
+/// Parses the mask of ignored signals from `/proc/self/status`. The lowest bit is SIGHUP.
+fn ignored_mask(status: &str) -> Option<u64> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("SigIgn:"))?;
@@ -72,12 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_which_signals_are_ignored() {
+    fn the_mask_of_ignored_signals_is_parsed() {
         let status = "Name:\tx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\nSigCgt:\t1\n";
-        assert_eq!(ignored(status), Some(0x1001));
-        assert_eq!(ignored("Name:\tx\n"), None);
-        // A Rust program ignores SIGPIPE (13), so there is a line that says so.
+        assert_eq!(ignored_mask(status), Some(0x1001));
+        assert_eq!(ignored_mask("Name:\tx\n"), None);
+        // A Rust program ignores SIGPIPE (13), so that bit must be set.
         let here = std::fs::read_to_string("/proc/self/status").unwrap();
-        assert_ne!(ignored(&here).unwrap() & (1 << 12), 0);
+        assert_ne!(ignored_mask(&here).unwrap() & (1 << 12), 0);
     }
 }

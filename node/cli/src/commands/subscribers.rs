@@ -1,8 +1,8 @@
-//! `understudy subscribers`: who is subscribed to a namespace, and who has what.
+//! `understudy subscribers`: lists the subscribers of a namespace and their versions, waits for them, and removes them.
 
 use super::bytes::{to_json, to_text};
 use super::client::{ClientFlags, Context};
-use super::consent::tell_open;
+use super::consent::report_pending;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Listing;
 use super::output::{Rows, note};
@@ -14,7 +14,7 @@ use understudy_client::object::{pair, uses_all};
 use understudy_client::v1::ListSubscribersResponse;
 use understudy_client::v1::list_subscribers_response::Subscriber;
 use understudy_client::{LogPosition, SubscriberId};
-use understudy_ports::json::open_json;
+use understudy_wire::json::open_update_json;
 
 /// List the subscribers of a distribution, and which version each uses.
 #[derive(Debug, clap::Args)]
@@ -50,11 +50,10 @@ enum Verb {
     },
 }
 
-/// How often it is looked whether all have it.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Those that are named when not all have it in time.
-const NAMED_MAX: usize = 10;
-const ALL: u32 = 20_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of lagging subscribers that a timeout error names.
+const LISTED_MAX: usize = 10;
+const FETCH_MAX: u32 = 20_000;
 
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
@@ -67,17 +66,17 @@ pub async fn run(args: Args) -> CommandResult {
     }
 }
 
-async fn ask(context: &Context, limit: u32) -> Result<ListSubscribersResponse, CommandError> {
+async fn fetch(context: &Context, limit: u32) -> Result<ListSubscribersResponse, CommandError> {
     let listed = context.namespace().subscribers().limit(limit).await;
     listed.map_err(|error| CommandError::of("listing the subscribers", &error))
 }
 
 async fn list(context: &Context, limit: u32) -> CommandResult {
-    let found = ask(context, limit).await?;
-    let newest = pair(found.newest);
+    let listed = fetch(context, limit).await?;
+    let newest = pair(listed.newest);
     let heading = ["NAME", "ID", "NODE", "USES", "IN STEP", "REFUSED"];
     let mut listing = Listing::new(context.output, "subscribers", &heading);
-    for subscriber in &found.subscribers {
+    for subscriber in &listed.subscribers {
         let row = || {
             let in_step = match (is_connected(subscriber), uses_all(subscriber, newest)) {
                 (false, _) => "away, and still asked".to_string(),
@@ -101,34 +100,35 @@ async fn list(context: &Context, limit: u32) -> CommandResult {
         listing.push(|| subscriber_json(subscriber), row)?;
     }
     listing.finish(&json!({
-        "total": found.total,
+        "total": listed.total,
         "newest": position_json(newest),
-        "unreachable_nodes": found.unreachable_nodes,
-        "open": found.open.iter().map(open_json).collect::<Vec<_>>(),
-        "primary_answered": found.primary_answered,
+        "unreachable_nodes": listed.unreachable_nodes,
+        "open": listed.open.iter().map(open_update_json).collect::<Vec<_>>(),
+        "primary_answered": listed.primary_answered,
     }))?;
-    if found.total as usize > found.subscribers.len() {
-        let shown = found.subscribers.len();
-        note!("{shown} of {} are shown; raise --limit", found.total);
+    if listed.total as usize > listed.subscribers.len() {
+        let shown = listed.subscribers.len();
+        note!("{shown} of {} are shown; raise --limit", listed.total);
     }
-    for node in &found.unreachable_nodes {
+    for node in &listed.unreachable_nodes {
         note!("node {node} did not answer, so its subscribers are unknown");
     }
-    found.open.iter().for_each(tell_open);
+    listed.open.iter().for_each(report_pending);
     Ok(Exit::Done)
 }
 
-/// Else only the primary knows it, and an update waits for its consent.
+/// Returns whether the subscriber is connected to a node. If not, only the primary knows it, and updates still wait for
+/// its consent.
 fn is_connected(subscriber: &Subscriber) -> bool {
     subscriber.node != 0
 }
 
-/// Who is there would come back at once: only one that is gone can be removed.
+/// Removes a disconnected subscriber. A connected one would register again at once.
 async fn remove(context: &Context, id: SubscriberId) -> CommandResult {
-    let found = ask(context, ALL).await?;
-    let is_meant = |each: &&Subscriber| SubscriberId::from_slice(&each.subscriber_id) == Some(id);
-    let Some(subscriber) = found.subscribers.iter().find(is_meant) else {
-        if !found.primary_answered {
+    let listed = fetch(context, FETCH_MAX).await?;
+    let has_id = |each: &&Subscriber| SubscriberId::from_slice(&each.subscriber_id) == Some(id);
+    let Some(subscriber) = listed.subscribers.iter().find(has_id) else {
+        if !listed.primary_answered {
             let (what, todo) = ("the primary did not answer", "try again");
             return Err(CommandError::new(Exit::Unavailable, what, "", todo));
         }
@@ -151,60 +151,60 @@ async fn remove(context: &Context, id: SubscriberId) -> CommandResult {
     Ok(Exit::Done)
 }
 
-async fn wait(context: &Context, wanted: LogPosition, limit: Duration) -> CommandResult {
-    let all = until_used(context, Some(wanted), limit).await?;
-    let document = json!({ "pair": position_json(wanted), "subscribers": all });
+async fn wait(context: &Context, target: LogPosition, limit: Duration) -> CommandResult {
+    let all = wait_until_used(context, Some(target), limit).await?;
+    let document = json!({ "pair": position_json(target), "subscribers": all });
     context.output.print(&document, || {
         Rows::facts([("in use by all", all.to_string())])
     })?;
     Ok(Exit::Done)
 }
 
-/// Waits until all who are subscribed use that record, or one after it, and gives their number. `None`: the newest one that there is.
-/// The error names those who do not.
-pub async fn until_used(
+/// Waits until all connected subscribers use the version `target` or a later one, and returns their number. `None`
+/// means the newest version. A timeout error names the lagging subscribers.
+pub async fn wait_until_used(
     context: &Context,
-    wanted: Option<LogPosition>,
+    target: Option<LogPosition>,
     limit: Duration,
 ) -> Result<usize, CommandError> {
     let until = Instant::now() + limit;
-    let mut wanted = wanted;
+    let mut target = target;
     loop {
-        let found = ask(context, ALL).await?;
-        let wanted = *wanted.get_or_insert(pair(found.newest));
-        let connected = || found.subscribers.iter().filter(|each| is_connected(each));
-        let lacking: Vec<&Subscriber> =
-            connected().filter(|each| !uses_all(each, wanted)).collect();
-        let whole = found.total as usize <= found.subscribers.len();
-        if whole && lacking.is_empty() && found.unreachable_nodes.is_empty() {
+        let listed = fetch(context, FETCH_MAX).await?;
+        let target = *target.get_or_insert(pair(listed.newest));
+        let connected = || listed.subscribers.iter().filter(|each| is_connected(each));
+        let lagging: Vec<&Subscriber> =
+            connected().filter(|each| !uses_all(each, target)).collect();
+        let complete = listed.total as usize <= listed.subscribers.len();
+        if complete && lagging.is_empty() && listed.unreachable_nodes.is_empty() {
             return Ok(connected().count());
         }
         if Instant::now() >= until {
-            return Err(not_all(wanted, &lacking, &found));
+            return Err(lagging_error(target, &lagging, &listed));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn not_all(
-    wanted: LogPosition,
-    lacking: &[&Subscriber],
-    found: &ListSubscribersResponse,
+fn lagging_error(
+    target: LogPosition,
+    lagging: &[&Subscriber],
+    listed: &ListSubscribersResponse,
 ) -> CommandError {
-    let named = lacking.iter().take(NAMED_MAX).map(|subscriber| {
+    let named = lagging.iter().take(LISTED_MAX).map(|subscriber| {
         let name = to_text(subscriber.name.as_bytes());
         match subscriber.rejected.as_str() {
             "" => format!("{name} uses {}", pair(subscriber.shows)),
             why => format!("{name} refuses it: {}", to_text(why.as_bytes())),
         }
     });
-    let unknown = found.unreachable_nodes.iter();
+    let unknown = listed.unreachable_nodes.iter();
     let unknown = unknown.map(|node| format!("node {node} could not be asked"));
-    let rest = (found.total as usize).saturating_sub(found.subscribers.len());
+    let rest = (listed.total as usize).saturating_sub(listed.subscribers.len());
     let rest = (rest > 0).then(|| format!("{rest} more are too many to look at"));
     let why = named.chain(unknown).chain(rest);
     let why = why.collect::<Vec<_>>().join("; ");
-    let what = format!("{} of {} do not use {wanted}", lacking.len(), found.total);
+    let what = format!("{} of {} do not use {target}", lagging.len(), listed.total);
     let todo = "look at `understudy subscribers list`, and wait again";
     CommandError::new(Exit::Failed, what, why, todo)
 }

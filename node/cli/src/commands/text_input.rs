@@ -1,67 +1,67 @@
-//! Text as other people's programs save it: with a byte order mark, or in UTF-16. What is read from here is UTF-8 without one.
+//! Decodes text files with a byte order mark or in UTF-16 into plain UTF-8.
 //!
-//! Nothing is guessed: what is no text in the encoding that the file shows becomes a byte that is no UTF-8, so that whoever
-//! reads a line refuses it.
+//! Invalid input is never repaired: it becomes a byte that is invalid in UTF-8, so that the line's reader rejects it.
 
 use std::io::{self, BufRead, Read};
 
-/// In no UTF-8 text.
-const NO_TEXT: u8 = 0xff;
+/// A byte that never occurs in UTF-8.
+const INVALID_BYTE: u8 = 0xff;
 
 #[derive(Debug)]
 pub struct TextInput<R> {
-    from: R,
+    input: R,
     encoding: TextEncoding,
-    /// Decoded and not read yet.
+    /// The decoded bytes, of which the first `read` are consumed.
     ready: Vec<u8>,
     read: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum TextEncoding {
-    /// Nothing was looked at yet.
+    /// The encoding is not detected yet.
     New,
     Utf8,
     Utf16 {
         big_endian: bool,
-        /// The first byte of a unit whose second one did not come yet.
+        /// The first byte of a code unit whose second byte has not arrived.
         half: Option<u8>,
-        /// The first unit of a pair.
+        /// The high half of a surrogate pair.
         high: Option<u16>,
     },
 }
 
 impl<R: BufRead> TextInput<R> {
-    pub fn new(from: R) -> TextInput<R> {
+    pub fn new(input: R) -> TextInput<R> {
         TextInput {
-            from,
+            input,
             encoding: TextEncoding::New,
             ready: Vec::new(),
             read: 0,
         }
     }
 
-    fn look(&mut self) -> io::Result<()> {
+    fn detect(&mut self) -> io::Result<()> {
         let mut head = Vec::new();
-        (&mut self.from).take(4).read_to_end(&mut head)?;
+        (&mut self.input).take(4).read_to_end(&mut head)?;
         let utf16 = |big_endian| TextEncoding::Utf16 {
             big_endian,
             half: None,
             high: None,
         };
-        // Without a mark: text of this kind begins with a letter that every alphabet's programs know.
+        // Without a byte order mark, UTF-16 is detected by its zero bytes, because these files start with an ASCII
+        // character.
         let (encoding, mark) = match head.as_slice() {
             [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => {
-                return Err(refused("it is UTF-32; save it as UTF-8"));
+                return Err(unsupported("it is UTF-32; save it as UTF-8"));
             }
             [0xef, 0xbb, 0xbf, ..] => (TextEncoding::Utf8, 3),
             [0xff, 0xfe, ..] => (utf16(false), 2),
             [0xfe, 0xff, ..] => (utf16(true), 2),
             [b'P', b'K', 3, 4] => {
                 let why = "it is a zip file, as workbooks are; save the sheet as CSV";
-                return Err(refused(why));
+                return Err(unsupported(why));
             }
-            [0x1f, 0x8b, ..] => return Err(refused("it is compressed; unpack it first")),
+            [0x1f, 0x8b, ..] => return Err(unsupported("it is compressed; unpack it first")),
             [first, 0, ..] if *first > 0 => (utf16(false), 0),
             [0, second, ..] if *second > 0 => (utf16(true), 0),
             _ => (TextEncoding::Utf8, 0),
@@ -94,7 +94,7 @@ impl<R: BufRead> TextInput<R> {
             };
             let before = high.take();
             if matches!(unit, 0xd800..=0xdbff) {
-                self.ready.extend(before.map(|_| NO_TEXT));
+                self.ready.extend(before.map(|_| INVALID_BYTE));
                 *high = Some(unit);
                 continue;
             }
@@ -105,45 +105,45 @@ impl<R: BufRead> TextInput<R> {
                         let mut bytes = [0; 4];
                         self.ready.extend(character.encode_utf8(&mut bytes).bytes());
                     }
-                    Err(_) => self.ready.push(NO_TEXT),
+                    Err(_) => self.ready.push(INVALID_BYTE),
                 }
             }
         }
     }
 
-    /// The file ends within a character.
+    /// Emits an invalid byte if the file ends within a character.
     fn end(&mut self) {
         if let TextEncoding::Utf16 { half, high, .. } = &mut self.encoding
             && (half.take().is_some() | high.take().is_some())
         {
-            self.ready.push(NO_TEXT);
+            self.ready.push(INVALID_BYTE);
         }
     }
 }
 
-fn refused(why: &str) -> io::Error {
+fn unsupported(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
 impl<R: BufRead> BufRead for TextInput<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if matches!(self.encoding, TextEncoding::New) {
-            self.look()?;
+            self.detect()?;
         }
         if self.read == self.ready.len() {
             self.ready.clear();
             self.read = 0;
             if matches!(self.encoding, TextEncoding::Utf8) {
-                return self.from.fill_buf();
+                return self.input.fill_buf();
             }
             while self.ready.is_empty() {
-                let bytes = self.from.fill_buf()?.to_vec();
+                let bytes = self.input.fill_buf()?.to_vec();
                 if bytes.is_empty() {
                     self.end();
                     break;
                 }
                 self.decode(&bytes);
-                self.from.consume(bytes.len());
+                self.input.consume(bytes.len());
             }
         }
         Ok(&self.ready[self.read..])
@@ -152,7 +152,7 @@ impl<R: BufRead> BufRead for TextInput<R> {
     fn consume(&mut self, bytes: usize) {
         match self.read < self.ready.len() {
             true => self.read += bytes,
-            false => self.from.consume(bytes),
+            false => self.input.consume(bytes),
         }
     }
 }
@@ -171,7 +171,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
 
-    /// Read in pieces of that size, as they come through a pipe.
+    /// Reads in pieces of the given size, as from a pipe.
     fn read(bytes: &[u8], piece: usize) -> Vec<u8> {
         let mut text = Vec::new();
         let from = io::BufReader::with_capacity(piece, bytes);
@@ -194,7 +194,7 @@ mod tests {
         for _ in 0..300 {
             let length = rng.random_range(0..40);
             let letter = |_| letters[rng.random_range(0..letters.len())];
-            // The first letter is one of ASCII: without a mark nothing else tells UTF-16.
+            // The first character is ASCII, because nothing else identifies UTF-16 without a byte order mark.
             let text: String = "{".chars().chain((0..length).map(letter)).collect();
             let piece = rng.random_range(1..9);
             let marked = format!("\u{feff}{text}");
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_stays_none() {
+    fn invalid_text_stays_invalid() {
         let refused = |units: &[u16]| {
             let bytes: Vec<u8> = units.iter().flat_map(|unit| unit.to_le_bytes()).collect();
             assert!(String::from_utf8(read(&bytes, 3)).is_err(), "{units:x?}");

@@ -1,12 +1,14 @@
-//! `understudy token`: access tokens, by which people and programs without a certificate show who they are. And the one that a command
-//! shows itself: from a variable or a file, never from the command line, which every user of the machine can read.
+//! `understudy token`: manages access tokens, which authenticate users and programs without a certificate.
+//!
+//! This file also loads a command's own token. It comes from a variable or a file, never from the command line, which
+//! every user of the machine can read.
 
 use super::bytes::to_text;
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::grant::failed;
 use super::output::{Rows, note};
-use super::show_grants::{behind_json, tell_of_change};
+use super::show_grants::{behind_json, warn_after_change};
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
@@ -15,9 +17,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use understudy_client::AccessToken;
-use understudy_ports::clock;
-use understudy_ports::config::ClientConfig;
-use understudy_ports::tls::date;
+use understudy_runtime::clock;
+use understudy_runtime::config::ClientConfig;
+use understudy_runtime::tls::date;
 
 /// Make, list and revoke access tokens, which take the place of certificates.
 #[derive(Debug, clap::Args)]
@@ -72,32 +74,32 @@ pub async fn run(args: Args) -> CommandResult {
 }
 
 async fn create(context: &Context, name: &str, days: u32, file: Option<&Path>) -> CommandResult {
-    // Before there is a token that could be written nowhere.
-    let place = file.map(|path| {
+    // Create the file first, so that no token is issued that cannot be stored.
+    let out = file.map(|path| {
         let mut new = OpenOptions::new();
         let opened = new.write(true).create_new(true).mode(0o600).open(path);
         opened.map_err(|error| {
-            let what = format!("{} cannot be made: {error}", path.display());
+            let what = format!("{} cannot be created: {error}", path.display());
             CommandError::usage(what, "name a new file; nothing was changed")
         })
     });
-    let place = place.transpose()?;
+    let out = out.transpose()?;
     let days = Duration::from_secs(24 * 3_600) * days;
     let until = UNIX_EPOCH + Duration::from_millis(clock::unix_ms()) + days;
     let created = context.client.cluster().create_token(name, until).await;
     let (token, created) = created.map_err(|error| {
         if let Some(path) = file {
-            // It is empty, and ours.
+            // The file is empty, and this command created it.
             let _ = std::fs::remove_file(path);
         }
         let mut failed = failed(&format!("making a token for {name}"), &error);
         if failed.exit == Exit::Unknown {
-            failed.todo = "run it again; a token that nobody has may be there, too".to_string();
+            failed.todo = "run it again; an unused token may have been created, too".to_string();
         }
         failed
     })?;
-    if let (Some(mut place), Some(path)) = (place, file) {
-        let written = writeln!(place, "{}", token.text()).and_then(|()| place.sync_all());
+    if let (Some(mut out), Some(path)) = (out, file) {
+        let written = writeln!(out, "{}", token.text()).and_then(|()| out.sync_all());
         written.map_err(|error| {
             let what = format!("{} cannot be written", path.display());
             let todo = format!(
@@ -120,33 +122,33 @@ async fn create(context: &Context, name: &str, days: u32, file: Option<&Path>) -
         None => document["token"] = json!(token.text()),
     }
     context.output.print_done(&document, || {
-        let shown = match file {
+        let text = match file {
             Some(path) => path.display().to_string(),
             None => token.text().to_string(),
         };
         let mut rows = Rows::new([]);
-        rows.row([shown]);
+        rows.row([text]);
         rows
     });
     note!(
-        "token {} of {}, until {}: nobody can show it again; `understudy token revoke {0}` ends it",
+        "token {} of {}, until {}: it cannot be shown again; `understudy token revoke {0}` ends it",
         token.id(),
         to_text(name.as_bytes()),
         date(until)
     );
-    tell_of_change(&created);
+    warn_after_change(&created);
     Ok(Exit::Done)
 }
 
 async fn list(context: &Context, stale: bool) -> CommandResult {
     let cluster = context.client.cluster();
     let cluster = if stale { cluster.stale() } else { cluster };
-    let found = cluster.tokens().await;
-    let found = found.map_err(|error| failed("listing the tokens", &error))?;
+    let listed = cluster.tokens().await;
+    let listed = listed.map_err(|error| failed("listing the tokens", &error))?;
     let now = clock::unix_ms();
     let mut rows = Rows::new(["ID", "NAME", "UNTIL", "STATE"]);
     let mut list: Vec<Value> = Vec::new();
-    for token in &found.tokens {
+    for token in &listed.tokens {
         let until = date(UNIX_EPOCH + Duration::from_millis(token.until_ms));
         let state = match token.until_ms <= now {
             true => "ended",
@@ -173,23 +175,23 @@ async fn revoke(context: &Context, id: &str) -> CommandResult {
     context
         .output
         .print_done(&document, || Rows::facts([("revoked", id.to_string())]));
-    tell_of_change(&revoked);
+    warn_after_change(&revoked);
     Ok(Exit::Done)
 }
 
-/// What this command shows of itself; the variable wins over the file.
+/// Loads this command's own token. The variable takes precedence over the file.
 pub fn own_token(config: &ClientConfig) -> Result<Option<AccessToken>, CommandError> {
-    let wrong = |why: String| CommandError::usage(why, "");
+    let invalid = |why: String| CommandError::usage(why, "");
     let given = std::env::var_os("UNDERSTUDY_TOKEN").filter(|given| !given.is_empty());
     if let Some(given) = given {
         let token = AccessToken::parse(&given.to_string_lossy());
-        let token = token.map_err(|why| wrong(format!("the variable UNDERSTUDY_TOKEN {why}")))?;
+        let token = token.map_err(|why| invalid(format!("the variable UNDERSTUDY_TOKEN {why}")))?;
         return Ok(Some(token));
     }
     match config.token_file.as_os_str().is_empty() {
         true => Ok(None),
         false => AccessToken::read(&config.token_file)
             .map(Some)
-            .map_err(wrong),
+            .map_err(invalid),
     }
 }

@@ -1,4 +1,4 @@
-//! `understudy txn`: operations and conditions from JSON lines, run as one request: all or nothing, in one shard.
+//! `understudy txn`: runs operations and conditions from JSON lines as one atomic request in one shard.
 
 use super::client::ClientFlags;
 use super::consent::ConsentFlags;
@@ -8,8 +8,8 @@ use super::write::{WriteFlags, send_all};
 use std::io::BufRead;
 use std::path::PathBuf;
 use understudy_client::v1;
-use understudy_ports::json::{Line, parse};
 use understudy_proto::limits::{OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX};
+use understudy_wire::json::{Line, parse};
 
 /// Run several operations as one, all or nothing, from JSON lines.
 ///
@@ -40,7 +40,7 @@ pub async fn run(args: Args) -> CommandResult {
     send_all(&context, write, &args.write, "the transaction").await
 }
 
-/// A file, or standard input, as text.
+/// Opens a file, or standard input, as decoded text.
 pub fn open(file: Option<&std::path::Path>) -> Result<Box<dyn BufRead + Send>, CommandError> {
     match file {
         Some(path) if path.as_os_str() != "-" => match std::fs::File::open(path) {
@@ -51,7 +51,7 @@ pub fn open(file: Option<&std::path::Path>) -> Result<Box<dyn BufRead + Send>, C
                     Exit::Usage,
                     what,
                     error.to_string(),
-                    "name a file that can",
+                    "name a readable file",
                 ))
             }
         },
@@ -68,9 +68,9 @@ struct Request {
     conditions: Vec<v1::Precondition>,
 }
 
-/// The first wrong line ends it: a transaction is all or nothing.
+/// Parses the lines. The first invalid line fails the entire transaction.
 fn read(input: impl BufRead) -> Result<Request, CommandError> {
-    let wrong = |number: usize, why: String| {
+    let invalid = |number: usize, why: String| {
         CommandError::new(
             Exit::Usage,
             format!("line {number}"),
@@ -82,18 +82,18 @@ fn read(input: impl BufRead) -> Result<Request, CommandError> {
     let mut bytes = 0;
     for (index, line) in input.lines().enumerate() {
         let number = index + 1;
-        let line = line.map_err(|error| wrong(number, error.to_string()))?;
+        let line = line.map_err(|error| invalid(number, error.to_string()))?;
         bytes += line.len();
-        // In JSON, binary takes at most six characters a byte; beyond that nothing can fit the request.
+        // JSON needs at most six characters per byte, so longer input cannot fit into a request.
         if bytes > 8 * REQUEST_BYTES_MAX || request.ops.len() > OPS_PER_REQUEST_MAX {
             let why =
                 format!("a transaction has at most {OPS_PER_REQUEST_MAX} operations and 4 MiB");
-            return Err(wrong(number, why));
+            return Err(invalid(number, why));
         }
         if line.trim().is_empty() {
             continue;
         }
-        match parse(&line).map_err(|why| wrong(number, why))? {
+        match parse(&line).map_err(|why| invalid(number, why))? {
             Line::Op(op) => request.ops.push(op),
             Line::Condition(condition) => request.conditions.push(condition),
             Line::Object(ops) => request.ops.extend(ops),
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_line_stops_the_whole_transaction() {
+    fn an_invalid_line_fails_the_transaction() {
         let text = "{\"op\": \"put\", \"key\": \"a\", \"value\": \"1\"}\n\n{\"op\": \"put\"}\n";
         let error = read(text.as_bytes()).unwrap_err();
         assert_eq!(error.exit, Exit::Usage);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_keep_their_order_and_conditions_stand_apart() {
+    fn operations_keep_their_order_and_conditions_are_separate() {
         let text = r#"{"op": "get", "key": "a"}
 {"if": "present", "key": "a"}
 {"op": "delete", "key": "a"}"#;

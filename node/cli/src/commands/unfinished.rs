@@ -1,7 +1,7 @@
-//! A file with all objects, which can be seen not to be whole until it is, and which only its owner can read.
+//! Writes an export file that is recognisable as unfinished until it is complete, and that only its owner can read.
 //!
-//! Until then its first letter is no brace: so no program takes the lines for objects, an import says what it is, and the next export
-//! to the same file replaces it.
+//! Until then, its first character is `!` instead of `{`. So no program parses it as objects, `import` reports it as
+//! unfinished, and the next export to the same path replaces it.
 
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{File, OpenOptions, Permissions};
@@ -9,33 +9,33 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-/// In place of the first brace.
+/// The byte that replaces the first `{`.
 const MARK: u8 = b'!';
-/// How a line of an object goes on behind it. No other file begins so.
-const BEGINNINGS: [&[u8]; 2] = [b"!\"key\":", b"!\"components\":"];
-/// Of the longest of them.
-pub const BEGINNING_BYTES: usize = 14;
-const OWNERS: u32 = 0o600;
+/// The possible starts of an unfinished export. No other file starts this way.
+const PREFIXES: [&[u8]; 2] = [b"!\"key\":", b"!\"components\":"];
+/// The length of the longest of these starts.
+pub const PREFIX_BYTES: usize = 14;
+const FILE_MODE: u32 = 0o600;
 
 pub struct UnfinishedExport {
     out: BufWriter<File>,
     is_empty: bool,
 }
 
-/// Whether a file that begins so is an export that did not come to its end.
+/// Returns whether a file with this start is an unfinished export.
 pub fn is_unfinished(beginning: &[u8]) -> bool {
-    let mut beginnings = BEGINNINGS.iter();
+    let mut beginnings = PREFIXES.iter();
     beginnings.any(|begins| beginning.starts_with(begins))
 }
 
 impl UnfinishedExport {
-    /// Of a file that is not there, is empty, or is unfinished and nobody writes any more.
+    /// Opens a file that is absent, is empty, or is an unfinished export that no process is writing.
     pub fn create(path: &Path) -> io::Result<UnfinishedExport> {
         let mut options = OpenOptions::new();
-        let options = options.read(true).write(true).mode(OWNERS);
+        let options = options.read(true).write(true).mode(FILE_MODE);
         let file = match options.clone().create_new(true).open(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                left_over(options.open(path)?)?
+                reuse(options.open(path)?)?
             }
             made => made?,
         };
@@ -57,7 +57,7 @@ impl UnfinishedExport {
         writeln!(self.out, "{line}")
     }
 
-    /// After a power cut it is whole, or unfinished still.
+    /// Completes the file. After a power cut it is either complete or still marked as unfinished.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.flush()?;
         let file = self.out.get_ref();
@@ -70,21 +70,21 @@ impl UnfinishedExport {
     }
 }
 
-/// An error: it may be worth something to somebody.
-fn left_over(file: File) -> io::Result<File> {
+/// Truncates an empty file or an abandoned export for reuse. Fails for any other file, which may be valuable.
+fn reuse(file: File) -> io::Result<File> {
     let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
     locked.map_err(|_| io::Error::other("another export writes it"))?;
     let mut beginning = Vec::new();
-    let about = file.metadata()?;
+    let metadata = file.metadata()?;
     (&file)
-        .take(BEGINNING_BYTES as u64)
+        .take(PREFIX_BYTES as u64)
         .read_to_end(&mut beginning)?;
-    if !about.is_file() || !(beginning.is_empty() || is_unfinished(&beginning)) {
+    if !metadata.is_file() || !(beginning.is_empty() || is_unfinished(&beginning)) {
         return Err(io::Error::from(io::ErrorKind::AlreadyExists));
     }
-    file.set_permissions(Permissions::from_mode(OWNERS))?;
+    file.set_permissions(Permissions::from_mode(FILE_MODE))?;
     file.set_len(0)?;
-    // The next byte that is written is the first one again.
+    // Write from the start again.
     io::Seek::rewind(&mut (&file))?;
     Ok(file)
 }
@@ -95,9 +95,9 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn an_export_looks_whole_only_when_it_is_and_replaces_only_what_is_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("all");
+    fn an_export_is_marked_until_complete_and_replaces_only_unfinished_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("all");
         let line = r#"{"key":"a","value":"1"}"#;
         let mut first = UnfinishedExport::create(&path).unwrap();
         first.line(line).unwrap();
@@ -109,8 +109,8 @@ mod tests {
         second.line(line).unwrap();
         second.line(line).unwrap();
         second.finish().unwrap();
-        let whole = format!("{line}\n{line}\n");
-        assert_eq!(fs::read_to_string(&path).unwrap(), whole);
+        let complete = format!("{line}\n{line}\n");
+        assert_eq!(fs::read_to_string(&path).unwrap(), complete);
         assert_eq!(
             fs::metadata(&path).unwrap().permissions().mode() & 0o777,
             0o600

@@ -1,13 +1,14 @@
-//! `understudy watch`: the changes of keys as they come, one a line, also across failovers. A gap is always reported.
+//! `understudy watch`: prints the changes of keys as they happen, one per line, also across failovers. A gap is always
+//! reported.
 
 use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
-use super::output::{Output, Reader};
+use super::output::{Output, StdoutWatcher};
 use super::show::changes_text;
 use std::str::FromStr;
 use understudy_client::{Change, Event, LogPosition};
-use understudy_ports::json::event_json;
+use understudy_wire::json::event_json;
 
 /// Follow the changes of keys.
 #[derive(Debug, clap::Args)]
@@ -41,11 +42,11 @@ impl FromStr for StartPosition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<StartPosition, String> {
-        let wrong = || format!("'{text}': write SHARD=EPOCH.VERSION");
-        let (shard, position) = text.split_once('=').ok_or_else(wrong)?;
+        let invalid = || format!("'{text}': write SHARD=EPOCH.VERSION");
+        let (shard, position) = text.split_once('=').ok_or_else(invalid)?;
         Ok(StartPosition {
-            shard: shard.parse().map_err(|_| wrong())?,
-            position: position.parse().map_err(|_| wrong())?,
+            shard: shard.parse().map_err(|_| invalid())?,
+            position: position.parse().map_err(|_| invalid())?,
         })
     }
 }
@@ -57,20 +58,20 @@ pub async fn run(args: Args) -> CommandResult {
     for after in &args.after {
         watch = watch.after(after.shard, after.position);
     }
-    let mut reader = Reader::new();
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    while left > 0 {
+    let mut reader = StdoutWatcher::new();
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    while remaining > 0 {
         let event = tokio::select! {
             event = watch.next() => event.map_err(|error| CommandError::of("the watch", &error))?,
-            () = reader.gone() => break,
+            () = reader.closed() => break,
         };
-        left -= u64::from(matches!(event, Event::Change(_)));
-        tell(context.output, &event, args.progress)?;
+        remaining -= u64::from(matches!(event, Event::Change(_)));
+        print_event(context.output, &event, args.progress)?;
     }
     Ok(Exit::Done)
 }
 
-fn tell(output: Output, event: &Event, progress: bool) -> Result<(), CommandError> {
+fn print_event(output: Output, event: &Event, progress: bool) -> Result<(), CommandError> {
     let line = || match event {
         Event::Change(change) => change_line(change),
         Event::Gap { shard, first } => {
@@ -78,10 +79,10 @@ fn tell(output: Output, event: &Event, progress: bool) -> Result<(), CommandErro
             format!("gap  shard {shard}: read its keys again, changes{first} may be missing here")
         }
         Event::Progress(positions) => {
-            let shown = positions
+            let formatted = positions
                 .iter()
-                .map(|(shard, pair)| format!("{shard}={pair}"));
-            format!("progress  {}", shown.collect::<Vec<_>>().join(" "))
+                .map(|(shard, position)| format!("{shard}={position}"));
+            format!("progress  {}", formatted.collect::<Vec<_>>().join(" "))
         }
     };
     match event {

@@ -1,7 +1,8 @@
-//! What every write shares: its request id, its conditions and copies, and how its outcome is told.
+//! The parts that all write commands share: the flags for request id, conditions and replicas, tracing, and printing
+//! the outcome.
 
 use super::client::Context;
-use super::consent::tell_declined;
+use super::consent::report_declined;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, Rows, note};
 use super::show::{failed_text, result_text, written_json, written_rows};
@@ -10,10 +11,10 @@ use clap::Args;
 use serde_json::json;
 use std::time::Duration;
 use understudy_client::{Error, LogPosition, Outcome, RequestId, Write, Written};
-use understudy_ports::traces::{Kind, TraceContext, Value};
+use understudy_runtime::traces::{Kind, TraceContext, Value};
 
-/// How long a command waits for who gets its trace.
-const TRACE_LIMIT: Duration = Duration::from_secs(1);
+/// How long a command waits for the receiver of its trace.
+const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The flags of every write.
 #[derive(Clone, Debug, Default, Args)]
@@ -27,7 +28,7 @@ pub struct WriteFlags {
     pub copies: u32,
 }
 
-/// When the write is to run.
+/// The conditions under which a write runs.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Condition")]
 pub struct ConditionFlags {
@@ -63,8 +64,8 @@ impl ConditionFlags {
         if self.if_present {
             write = write.if_present(key.clone());
         }
-        if let Some(pair) = self.if_pair {
-            write = write.if_pair(key.clone(), pair);
+        if let Some(position) = self.if_pair {
+            write = write.if_pair(key.clone(), position);
         }
         if let Some(value) = &self.if_value {
             write = write.if_value(key.clone(), value.clone());
@@ -73,7 +74,11 @@ impl ConditionFlags {
     }
 }
 
-async fn written(context: &Context, write: Write, flags: &WriteFlags) -> Result<Written, Error> {
+async fn send_traced(
+    context: &Context,
+    write: Write,
+    flags: &WriteFlags,
+) -> Result<Written, Error> {
     let write = flags.apply(write);
     let send = |trace: Option<String>| match trace {
         Some(trace) => write.traceparent(trace).send(),
@@ -91,33 +96,33 @@ pub async fn traced<F: Future<Output = Result<Written, Error>>>(
     let caller = caller.as_deref().and_then(TraceContext::parse);
     let span = context.tracer.begin("request", Kind::Client, caller);
     let Some(span) = span else {
-        // The nodes may add to a trace of which this command tells nobody.
+        // This command exports no span, but the nodes may still add to the caller's trace.
         return send(caller.map(|caller| caller.to_string())).await;
     };
     let answer = send(Some(span.context().to_string())).await;
     match &answer {
-        Ok(written) => span.tell(
+        Ok(written) => span.set_attribute(
             "understudy.request_id",
             Value::Text(written.request_id.to_string()),
         ),
         Err(error) => span.fail(error.to_string()),
     }
     drop(span);
-    if let Err(why) = context.tracer.flush(TRACE_LIMIT).await {
+    if let Err(why) = context.tracer.flush(TRACE_FLUSH_TIMEOUT).await {
         note!("warning: no receiver took the trace: {why}");
     }
     answer
 }
 
-/// Sends it and tells what came of it. `what`: as in "the put of 'apple'".
+/// Sends the write and prints its outcome. `what` names it in errors, as in "the put of 'apple'".
 pub async fn send(
     context: &Context,
     write: Write,
     flags: &WriteFlags,
     what: &str,
 ) -> CommandResult {
-    match written(context, write, flags).await {
-        Ok(written) => told(context.output, &written),
+    match send_traced(context, write, flags).await {
+        Ok(written) => print_outcome(context.output, &written),
         Err(error) => Err(failed(context.output, what, &error)),
     }
 }
@@ -129,7 +134,7 @@ pub async fn send_all(
     flags: &WriteFlags,
     what: &str,
 ) -> CommandResult {
-    let written = match written(context, write, flags).await {
+    let written = match send_traced(context, write, flags).await {
         Ok(written) => written,
         Err(error) => return Err(failed(context.output, what, &error)),
     };
@@ -138,26 +143,26 @@ pub async fn send_all(
 
 /// Prints the outcome, and in a table also the result of every operation.
 pub fn print_results(output: Output, written: &Written) -> CommandResult {
-    let exit = told(output, written)?;
+    let exit = print_outcome(output, written)?;
     if output == Output::Table && !written.results().is_empty() {
         let mut rows = Rows::new(["OPERATION", "RESULT"]);
         for (index, result) in written.results().iter().enumerate() {
             rows.row([index.to_string(), result_text(result)]);
         }
-        // That it cannot be written was told of the outcome already.
+        // An output error was already reported when the outcome was printed.
         let _ = super::output::print_raw(rows.into_text().as_bytes());
     }
     Ok(exit)
 }
 
-pub fn told(output: Output, written: &Written) -> CommandResult {
+pub fn print_outcome(output: Output, written: &Written) -> CommandResult {
     output.print_done(&written_json(written), || written_rows(written));
     Ok(exit_of(written))
 }
 
 pub fn exit_of(written: &Written) -> Exit {
     if let Some(declined) = &written.declined {
-        tell_declined(declined);
+        report_declined(declined);
         return Exit::ConditionNotMet;
     }
     match &written.outcome {
@@ -176,20 +181,20 @@ pub fn exit_of(written: &Written) -> Exit {
     }
 }
 
-/// A program that reads JSON learns of an unknown outcome there too.
+/// Converts a write error. In JSON mode, an unknown outcome is also printed as a document.
 pub fn failed(output: Output, what: &str, error: &Error) -> CommandError {
     let command_error = CommandError::of(what, error);
     if command_error.exit == Exit::Unknown && output.is_json() {
         let id = error.request_id().map(|id| id.to_string());
         let document = json!({ "outcome": "unknown", "request_id": id, "why": command_error.why });
-        // The error says the same, and must stay the one that it is.
+        // Ignore an output error, which must not replace the unknown outcome.
         let _ = output.print(&document, || Rows::new([]));
     }
     command_error
 }
 
-/// What a shell command calls a write in an error.
-pub fn named(verb: &str, key: &Bytes) -> String {
+/// Describes a write for error messages, with a shortened key.
+pub fn describe(verb: &str, key: &Bytes) -> String {
     let key = super::bytes::to_text(key);
     let short: String = key.chars().take(60).collect();
     let dots = if short.len() < key.len() { "..." } else { "" };

@@ -1,4 +1,5 @@
-//! The page of one conflict: the write that a failover cut off, the current objects, and the form that chooses between them.
+//! The page of one conflict. It shows the write that was *cut off* (left unreplicated by a failover), the current
+//! objects, and the form that chooses between them.
 
 use super::conflicts::reason_text;
 use super::frame::{Tab, render, render_with_status};
@@ -12,8 +13,8 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::v1::{ComponentChange, GetConflictRequest, ObjectChange, value::Kind};
-use understudy_client::{Class, Conflict, ConflictId, Error, RequestId, Standing, Value, v1};
-use understudy_ports::access::status_of;
+use understudy_client::{Class, Conflict, ConflictId, CurrentObject, Error, RequestId, Value, v1};
+use understudy_runtime::access::status_of;
 
 /// The timeout for reading the cluster's time, which is part of new request ids.
 const CLOCK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -150,7 +151,7 @@ fn body(
 }
 
 /// Renders the cut-off change of one object beside the object's current state.
-fn both_sides(change: &ObjectChange, current: &Standing) -> Markup {
+fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Markup {
     html! {
         h2 { (data(&current.key)) }
         div.sides {

@@ -1,5 +1,5 @@
-//! The page of writes that a failover cut off. *Orphans* are such writes that wait to be resubmitted automatically. *Conflicts* are those
-//! that an operator has to decide.
+//! The page of writes that were *cut off*: left unreplicated by a failover. *Orphans* are such writes that wait to be
+//! resubmitted automatically. *Conflicts* are those that an operator has to decide.
 
 use super::Page;
 use super::frame::{Tab, gathered, render};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::v1::{ListConflictsRequest, ListOrphansResponse};
 use understudy_client::{Client, ConflictId, ConflictsPage, Error};
-use understudy_ports::access::{Asks, Who};
+use understudy_runtime::access::{NeedsRights, Principal};
 
 /// The interval is long because a refresh queries every node for each namespace.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
@@ -104,7 +104,7 @@ pub(super) async fn show(
     Ok(render(&page.process, Tab::Conflicts, "Conflicts", &body))
 }
 
-fn list(open: &OpenConflicts, who: &Who, decided: &str) -> Markup {
+fn list(open: &OpenConflicts, who: &Principal, decided: &str) -> Markup {
     let may_read = |listing: &&Listing| {
         let probe = ListConflictsRequest {
             namespace: listing.name.clone(),

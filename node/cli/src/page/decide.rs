@@ -14,7 +14,7 @@ use serde::Deserialize;
 use understudy_client::v1::get_outcome_response::found::Where;
 use understudy_client::v1::{ExecuteRequest, Resolution};
 use understudy_client::{Class, Client, Conflict, ConflictId, Error, RequestId, Written};
-use understudy_ports::access::audit::Outcome;
+use understudy_runtime::access::audit::Outcome;
 
 #[derive(Deserialize)]
 pub(super) struct Decision {
@@ -67,12 +67,12 @@ pub(super) async fn decide(
             if decision.choice == "take" && conflict.cut_off_ops().is_none() {
                 return Err(bad_request("this conflict has nothing to take"));
             }
-            who.begins(|| {
+            who.begin_command(|| {
                 let (namespace, choice) = (&decision.namespace, &decision.choice);
                 format!("decide conflict {id} of namespace {namespace}: {choice}")
             });
             let written = write(&cluster.client, &decision, &conflict, request).await;
-            who.ended(|| outcome(&written));
+            who.end_command(|| outcome(&written));
             match written {
                 Ok(written) if written.applied() => {}
                 Ok(_) => return Err(changed_page(&page)),
@@ -127,12 +127,12 @@ async fn was_executed(
     request: RequestId,
 ) -> Result<bool, Error> {
     let namespace = client.namespace(namespace);
-    let traces = namespace
+    let lookup = namespace
         .outcome(request)
         .shard(id.shard)
         .look_only()
         .await?;
-    Ok(traces.found.iter().any(|trace| trace.place == Where::Log))
+    Ok(lookup.found.iter().any(|trace| trace.place == Where::Log))
 }
 
 fn changed_page(page: &Page) -> Response {

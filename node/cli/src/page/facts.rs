@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use understudy_client::{Client, Cluster, Error, v1};
-use understudy_ports::clock;
+use understudy_runtime::clock;
 
 /// How long to wait for the leading manager, which is usually longer than an election. Afterwards any manager's state is used.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_200);
@@ -15,6 +15,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(1_200);
 const STALE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The cluster's state, as one refresh fetched it.
 pub(super) struct Facts {
     /// The Unix time of the fetch.
     pub at_ms: u64,
@@ -27,6 +28,7 @@ pub(super) struct Facts {
     pub behind_known: bool,
     /// `None` if the request failed, as it does with managers of an earlier version.
     pub failovers: Option<v1::ListFailoversResponse>,
+    /// The name of each node, by id.
     names: BTreeMap<u64, String>,
 }
 

@@ -10,16 +10,16 @@ use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use understudy_ports::access::{On, Who};
-use understudy_ports::admin::is_name_of;
-use understudy_ports::tls::Caller;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::Right;
+use understudy_runtime::access::{Principal, Resource};
+use understudy_runtime::admin::is_own_host;
+use understudy_runtime::tls::Caller;
 
 /// The sender of a request.
 pub(super) struct Visitor {
     /// The visitor's identity, or the reason why authentication failed.
-    pub who: Result<Who, Failure>,
+    pub who: Result<Principal, Failure>,
     caller: Option<Caller>,
     host: String,
     origin: Option<String>,
@@ -40,7 +40,7 @@ impl FromRequestParts<Page> for Visitor {
         let host = header_text(&parts.headers, header::HOST).unwrap_or_default();
         // Over TLS the browser has already checked the name against the certificate.
         let encrypted = caller.as_ref().is_some_and(Caller::is_encrypted);
-        if !encrypted && !is_name_of(&host, &page.host_names) {
+        if !encrypted && !is_own_host(&host, &page.host_names) {
             let why = "this page is shown only under a name or address of its machine, so that no other site can read it: \
                        use the address, or the name in listen.admin or advertise";
             return Err(refused(StatusCode::MISDIRECTED_REQUEST, why));
@@ -55,7 +55,9 @@ impl FromRequestParts<Page> for Visitor {
         let is_anonymous =
             encrypted && certificate.is_none() && !credentials.contains_key(header::AUTHORIZATION);
         Ok(Visitor {
-            who: page.access.who(caller.as_ref(), &credentials, &call),
+            who: page
+                .access
+                .authenticate(caller.as_ref(), &credentials, &call),
             caller,
             host,
             origin: header_text(&parts.headers, header::ORIGIN),
@@ -81,14 +83,14 @@ impl Visitor {
         clippy::result_large_err,
         reason = "the error is the HTTP response, which is built once"
     )]
-    pub fn authorize(&self, page: &Page) -> Result<&Who, Response> {
+    pub fn authorize(&self, page: &Page) -> Result<&Principal, Response> {
         let who = self.who.as_ref().map_err(Clone::clone);
         let allowed = who.and_then(|who| {
             if !page.knows_grants && self.is_encrypted() && !who.is_certified_admin() {
                 let why = "this process knows no grants, so its page is for admins by certificate: open that of a manager or a node";
                 return Err(Failure::no(Reason::PermissionDenied, why));
             }
-            who.may(Right::Read, On::Cluster).map(|()| who)
+            who.require(Right::Read, Resource::Cluster).map(|()| who)
         });
         allowed.map_err(|failure| login::denied_page(page, self, &failure))
     }
@@ -169,7 +171,7 @@ mod tests {
             "localhost:7422",
             "DB1.example.com.:7422",
         ] {
-            assert!(is_name_of(ours, &names), "{ours}");
+            assert!(is_own_host(ours, &names), "{ours}");
         }
         for other in [
             "",
@@ -177,7 +179,7 @@ mod tests {
             "db1.example.com.evil.example:7422",
             "1.2.3.4.evil",
         ] {
-            assert!(!is_name_of(other, &names), "{other}");
+            assert!(!is_own_host(other, &names), "{other}");
         }
     }
 

@@ -4,8 +4,8 @@
 
 use maud::{Markup, html};
 use std::fmt::{self, Display, Write};
-use understudy_ports::clock::utc;
-use understudy_ports::json::to_text;
+use understudy_runtime::clock::utc;
+use understudy_wire::json::to_text;
 
 /// The maximum number of characters displayed of one key or value. The command line prints all of it.
 const DATA_CHARACTERS_MAX: usize = 2_000;

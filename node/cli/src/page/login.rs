@@ -14,14 +14,15 @@ use maud::{Markup, html};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::VecDeque;
-use understudy_ports::access::status_of;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PAGE_LOGINS_MAX;
+use understudy_runtime::access::status_of;
 
 pub(super) struct Logins {
     /// The name of the cookie. It includes the port, because a browser sends a host's cookies to all of its ports.
     cookie: String,
-    open: Mutex<VecDeque<(String, Login)>>,
+    /// The active logins with their ids, oldest first.
+    active: Mutex<VecDeque<(String, Login)>>,
 }
 
 #[derive(Clone)]
@@ -37,14 +38,14 @@ impl Logins {
     pub fn new(port: u16) -> Logins {
         Logins {
             cookie: format!("__Host-understudy-{port}"),
-            open: Mutex::default(),
+            active: Mutex::default(),
         }
     }
 
     pub fn find(&self, headers: &HeaderMap) -> Option<Login> {
         let id = self.login_id(headers)?;
-        let open = self.open.lock();
-        let found = open.iter().find(|(known, _)| is_same_secret(known, &id));
+        let active = self.active.lock();
+        let found = active.iter().find(|(known, _)| is_same_secret(known, &id));
         found.map(|(_, login)| login.clone())
     }
 
@@ -65,17 +66,17 @@ impl Logins {
             token,
             csrf: secret(),
         };
-        let mut open = self.open.lock();
-        open.push_back((id.clone(), login));
-        if open.len() > PAGE_LOGINS_MAX {
-            open.pop_front();
+        let mut active = self.active.lock();
+        active.push_back((id.clone(), login));
+        if active.len() > PAGE_LOGINS_MAX {
+            active.pop_front();
         }
         self.cookie(&id, "")
     }
 
     fn end(&self, headers: &HeaderMap) -> HeaderValue {
         let id = self.login_id(headers).unwrap_or_default();
-        self.open
+        self.active
             .lock()
             .retain(|(known, _)| !is_same_secret(known, &id));
         self.cookie("", "; Max-Age=0")
@@ -151,7 +152,7 @@ pub(super) async fn log_in(
     credentials.insert(header::AUTHORIZATION, token.clone());
     let who = page
         .access
-        .who(visitor.caller(), &credentials, "page /login");
+        .authenticate(visitor.caller(), &credentials, "page /login");
     who.map_err(|failure| login_page(&page, &visitor, &failure, true))?;
     page.logins.end(&headers);
     let cookie = page.logins.begin(token);

@@ -39,8 +39,8 @@ use std::time::Duration;
 use subscribers::Distributions;
 use understudy_client::tls::Tls;
 use understudy_client::{Client, Settings};
-use understudy_ports::access::Access;
-use understudy_ports::admin::Admin;
+use understudy_runtime::access::Access;
+use understudy_runtime::admin::Admin;
 
 const FORM_BYTES_MAX: usize = 64 * 1024;
 /// The deadline of a request to the cluster. A visitor gets cached data sooner, if there is any.
@@ -54,7 +54,7 @@ pub struct About {
     /// A name like `node n1`.
     pub process: String,
     /// The public endpoints (`host:port`) at which the cluster is queried. If empty, the page shows only this process.
-    pub ask: Vec<String>,
+    pub endpoints: Vec<String>,
     /// The addresses (`host:port`) under which this machine is known.
     pub addresses: Vec<String>,
     /// Whether the process has the cluster's grants. Without them, only admins get access over TLS.
@@ -102,7 +102,7 @@ impl std::ops::Deref for Page {
 impl Page {
     /// Fails if an endpoint is not a valid address.
     pub async fn new(about: About, admin: Admin, access: Access) -> Result<Page, String> {
-        let cluster = match about.ask.is_empty() {
+        let cluster = match about.endpoints.is_empty() {
             true => None,
             false => {
                 let settings = Settings {
@@ -111,7 +111,7 @@ impl Page {
                     watch_routes: false,
                     ..Settings::default()
                 };
-                let client = Client::connect_with(&about.ask, settings).await;
+                let client = Client::connect_with(&about.endpoints, settings).await;
                 let client = client.map_err(|error| error.to_string())?;
                 Some(Cluster {
                     facts: facts::gatherer(client.clone()),

@@ -52,8 +52,8 @@ pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<R
 fn health(facts: &Facts) -> Markup {
     let status = &facts.status;
     let level = status.feature_level.iter();
-    let waits = level.flat_map(|level| &level.waits_for);
-    let warnings: Vec<&String> = status.certificates_ending.iter().chain(waits).collect();
+    let blockers = level.flat_map(|level| &level.waits_for);
+    let warnings: Vec<&String> = status.certificates_ending.iter().chain(blockers).collect();
     html! {
         @if !status.missing.is_empty() {
             div.note.bad { ul { @for problem in &status.missing { li { (prose(problem)) } } } }

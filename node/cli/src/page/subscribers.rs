@@ -26,8 +26,8 @@ use understudy_client::v1::{
     ListSubscribersRequest, ListSubscribersResponse, NamespaceInfo, OpenUpdate,
 };
 use understudy_client::{Client, Error, LogPosition, RequestId, SubscriberId};
-use understudy_ports::access::{Asks, Who};
 use understudy_proto::limits::SUBSCRIBERS_MAX;
+use understudy_runtime::access::{NeedsRights, Principal};
 
 /// The interval is long because a refresh queries every replica of each distribution.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
@@ -217,7 +217,7 @@ pub(super) async fn show(
 
 fn list(
     found: &Distributions,
-    who: &Who,
+    who: &Principal,
     visitor: &Visitor,
     cancelled: Option<RequestId>,
 ) -> Markup {

@@ -3,7 +3,7 @@
 use super::html::counted;
 use maud::{Markup, html};
 use understudy_client::v1::FailoverInfo;
-use understudy_ports::clock::utc;
+use understudy_runtime::clock::utc;
 
 const BARS: u64 = 48;
 /// The horizontal distance between bars, in SVG units.

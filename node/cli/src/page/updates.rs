@@ -16,10 +16,10 @@ use std::time::Duration;
 use understudy_client::object::request_id;
 use understudy_client::v1::OpenUpdate;
 use understudy_client::{Class, Client, Error, RequestId};
-use understudy_ports::access::audit::Outcome;
-use understudy_ports::access::{On, Rights, status_of};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::tables::access::Right;
+use understudy_runtime::access::audit::Outcome;
+use understudy_runtime::access::{Resource, Rights, status_of};
 
 /// The maximum number of subscribers listed as not having accepted an update.
 const NAMED_MAX: usize = 20;
@@ -33,8 +33,8 @@ pub(super) enum Permission<'v> {
     ReadOnly,
 }
 
-fn all_keys(namespace: &str) -> On<'_> {
-    On::Keys {
+fn all_keys(namespace: &str) -> Resource<'_> {
+    Resource::Keys {
         namespace,
         prefix: b"",
     }
@@ -122,7 +122,7 @@ pub(super) async fn cancel(
     visitor.check_form(&form.csrf)?;
     let who = visitor.authorize(&page)?;
     let namespace = form.namespace.as_str();
-    who.may(Right::Write, all_keys(namespace))
+    who.require(Right::Write, all_keys(namespace))
         .map_err(|failure| login::denied_page(&page, &visitor, &failure))?;
     let id = form.request.parse::<RequestId>();
     let id = id.map_err(|why| error_page(&page, StatusCode::BAD_REQUEST, &why.to_string()))?;
@@ -133,9 +133,9 @@ pub(super) async fn cancel(
             NO_ENDPOINT,
         ));
     };
-    who.begins(|| format!("cancel update {id} of namespace {namespace}"));
+    who.begin_command(|| format!("cancel update {id} of namespace {namespace}"));
     let cancelled = cluster.client.namespace(namespace).cancel(id).await;
-    who.ended(|| outcome(&cancelled));
+    who.end_command(|| outcome(&cancelled));
     match cancelled {
         Ok(()) => {
             tracing::info!(namespace, request = %id, by = %who, "admin page: update cancelled");
@@ -162,8 +162,8 @@ fn outcome(cancelled: &Result<(), Error>) -> Outcome {
 }
 
 async fn was_declined(client: &Client, namespace: &str, id: RequestId) -> bool {
-    let traces = client.namespace(namespace).outcome(id).look_only().await;
-    traces.is_ok_and(|traces| traces.found.iter().any(|trace| trace.declined.is_some()))
+    let lookup = client.namespace(namespace).outcome(id).look_only().await;
+    lookup.is_ok_and(|lookup| lookup.found.iter().any(|trace| trace.declined.is_some()))
 }
 
 fn failure_page(page: &Page, error: &Error) -> Response {

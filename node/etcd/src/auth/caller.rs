@@ -1,4 +1,4 @@
-//! Who asks, and which keys he may read and write.
+//! Identifies the caller of a request, and the keys that it may read and write.
 
 use super::users::{self, ROOT, auth_state};
 use super::{roles, tokens};
@@ -6,14 +6,14 @@ use crate::messages::Shown;
 use crate::messages::authpb::Permission;
 use crate::messages::authpb::permission::Type;
 use crate::namespace::Keys;
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use understudy_protocol::request::Op;
 
-/// A user who is no root.
+/// A user without the root role.
 #[derive(Debug)]
-pub struct Limited {
+pub struct LimitedUser {
     pub name: String,
     pub roles: Vec<String>,
     pub reads: Ranges,
@@ -22,25 +22,25 @@ pub struct Limited {
 
 #[derive(Debug, Default)]
 pub struct Caller {
-    /// `None`: he may do everything, as root or because nobody has to be a user.
-    pub limited: Option<Limited>,
-    /// To be written with what he asks, so that his token lasts.
+    /// `None` if the caller may do everything, because it is root or authentication is off.
+    pub limited: Option<LimitedUser>,
+    /// An operation that extends the caller's token. It is written together with the request.
     pub renewal: Option<Op>,
 }
 
 impl Caller {
-    pub fn find(state: &mut Working<'_>, shown: &Shown) -> Result<Caller, Stop> {
+    pub fn find(state: &mut Overlay<'_>, credentials: &Shown) -> Result<Caller, Abort> {
         let auth = auth_state(state)?;
         if !auth.is_on {
             return Ok(Caller::default());
         }
-        let (name, user, renewal) = if !shown.token.is_empty() {
-            let owner = tokens::owner(state, &auth, shown)?;
+        let (name, user, renewal) = if !credentials.token.is_empty() {
+            let owner = tokens::owner(state, &auth, credentials)?;
             (owner.name, owner.user, owner.renewal)
-        } else if !shown.name.is_empty() {
-            let user = users::find(state, &shown.name)?;
+        } else if !credentials.name.is_empty() {
+            let user = users::find(state, &credentials.name)?;
             (
-                shown.name.clone(),
+                credentials.name.clone(),
                 user.ok_or(refusal::PERMISSION_DENIED)?,
                 None,
             )
@@ -49,41 +49,46 @@ impl Caller {
         };
         let limited = match user.roles.iter().any(|role| role == ROOT) {
             true => None,
-            false => Some(Limited::new(state, name, user.roles)?),
+            false => Some(LimitedUser::new(state, name, user.roles)?),
         };
         Ok(Caller { limited, renewal })
     }
 }
 
-impl Limited {
-    fn new(state: &mut Working<'_>, name: String, roles: Vec<String>) -> Result<Limited, Stop> {
+impl LimitedUser {
+    fn new(
+        state: &mut Overlay<'_>,
+        name: String,
+        roles: Vec<String>,
+    ) -> Result<LimitedUser, Abort> {
         let mut all = Vec::new();
         for role in &roles {
             all.extend(roles::find(state, role)?.unwrap_or_default().permissions);
         }
-        Ok(Limited {
+        Ok(LimitedUser {
             name,
             roles,
-            reads: Ranges::of(&all, Type::Read),
-            writes: Ranges::of(&all, Type::Write),
+            reads: Ranges::new(&all, Type::Read),
+            writes: Ranges::new(&all, Type::Write),
         })
     }
 }
 
-/// Keys of the shard: ranges in their order, of which no two touch. So a range is covered if it is inside one.
+/// Sorted ranges of shard keys that neither overlap nor touch, so a range is covered exactly if it lies inside one of
+/// them.
 #[derive(Debug)]
 pub struct Ranges(Vec<(Bytes, Bytes)>);
 
 impl Ranges {
-    fn of(all: &[Permission], kind: Type) -> Ranges {
+    fn new(all: &[Permission], kind: Type) -> Ranges {
         let kinds = [kind as i32, Type::Readwrite as i32];
-        let given = all.iter().filter(|each| kinds.contains(&each.perm_type));
-        let mut given: Vec<_> = given
+        let ranges = all.iter().filter(|each| kinds.contains(&each.perm_type));
+        let mut ranges: Vec<_> = ranges
             .map(|each| Keys::new(&each.key, &each.range_end).bounds())
             .collect();
-        given.sort_unstable();
+        ranges.sort_unstable();
         let mut joined: Vec<(Bytes, Bytes)> = Vec::new();
-        for (from, to) in given {
+        for (from, to) in ranges {
             match joined.last_mut() {
                 Some((_, end)) if from <= *end => *end = to.max(end.clone()),
                 _ => joined.push((from, to)),
@@ -92,7 +97,7 @@ impl Ranges {
         Ranges(joined)
     }
 
-    pub fn cover(&self, keys: &Keys) -> bool {
+    pub fn covers(&self, keys: &Keys) -> bool {
         self.end_of(keys).is_some()
     }
 

@@ -1,45 +1,54 @@
-//! The calls of the service `Auth`, for a caller who may make them.
+//! The calls of the service `Auth`. The caller's permissions have already been checked.
+//!
+//! `AuthState::changes` counts the changes of users and roles. A token records that count when it is issued, and is
+//! valid only if the count is at least `tokens_from`.
 
 use super::users::{self, ROOT, auth_state};
 use super::{roles, tokens};
 use crate::messages::auth_command::Kind;
 use crate::messages::{AuthAnswer, AuthCommand, AuthState};
-use crate::namespace::{AUTH, Named};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::namespace::{AUTH, NamedKind};
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 
-pub fn run(state: &mut Working<'_>, asked: &AuthCommand, now_s: u64) -> Result<AuthAnswer, Stop> {
+pub fn run(
+    state: &mut Overlay<'_>,
+    request: &AuthCommand,
+    now_s: u64,
+) -> Result<AuthAnswer, Abort> {
     let unknown = || {
         Failure::field(
             "call.input",
-            "this node has an older version; ask another one",
+            "this node has an older version; try another node",
         )
     };
-    let asked = asked.kind.as_ref().ok_or_else(unknown)?;
+    let request = request.kind.as_ref().ok_or_else(unknown)?;
     let auth = auth_state(state)?;
     let mut answer = AuthAnswer::default();
-    match asked {
+    match request {
         Kind::Check(_) => {}
         Kind::Status(_) => answer.state = Some(auth),
         Kind::PasswordOf(name) => answer.password = Some(tokens::password_of(state, &auth, name)?),
-        Kind::Login(asked) => tokens::login(state, &auth, asked, now_s)?,
-        Kind::UserGet(asked) => answer.names = users::get(state, &asked.name)?.roles,
-        Kind::UserList(_) => answer.names = users::names(state, Named::User)?,
-        Kind::RoleGet(asked) => answer.permissions = roles::get(state, &asked.role)?.permissions,
-        Kind::RoleList(_) => answer.names = users::names(state, Named::Role)?,
+        Kind::Login(request) => tokens::login(state, &auth, request, now_s)?,
+        Kind::UserGet(request) => answer.names = users::get(state, &request.name)?.roles,
+        Kind::UserList(_) => answer.names = users::names(state, NamedKind::User)?,
+        Kind::RoleGet(request) => {
+            answer.permissions = roles::get(state, &request.role)?.permissions
+        }
+        Kind::RoleList(_) => answer.names = users::names(state, NamedKind::Role)?,
         Kind::Enable(_) => enable(state, auth)?,
         Kind::Disable(_) => disable(state, auth),
-        _ if auth.is_on && locks_root_out(asked) => {
+        _ if auth.is_on && locks_root_out(request) => {
             return Err(refusal::INVALID_AUTH_MANAGEMENT.into());
         }
-        _ => change(state, auth, asked)?,
+        _ => change(state, auth, request)?,
     }
     Ok(answer)
 }
 
-fn enable(state: &mut Working<'_>, auth: AuthState) -> Result<(), Stop> {
+fn enable(state: &mut Overlay<'_>, auth: AuthState) -> Result<(), Abort> {
     let root = users::find(state, ROOT)?.ok_or(refusal::NO_ROOT_USER)?;
     if !root.roles.iter().any(|role| role == ROOT) {
         return Err(refusal::NO_ROOT_ROLE.into());
@@ -54,8 +63,8 @@ fn enable(state: &mut Working<'_>, auth: AuthState) -> Result<(), Stop> {
     Ok(())
 }
 
-/// All tokens end.
-fn disable(state: &mut Working<'_>, auth: AuthState) {
+/// Turns authentication off, which invalidates all tokens.
+fn disable(state: &mut Overlay<'_>, auth: AuthState) {
     if auth.is_on {
         let changes = auth.changes + 1;
         write(
@@ -69,32 +78,34 @@ fn disable(state: &mut Working<'_>, auth: AuthState) {
     }
 }
 
-fn locks_root_out(asked: &Kind) -> bool {
-    match asked {
-        Kind::UserDelete(asked) => asked.name == ROOT,
-        Kind::UserRevokeRole(asked) => asked.name == ROOT && asked.role == ROOT,
-        Kind::RoleDelete(asked) => asked.role == ROOT,
+fn locks_root_out(request: &Kind) -> bool {
+    match request {
+        Kind::UserDelete(request) => request.name == ROOT,
+        Kind::UserRevokeRole(request) => request.name == ROOT && request.role == ROOT,
+        Kind::RoleDelete(request) => request.role == ROOT,
         _ => false,
     }
 }
 
-/// Of a user or a role.
-fn change(state: &mut Working<'_>, auth: AuthState, asked: &Kind) -> Result<(), Stop> {
+/// Changes a user or a role.
+fn change(state: &mut Overlay<'_>, auth: AuthState, request: &Kind) -> Result<(), Abort> {
     let changes = auth.changes + 1;
-    match asked {
-        Kind::UserAdd(asked) => users::add(state, asked, changes)?,
-        Kind::UserChangePassword(asked) => users::change_password(state, asked, changes)?,
-        Kind::UserDelete(asked) => users::delete(state, &asked.name)?,
-        Kind::UserGrantRole(asked) => users::give_role(state, &asked.user, &asked.role)?,
-        Kind::UserRevokeRole(asked) => {
-            let had_it = users::take_role(state, &asked.name, &asked.role)?;
-            had_it.then_some(()).ok_or(refusal::ROLE_NOT_GRANTED)?;
+    match request {
+        Kind::UserAdd(request) => users::add(state, request, changes)?,
+        Kind::UserChangePassword(request) => users::change_password(state, request, changes)?,
+        Kind::UserDelete(request) => users::delete(state, &request.name)?,
+        Kind::UserGrantRole(request) => users::grant_role(state, &request.user, &request.role)?,
+        Kind::UserRevokeRole(request) => {
+            let had_role = users::revoke_role(state, &request.name, &request.role)?;
+            had_role.then_some(()).ok_or(refusal::ROLE_NOT_GRANTED)?;
         }
-        Kind::RoleAdd(asked) => roles::add(state, &asked.name)?,
-        Kind::RoleDelete(asked) => roles::delete(state, &asked.role)?,
-        Kind::RoleGrantPermission(asked) => roles::grant(state, &asked.name, asked.perm.as_ref())?,
-        Kind::RoleRevokePermission(asked) => {
-            roles::revoke(state, &asked.role, &asked.key, &asked.range_end)?
+        Kind::RoleAdd(request) => roles::add(state, &request.name)?,
+        Kind::RoleDelete(request) => roles::delete(state, &request.role)?,
+        Kind::RoleGrantPermission(request) => {
+            roles::grant(state, &request.name, request.perm.as_ref())?
+        }
+        Kind::RoleRevokePermission(request) => {
+            roles::revoke(state, &request.role, &request.key, &request.range_end)?
         }
         _ => {}
     }
@@ -104,6 +115,6 @@ fn change(state: &mut Working<'_>, auth: AuthState, asked: &Kind) -> Result<(), 
     Ok(())
 }
 
-fn write(state: &mut Working<'_>, auth: AuthState) {
+fn write(state: &mut Overlay<'_>, auth: AuthState) {
     state.write_message(Bytes::from_static(AUTH), &auth);
 }

@@ -1,7 +1,9 @@
-//! etcd's users and roles. They are objects of the shard, so what a caller may do is decided with the state that his request meets.
+//! etcd's users and roles. They are objects of the shard, so permissions are checked against the same state that the
+//! request runs on.
 //!
-//! `caller` finds out who asks, and `needs` whether he may. `users`, `roles` and `tokens` keep these; `commands` has the service's calls.
-//! Passwords come hashed: hashing takes long on purpose, and a function holds up its thread.
+//! `caller` identifies the user, and `needs` checks its permissions. `users`, `roles` and `tokens` store these records,
+//! and `commands` implements the `Auth` service. Passwords arrive already hashed, because hashing is slow on purpose
+//! and this code runs on the shard's data thread, which it would block.
 
 mod caller;
 mod commands;

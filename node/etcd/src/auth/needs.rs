@@ -1,6 +1,7 @@
-//! What each command needs of its caller. A transaction needs what both branches need, and those of the transactions in it.
+//! The permissions that each command requires. A transaction requires those of both branches, including nested
+//! transactions. `Shown` holds the credentials that the caller presented.
 
-use super::caller::{Caller, Limited, Ranges};
+use super::caller::{Caller, LimitedUser, Ranges};
 use crate::messages::Shown;
 use crate::messages::auth_command::Kind as Auth;
 use crate::messages::command::Kind;
@@ -8,8 +9,8 @@ use crate::messages::etcdserverpb::alarm_request::AlarmAction;
 use crate::messages::etcdserverpb::request_op::Request;
 use crate::messages::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::namespace::{Keys, attached_key, attached_keys};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use understudy_proto::limits::COMPUTED_OBJECTS_MAX;
@@ -17,115 +18,128 @@ use understudy_proto::limits::COMPUTED_OBJECTS_MAX;
 /// Keys of a lease that are read at a time to check permissions. Most leases have fewer.
 const KEYS_PER_CHECK: usize = 16;
 
-/// Who asks, if he may.
-pub fn check(state: &mut Working<'_>, shown: &Shown, asked: &Kind) -> Result<Caller, Stop> {
-    if needs_nobody(asked) {
+/// Identifies the caller, and fails unless it may run the command.
+pub fn check(
+    state: &mut Overlay<'_>,
+    credentials: &Shown,
+    request: &Kind,
+) -> Result<Caller, Abort> {
+    if needs_no_user(request) {
         return Ok(Caller::default());
     }
-    let caller = Caller::find(state, shown)?;
+    let caller = Caller::find(state, credentials)?;
     match &caller.limited {
-        Some(user) if !may(state, user, asked)? => Err(refusal::PERMISSION_DENIED.into()),
+        Some(user) if !is_permitted(state, user, request)? => {
+            Err(refusal::PERMISSION_DENIED.into())
+        }
         _ => Ok(caller),
     }
 }
 
-/// A stream of renewals outlives the token with which it began, so etcd asks for none either.
-fn needs_nobody(asked: &Kind) -> bool {
-    match asked {
+/// Whether the command runs without credentials. As in etcd, this includes keep-alives, because their stream outlives
+/// its token.
+fn needs_no_user(request: &Kind) -> bool {
+    match request {
         Kind::Expire(_) | Kind::KeepAlive(_) => true,
-        Kind::Auth(asked) => matches!(asked.kind, Some(Auth::PasswordOf(_) | Auth::Login(_))),
+        Kind::Auth(request) => matches!(request.kind, Some(Auth::PasswordOf(_) | Auth::Login(_))),
         _ => false,
     }
 }
 
-fn may(state: &mut Working<'_>, user: &Limited, asked: &Kind) -> Result<bool, Stop> {
+fn is_permitted(
+    state: &mut Overlay<'_>,
+    user: &LimitedUser,
+    request: &Kind,
+) -> Result<bool, Abort> {
     let mut leases = BTreeSet::new();
-    let may = match asked {
-        Kind::Range(asked) => may_read(user, &asked.key, &asked.range_end),
-        Kind::Put(asked) => may_put(user, asked, &mut leases),
-        Kind::DeleteRange(asked) => may_delete(user, asked),
-        Kind::Txn(asked) => may_run(user, asked, &mut leases),
-        Kind::Revoke(asked) => cover_lease(state, &user.writes, asked.id)?,
-        Kind::TimeToLive(asked) => !asked.keys || cover_lease(state, &user.reads, asked.id)?,
+    let is_allowed = match request {
+        Kind::Range(request) => may_read(user, &request.key, &request.range_end),
+        Kind::Put(request) => may_put(user, request, &mut leases),
+        Kind::DeleteRange(request) => may_delete(user, request),
+        Kind::Txn(request) => may_run(user, request, &mut leases),
+        Kind::Revoke(request) => covers_lease(state, &user.writes, request.id)?,
+        Kind::TimeToLive(request) => !request.keys || covers_lease(state, &user.reads, request.id)?,
         Kind::Grant(_) | Kind::Expire(_) | Kind::KeepAlive(_) => true,
         Kind::Compact(_) => false,
-        Kind::Alarm(asked) => asked.action() == AlarmAction::Get,
-        Kind::Auth(asked) => match &asked.kind {
-            Some(Auth::UserGet(asked)) => asked.name == user.name,
-            Some(Auth::RoleGet(asked)) => user.roles.contains(&asked.role),
-            Some(Auth::Check(asked)) if !asked.needs_root => {
-                asked.key.is_empty() || may_read(user, &asked.key, &asked.range_end)
+        Kind::Alarm(request) => request.action() == AlarmAction::Get,
+        Kind::Auth(request) => match &request.kind {
+            Some(Auth::UserGet(request)) => request.name == user.name,
+            Some(Auth::RoleGet(request)) => user.roles.contains(&request.role),
+            Some(Auth::Check(request)) if !request.needs_root => {
+                request.key.is_empty() || may_read(user, &request.key, &request.range_end)
             }
             _ => false,
         },
     };
-    // Each once, however many puts name it: its keys count towards what a request may look at.
+    // Check each lease only once, however many puts name it, because its keys count towards the request's read limit.
     for lease in leases {
-        if !may || !cover_lease(state, &user.writes, lease)? {
+        if !is_allowed || !covers_lease(state, &user.writes, lease)? {
             return Ok(false);
         }
     }
-    Ok(may)
+    Ok(is_allowed)
 }
 
-fn may_read(user: &Limited, key: &Bytes, range_end: &Bytes) -> bool {
-    user.reads.cover(&Keys::new(key, range_end))
+fn may_read(user: &LimitedUser, key: &Bytes, range_end: &Bytes) -> bool {
+    user.reads.covers(&Keys::new(key, range_end))
 }
 
-/// Who adds a key to a lease keeps those from revoking it who may not write that key. So it has to be a lease that he may revoke:
-/// it is noted in `leases` for that.
-fn may_put(user: &Limited, asked: &PutRequest, leases: &mut BTreeSet<i64>) -> bool {
-    let key = Keys::new(&asked.key, &Bytes::new());
-    if asked.lease != 0 {
-        leases.insert(asked.lease);
+/// Checks a put, and adds its lease to `leases` for a later check. The user must be allowed to revoke that lease,
+/// because attaching a key prevents revocation by users who may not write that key.
+fn may_put(user: &LimitedUser, request: &PutRequest, leases: &mut BTreeSet<i64>) -> bool {
+    let key = Keys::new(&request.key, &Bytes::new());
+    if request.lease != 0 {
+        leases.insert(request.lease);
     }
-    user.writes.cover(&key) && (!asked.prev_kv || user.reads.cover(&key))
+    user.writes.covers(&key) && (!request.prev_kv || user.reads.covers(&key))
 }
 
-fn may_delete(user: &Limited, asked: &DeleteRangeRequest) -> bool {
-    let keys = Keys::new(&asked.key, &asked.range_end);
-    user.writes.cover(&keys) && (!asked.prev_kv || user.reads.cover(&keys))
+fn may_delete(user: &LimitedUser, request: &DeleteRangeRequest) -> bool {
+    let keys = Keys::new(&request.key, &request.range_end);
+    user.writes.covers(&keys) && (!request.prev_kv || user.reads.covers(&keys))
 }
 
-fn may_run(user: &Limited, asked: &TxnRequest, leases: &mut BTreeSet<i64>) -> bool {
-    for op in asked.success.iter().chain(&asked.failure) {
-        let may = match &op.request {
-            Some(Request::RequestRange(asked)) => may_read(user, &asked.key, &asked.range_end),
-            Some(Request::RequestPut(asked)) => may_put(user, asked, leases),
-            Some(Request::RequestDeleteRange(asked)) => may_delete(user, asked),
-            Some(Request::RequestTxn(asked)) => may_run(user, asked, leases),
+fn may_run(user: &LimitedUser, request: &TxnRequest, leases: &mut BTreeSet<i64>) -> bool {
+    for op in request.success.iter().chain(&request.failure) {
+        let is_allowed = match &op.request {
+            Some(Request::RequestRange(request)) => {
+                may_read(user, &request.key, &request.range_end)
+            }
+            Some(Request::RequestPut(request)) => may_put(user, request, leases),
+            Some(Request::RequestDeleteRange(request)) => may_delete(user, request),
+            Some(Request::RequestTxn(request)) => may_run(user, request, leases),
             None => true,
         };
-        if !may {
+        if !is_allowed {
             return false;
         }
     }
-    asked
+    request
         .compare
         .iter()
         .all(|each| may_read(user, &each.key, &each.range_end))
 }
 
-/// Whether all keys of the lease are among these. A lease can have more keys than a request may read, so the check skips the rest of
-/// each permitted range that it has reached.
-fn cover_lease(state: &mut Working<'_>, ranges: &Ranges, lease: i64) -> Result<bool, Stop> {
-    let (mut from, to, head) = attached_keys(lease);
+/// Whether `ranges` cover all keys of the lease. A lease can have more keys than a request may read, so the check skips
+/// the rest of each permitted range that it has reached.
+fn covers_lease(state: &mut Overlay<'_>, ranges: &Ranges, lease: i64) -> Result<bool, Abort> {
+    let (mut from, to, prefix_len) = attached_keys(lease);
     let mut page = KEYS_PER_CHECK;
     loop {
-        let (attached, are_all) = match page <= COMPUTED_OBJECTS_MAX {
-            true => state.own_first(&from, &to, page, usize::MAX)?,
+        let (attached, is_complete) = match page <= COMPUTED_OBJECTS_MAX {
+            true => state.first_keys(&from, &to, page, usize::MAX)?,
             false => {
-                let rest = state.own_range(&from, &to)?.into_iter();
+                let rest = state.internal_range(&from, &to)?.into_iter();
                 (rest.map(|(key, _)| key).collect(), true)
             }
         };
         for key in &attached {
-            let Some(end) = ranges.end_of(&Keys::One(key.slice(head..))) else {
+            let Some(end) = ranges.end_of(&Keys::One(key.slice(prefix_len..))) else {
                 return Ok(false);
             };
             from = attached_key(lease, end);
         }
-        if are_all || from >= to {
+        if is_complete || from >= to {
             return Ok(true);
         }
         if attached.is_empty() {

@@ -1,52 +1,52 @@
-//! Roles: which ranges of keys their users may read and write.
+//! Roles: the key ranges that their users may read and write.
 
-use super::users::{self, check_name, names, within};
+use super::users::{self, check_limit, check_name, names};
 use crate::messages::Role;
 use crate::messages::authpb::Permission;
-use crate::namespace::Named;
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::namespace::NamedKind;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use prost::Message;
 use understudy_protocol::request::Op;
 
-/// With these two, one request can look at all roles.
+/// These two limits ensure that one request can read all roles.
 const ROLES_MAX: usize = 500;
 const ROLE_BYTES_MAX: usize = 16_000;
 
-pub fn find(state: &mut Working<'_>, name: &str) -> Result<Option<Role>, Stop> {
+pub fn find(state: &mut Overlay<'_>, name: &str) -> Result<Option<Role>, Abort> {
     check_name(name)?;
-    state.own_message(&Named::Role.key(name))
+    state.read_message(&NamedKind::Role.key(name))
 }
 
-pub fn get(state: &mut Working<'_>, name: &str) -> Result<Role, Stop> {
+pub fn get(state: &mut Overlay<'_>, name: &str) -> Result<Role, Abort> {
     Ok(find(state, name)?.ok_or(refusal::ROLE_NOT_FOUND)?)
 }
 
-pub fn add(state: &mut Working<'_>, name: &str) -> Result<(), Stop> {
+pub fn add(state: &mut Overlay<'_>, name: &str) -> Result<(), Abort> {
     if name.is_empty() {
         return Err(refusal::ROLE_EMPTY.into());
     }
     if find(state, name)?.is_some() {
         return Err(refusal::ROLE_EXISTS.into());
     }
-    within("roles", names(state, Named::Role)?.len() + 1, ROLES_MAX)?;
-    state.write_message(Named::Role.key(name), &Role::default());
+    check_limit("roles", names(state, NamedKind::Role)?.len() + 1, ROLES_MAX)?;
+    state.write_message(NamedKind::Role.key(name), &Role::default());
     Ok(())
 }
 
-/// Its users lose it, so that a later role of that name gives them nothing.
-pub fn delete(state: &mut Working<'_>, name: &String) -> Result<(), Stop> {
+/// Deletes a role and removes it from its users, so that a later role of the same name grants them nothing.
+pub fn delete(state: &mut Overlay<'_>, name: &String) -> Result<(), Abort> {
     get(state, name)?;
-    for user in names(state, Named::User)? {
-        users::take_role(state, &user, name)?;
+    for user in names(state, NamedKind::User)? {
+        users::revoke_role(state, &user, name)?;
     }
-    let key = Named::Role.key(name);
-    state.write_own(Op::Delete { key });
+    let key = NamedKind::Role.key(name);
+    state.write_internal(Op::Delete { key });
     Ok(())
 }
 
-/// It takes the place of one for the same keys.
-pub fn grant(state: &mut Working<'_>, name: &str, new: Option<&Permission>) -> Result<(), Stop> {
+/// Adds a permission to a role, replacing any permission for the same range.
+pub fn grant(state: &mut Overlay<'_>, name: &str, new: Option<&Permission>) -> Result<(), Abort> {
     let new = new.ok_or(refusal::PERMISSION_NOT_GIVEN)?;
     let has_end = !matches!(new.range_end[..], [] | [0]);
     if new.key.is_empty() || (has_end && new.key >= new.range_end) {
@@ -60,22 +60,22 @@ pub fn grant(state: &mut Working<'_>, name: &str, new: Option<&Permission>) -> R
     }
     role.permissions
         .sort_by(|one, other| one.key.cmp(&other.key));
-    within("the role's permissions", role.encoded_len(), ROLE_BYTES_MAX)?;
-    state.write_message(Named::Role.key(name), &role);
+    check_limit("the role's permissions", role.encoded_len(), ROLE_BYTES_MAX)?;
+    state.write_message(NamedKind::Role.key(name), &role);
     Ok(())
 }
 
 pub fn revoke(
-    state: &mut Working<'_>,
+    state: &mut Overlay<'_>,
     name: &str,
     key: &[u8],
     range_end: &[u8],
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     let mut role = get(state, name)?;
     let mut all = role.permissions.iter();
-    let place = all.position(|old| old.key == key && old.range_end == range_end);
+    let index = all.position(|old| old.key == key && old.range_end == range_end);
     role.permissions
-        .remove(place.ok_or(refusal::PERMISSION_NOT_GRANTED)?);
-    state.write_message(Named::Role.key(name), &role);
+        .remove(index.ok_or(refusal::PERMISSION_NOT_GRANTED)?);
+    state.write_message(NamedKind::Role.key(name), &role);
     Ok(())
 }

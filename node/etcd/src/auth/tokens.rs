@@ -1,25 +1,31 @@
-//! Tokens: one counts at every node, also after a failover, until it was not used for five to ten minutes.
+//! Auth tokens. A token is valid at every node, also after a failover, until it has been unused for five to ten
+//! minutes.
 //!
-//! etcd's end after five. To write that with each call would make every read a write, so a call writes it when less than that is left.
+//! etcd's tokens expire after five minutes without use. Recording every use would turn each read into a write, so a
+//! call extends the token only when less than five minutes are left.
+//!
+//! `Shown` holds the credentials that the caller presented. `Token::given` is the count of auth changes when the token
+//! was issued. A token whose count is below `tokens_from` is invalid.
 
 use super::users;
 use crate::messages::{AuthState, Login, Password, Shown, Token, User};
-use crate::namespace::Named;
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::namespace::NamedKind;
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use prost::Message;
 use understudy_protocol::request::Op;
 
-const UNUSED_S: u64 = 300;
-/// Tokens that a login looks at, to delete those that have ended. So about one in so many is such a one.
-const SWEPT: usize = 16;
+const IDLE_TTL_S: u64 = 300;
+/// The number of tokens that a login checks, and deletes if they have expired. This keeps the fraction of expired
+/// tokens in the store at about one in this many.
+const SWEEP_COUNT: usize = 16;
 
-/// Of a user who can log in.
+/// Returns the hashed password of a user who can log in.
 pub fn password_of(
-    state: &mut Working<'_>,
+    state: &mut Overlay<'_>,
     auth: &AuthState,
     name: &str,
-) -> Result<Password, Stop> {
+) -> Result<Password, Abort> {
     if !auth.is_on {
         return Err(refusal::AUTH_NOT_ENABLED.into());
     }
@@ -28,51 +34,60 @@ pub fn password_of(
 }
 
 pub fn login(
-    state: &mut Working<'_>,
+    state: &mut Overlay<'_>,
     auth: &AuthState,
-    asked: &Login,
+    request: &Login,
     now_s: u64,
-) -> Result<(), Stop> {
-    if Some(password_of(state, auth, &asked.name)?) != asked.password {
+) -> Result<(), Abort> {
+    if Some(password_of(state, auth, &request.name)?) != request.password {
         return Err(refusal::AUTH_FAILED.into());
     }
-    let key = Named::Token.key(&asked.token);
-    // Hashes are random, so each login looks at another place.
-    let (others, _) = state.own_first(&key, &Named::Token.all().1, SWEPT, usize::MAX)?;
+    let key = NamedKind::Token.key(&request.token);
+    // Token hashes are random, so each login sweeps a different range.
+    let (others, _) = state.first_keys(
+        &key,
+        &NamedKind::Token.key_range().1,
+        SWEEP_COUNT,
+        usize::MAX,
+    )?;
     for key in others {
         if state
-            .own_message::<Token>(&key)?
+            .read_message::<Token>(&key)?
             .is_some_and(|token| token.until_s <= now_s)
         {
-            state.write_own(Op::Delete { key });
+            state.write_internal(Op::Delete { key });
         }
     }
     let token = Token {
-        user: asked.name.clone(),
+        user: request.name.clone(),
         given: auth.changes,
-        until_s: now_s.saturating_add(2 * UNUSED_S),
+        until_s: now_s.saturating_add(2 * IDLE_TTL_S),
     };
     state.write_message(key, &token);
     Ok(())
 }
 
-/// Whose a token is.
+/// The user that a token belongs to.
 pub struct Owner {
     pub name: String,
     pub user: User,
-    /// What makes the token last longer, if it is time for that.
+    /// The operation that extends the token, if that is due.
     pub renewal: Option<Op>,
 }
 
-pub fn owner(state: &mut Working<'_>, auth: &AuthState, shown: &Shown) -> Result<Owner, Stop> {
-    let key = Named::Token.key(&shown.token);
-    let mut token: Token = state.own_message(&key)?.ok_or(refusal::INVALID_TOKEN)?;
+pub fn owner(
+    state: &mut Overlay<'_>,
+    auth: &AuthState,
+    credentials: &Shown,
+) -> Result<Owner, Abort> {
+    let key = NamedKind::Token.key(&credentials.token);
+    let mut token: Token = state.read_message(&key)?.ok_or(refusal::INVALID_TOKEN)?;
     let user = users::find(state, &token.user)?.ok_or(refusal::INVALID_TOKEN)?;
-    if token.until_s <= shown.now_s || token.given < auth.tokens_from.max(user.tokens_from) {
+    if token.until_s <= credentials.now_s || token.given < auth.tokens_from.max(user.tokens_from) {
         return Err(refusal::INVALID_TOKEN.into());
     }
-    let renewal = (token.until_s - shown.now_s < UNUSED_S).then(|| {
-        token.until_s = shown.now_s.saturating_add(2 * UNUSED_S);
+    let renewal = (token.until_s - credentials.now_s < IDLE_TTL_S).then(|| {
+        token.until_s = credentials.now_s.saturating_add(2 * IDLE_TTL_S);
         let value = token.encode_to_vec().into();
         Op::Put { key, value }
     });

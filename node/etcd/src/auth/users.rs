@@ -1,9 +1,9 @@
-//! Users, and whether anybody has to be one.
+//! Users, and the switch that turns authentication on.
 
 use crate::messages::{AuthState, NewPassword, User};
-use crate::namespace::{AUTH, Named};
-use crate::refusal::{self, Stop};
-use crate::state::Working;
+use crate::namespace::{AUTH, NamedKind};
+use crate::refusal::{self, Abort};
+use crate::state::Overlay;
 use bytes::Bytes;
 use prost::Message;
 use understudy_proto::failure::Failure;
@@ -12,113 +12,115 @@ use understudy_protocol::request::Op;
 /// The user, and the role, that may do everything.
 pub const ROOT: &str = "root";
 
-/// With these three, one request can look at all users and write them, as the deletion of a role does.
+/// These three limits ensure that one request can read and write all users, as the deletion of a role does.
 const USERS_MAX: usize = 1_000;
 const ROLES_OF_USER_MAX: usize = 24;
 const NAME_BYTES_MAX: usize = 128;
 
-/// By the value under [`AUTH`]. What cannot be read keeps everybody out.
+/// Whether authentication is on, given the value under [`AUTH`]. A malformed value counts as on, which keeps
+/// unauthenticated callers out.
 pub fn is_on(value: &Bytes) -> bool {
     AuthState::decode(value.clone()).map_or(true, |state| state.is_on)
 }
 
-pub fn auth_state(state: &mut Working<'_>) -> Result<AuthState, Stop> {
+pub fn auth_state(state: &mut Overlay<'_>) -> Result<AuthState, Abort> {
     Ok(state
-        .own_message(&Bytes::from_static(AUTH))?
+        .read_message(&Bytes::from_static(AUTH))?
         .unwrap_or_default())
 }
 
-pub fn within(what: &str, size: usize, limit: usize) -> Result<(), Stop> {
+pub fn check_limit(what: &str, size: usize, limit: usize) -> Result<(), Abort> {
     match size > limit {
         true => Err(Failure::too_large(what, size, limit).into()),
         false => Ok(()),
     }
 }
 
-pub fn check_name(name: &str) -> Result<(), Stop> {
-    within("the name", name.len(), NAME_BYTES_MAX)
+pub fn check_name(name: &str) -> Result<(), Abort> {
+    check_limit("the name", name.len(), NAME_BYTES_MAX)
 }
 
-pub fn find(state: &mut Working<'_>, name: &str) -> Result<Option<User>, Stop> {
+pub fn find(state: &mut Overlay<'_>, name: &str) -> Result<Option<User>, Abort> {
     check_name(name)?;
-    state.own_message(&Named::User.key(name))
+    state.read_message(&NamedKind::User.key(name))
 }
 
-pub fn get(state: &mut Working<'_>, name: &str) -> Result<User, Stop> {
+pub fn get(state: &mut Overlay<'_>, name: &str) -> Result<User, Abort> {
     Ok(find(state, name)?.ok_or(refusal::USER_NOT_FOUND)?)
 }
 
-/// Of all users, or all roles, in their order.
-pub fn names(state: &mut Working<'_>, of: Named) -> Result<Vec<String>, Stop> {
-    let (from, to) = of.all();
-    let found = state.own_range(&from, &to)?.into_iter();
+/// Returns the sorted names of all users or all roles.
+pub fn names(state: &mut Overlay<'_>, kind: NamedKind) -> Result<Vec<String>, Abort> {
+    let (from, to) = kind.key_range();
+    let found = state.internal_range(&from, &to)?.into_iter();
     Ok(found
         .map(|(key, _)| String::from_utf8_lossy(&key[from.len()..]).into_owned())
         .collect())
 }
 
-/// `change`: the number of this one. The tokens of an earlier user of that name do not count.
-pub fn add(state: &mut Working<'_>, asked: &NewPassword, change: u64) -> Result<(), Stop> {
-    if asked.name.is_empty() {
+/// Adds a user. `change` is the number of this auth change. Tokens issued before it are invalid, because they belong to
+/// an earlier user with the same name.
+pub fn add(state: &mut Overlay<'_>, request: &NewPassword, change: u64) -> Result<(), Abort> {
+    if request.name.is_empty() {
         return Err(refusal::USER_EMPTY.into());
     }
-    if find(state, &asked.name)?.is_some() {
+    if find(state, &request.name)?.is_some() {
         return Err(refusal::USER_EXISTS.into());
     }
-    within("users", names(state, Named::User)?.len() + 1, USERS_MAX)?;
+    check_limit("users", names(state, NamedKind::User)?.len() + 1, USERS_MAX)?;
     let user = User {
-        no_password: asked.no_password,
+        no_password: request.no_password,
         ..User::default()
     };
-    write_password(state, user, asked, change);
+    write_password(state, user, request, change);
     Ok(())
 }
 
-/// His tokens end.
+/// Changes a password, which invalidates the user's tokens.
 pub fn change_password(
-    state: &mut Working<'_>,
-    asked: &NewPassword,
+    state: &mut Overlay<'_>,
+    request: &NewPassword,
     change: u64,
-) -> Result<(), Stop> {
-    let user = get(state, &asked.name)?;
-    write_password(state, user, asked, change);
+) -> Result<(), Abort> {
+    let user = get(state, &request.name)?;
+    write_password(state, user, request, change);
     Ok(())
 }
 
-fn write_password(state: &mut Working<'_>, mut user: User, asked: &NewPassword, change: u64) {
-    user.password = asked.password.clone().filter(|_| !user.no_password);
+fn write_password(state: &mut Overlay<'_>, mut user: User, request: &NewPassword, change: u64) {
+    user.password = request.password.clone().filter(|_| !user.no_password);
     user.tokens_from = change;
-    state.write_message(Named::User.key(&asked.name), &user);
+    state.write_message(NamedKind::User.key(&request.name), &user);
 }
 
-pub fn delete(state: &mut Working<'_>, name: &str) -> Result<(), Stop> {
+pub fn delete(state: &mut Overlay<'_>, name: &str) -> Result<(), Abort> {
     get(state, name)?;
-    let key = Named::User.key(name);
-    state.write_own(Op::Delete { key });
+    let key = NamedKind::User.key(name);
+    state.write_internal(Op::Delete { key });
     Ok(())
 }
 
-pub fn give_role(state: &mut Working<'_>, name: &str, role: &String) -> Result<(), Stop> {
+pub fn grant_role(state: &mut Overlay<'_>, name: &str, role: &String) -> Result<(), Abort> {
     let mut user = get(state, name)?;
     check_name(role)?;
-    if role != ROOT && state.own(&Named::Role.key(role))?.is_none() {
+    if role != ROOT && state.read_internal(&NamedKind::Role.key(role))?.is_none() {
         return Err(refusal::ROLE_NOT_FOUND.into());
     }
-    if let Err(place) = user.roles.binary_search(role) {
-        user.roles.insert(place, role.clone());
-        within("the user's roles", user.roles.len(), ROLES_OF_USER_MAX)?;
-        state.write_message(Named::User.key(name), &user);
+    if let Err(index) = user.roles.binary_search(role) {
+        user.roles.insert(index, role.clone());
+        check_limit("the user's roles", user.roles.len(), ROLES_OF_USER_MAX)?;
+        state.write_message(NamedKind::User.key(name), &user);
     }
     Ok(())
 }
 
-/// False: he does not have it.
-pub fn take_role(state: &mut Working<'_>, name: &str, role: &String) -> Result<bool, Stop> {
+/// Removes a role from a user. Returns false if the user does not have it.
+pub fn revoke_role(state: &mut Overlay<'_>, name: &str, role: &String) -> Result<bool, Abort> {
     let mut user = get(state, name)?;
-    let Ok(place) = user.roles.binary_search(role) else {
+    let Ok(index) = user.roles.binary_search(role) else {
         return Ok(false);
     };
-    user.roles.remove(place);
-    state.write_message(Named::User.key(name), &user);
+    user.roles.remove(index);
+    state.write_message(NamedKind::User.key(name), &user);
     Ok(true)
 }

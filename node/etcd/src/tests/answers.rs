@@ -1,4 +1,4 @@
-//! What etcd answers, and where that surprises.
+//! Tests that the responses match etcd's, including the surprising cases.
 
 use super::{Shard, all, delete, put};
 use crate::messages::answer::Kind as Answered;
@@ -16,8 +16,8 @@ use crate::messages::{Expiry, command};
 use bytes::Bytes;
 use understudy_protocol::request::Op;
 
-fn kvs(shard: &mut Shard, asked: RangeRequest) -> Vec<KeyValue> {
-    match shard.ask(Kind::Range(asked)) {
+fn kvs(shard: &mut Shard, request: RangeRequest) -> Vec<KeyValue> {
+    match shard.call_etcd(Kind::Range(request)) {
         Answered::Range(answer) => answer.kvs,
         other => panic!("{other:?}"),
     }
@@ -51,11 +51,23 @@ fn compare(key: &str, result: CompareResult, target: TargetUnion) -> Compare {
     }
 }
 
-fn transaction(shard: &mut Shard, asked: TxnRequest) -> TxnResponse {
-    match shard.ask(Kind::Txn(asked)) {
+fn transaction(shard: &mut Shard, request: TxnRequest) -> TxnResponse {
+    match shard.call_etcd(Kind::Txn(request)) {
         Answered::Txn(answer) => answer,
         other => panic!("{other:?}"),
     }
+}
+
+fn leased(key: &str, value: &str, lease: i64) -> PutRequest {
+    PutRequest {
+        lease,
+        ..put(key, value)
+    }
+}
+
+fn put_natively(shard: &mut Shard, key: &'static str, value: &'static str) {
+    let (key, value) = (Bytes::from(key), Bytes::from(value));
+    shard.apply(vec![Op::Put { key, value }]);
 }
 
 fn grant(id: i64, ttl: i64) -> Kind {
@@ -63,11 +75,11 @@ fn grant(id: i64, ttl: i64) -> Kind {
 }
 
 #[test]
-fn a_key_tells_when_it_was_made_and_how_often_written() {
+fn a_key_has_its_create_revision_mod_revision_and_version() {
     let mut shard = Shard::default();
     for value in ["a", "b", "c"] {
-        shard.ask(Kind::Put(put("x", value)));
-        shard.ask(Kind::Put(put("y", value)));
+        shard.call_etcd(Kind::Put(put("x", value)));
+        shard.call_etcd(Kind::Put(put("y", value)));
     }
     let found = kvs(&mut shard, all());
     let facts = |kv: &KeyValue| (kv.create_revision, kv.mod_revision, kv.version);
@@ -76,13 +88,10 @@ fn a_key_tells_when_it_was_made_and_how_often_written() {
         [(1, 5, 3), (2, 6, 3)]
     );
 
-    // Whoever made it anew, or puts it without etcd, begins with 1.
-    shard.ask(Kind::DeleteRange(delete("x", "")));
-    shard.ask(Kind::Put(put("x", "d")));
-    shard.apply(vec![Op::Put {
-        key: Bytes::from_static(b"y"),
-        value: Bytes::from_static(b"native"),
-    }]);
+    // The version restarts at 1 if a key is recreated, or is written through the native API.
+    shard.call_etcd(Kind::DeleteRange(delete("x", "")));
+    shard.call_etcd(Kind::Put(put("x", "d")));
+    put_natively(&mut shard, "y", "native");
     let found = kvs(&mut shard, all());
     assert_eq!(
         found.iter().map(facts).collect::<Vec<_>>(),
@@ -92,7 +101,7 @@ fn a_key_tells_when_it_was_made_and_how_often_written() {
 }
 
 #[test]
-fn keys_of_any_bytes_keep_their_order_and_hide_nothing() {
+fn binary_keys_keep_their_order_and_do_not_clash_with_internal_keys() {
     let mut shard = Shard::default();
     let keys: Vec<Bytes> = [
         &[0u8][..],
@@ -108,12 +117,12 @@ fn keys_of_any_bytes_keep_their_order_and_hide_nothing() {
     .to_vec();
     for key in keys.iter().rev() {
         let key = key.clone();
-        shard.ask(Kind::Put(PutRequest {
+        shard.call_etcd(Kind::Put(PutRequest {
             key,
             ..PutRequest::default()
         }));
     }
-    shard.ask(grant(7, 60));
+    shard.call_etcd(grant(7, 60));
     let found = kvs(&mut shard, all());
     assert_eq!(found.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), keys);
     let from = RangeRequest {
@@ -130,64 +139,67 @@ fn keys_of_any_bytes_keep_their_order_and_hide_nothing() {
 }
 
 #[test]
-fn a_range_is_sorted_before_it_is_cut() {
+fn a_range_is_sorted_before_the_limit_applies() {
     let mut shard = Shard::default();
     for (key, value) in [("b", "1"), ("a", "3"), ("c", "2"), ("a", "0")] {
-        shard.ask(Kind::Put(put(key, value)));
+        shard.call_etcd(Kind::Put(put(key, value)));
     }
-    let mut ask = |order: SortOrder, target: SortTarget, limit: i64| {
-        let asked = RangeRequest {
+    let mut range = |order: SortOrder, target: SortTarget, limit: i64| {
+        let request = RangeRequest {
             sort_order: order.into(),
             sort_target: target.into(),
             limit,
             ..all()
         };
-        match shard.ask(Kind::Range(asked)) {
+        match shard.call_etcd(Kind::Range(request)) {
             Answered::Range(answer) => (names(&answer.kvs).concat(), answer.more, answer.count),
             other => panic!("{other:?}"),
         }
     };
-    let told = |names: &str, more| (names.to_string(), more, 3);
-    assert_eq!(ask(SortOrder::None, SortTarget::Key, 2), told("ab", true));
+    let expected = |names: &str, more| (names.to_string(), more, 3);
     assert_eq!(
-        ask(SortOrder::Descend, SortTarget::Create, 1),
-        told("c", true)
+        range(SortOrder::None, SortTarget::Key, 2),
+        expected("ab", true)
     );
     assert_eq!(
-        ask(SortOrder::Ascend, SortTarget::Value, 0),
-        told("abc", false)
+        range(SortOrder::Descend, SortTarget::Create, 1),
+        expected("c", true)
     );
     assert_eq!(
-        ask(SortOrder::Descend, SortTarget::Mod, 3),
-        told("acb", false)
+        range(SortOrder::Ascend, SortTarget::Value, 0),
+        expected("abc", false)
     );
-    assert_eq!(ask(SortOrder::None, SortTarget::Mod, 0), told("bca", false));
-    // The recipe for locks: who came last before me?
-    let asked = RangeRequest {
+    assert_eq!(
+        range(SortOrder::Descend, SortTarget::Mod, 3),
+        expected("acb", false)
+    );
+    assert_eq!(
+        range(SortOrder::None, SortTarget::Mod, 0),
+        expected("bca", false)
+    );
+    // The query of etcd's lock recipe: the newest key up to a create revision.
+    let request = RangeRequest {
         sort_order: SortOrder::Descend.into(),
         sort_target: SortTarget::Create.into(),
         max_create_revision: 2,
         limit: 1,
         ..all()
     };
-    assert_eq!(names(&kvs(&mut shard, asked)), ["a"]);
+    assert_eq!(names(&kvs(&mut shard, request)), ["a"]);
 }
 
 #[test]
-fn a_put_keeps_what_it_is_told_to_keep() {
+fn a_put_honours_ignore_value() {
     let mut shard = Shard::default();
-    shard.ask(grant(7, 60));
-    let with_lease = PutRequest {
-        lease: 7,
-        ..put("x", "a")
-    };
-    shard.ask(Kind::Put(with_lease));
+    shard.call_etcd(grant(7, 60));
+    let with_lease = leased("x", "a", 7);
+    shard.call_etcd(Kind::Put(with_lease));
     let keeps_value = PutRequest {
         ignore_value: true,
         prev_kv: true,
         ..put("x", "")
     };
-    let Answered::Put(answer) = shard.ask(Kind::Put(keeps_value.clone())) else {
+    let Answered::Put(answer) = shard.call_etcd(Kind::Put(keeps_value.clone())) else {
         panic!("no put");
     };
     assert_eq!(
@@ -197,11 +209,11 @@ fn a_put_keeps_what_it_is_told_to_keep() {
     let found = kvs(&mut shard, all());
     assert_eq!((found[0].lease, &found[0].value[..]), (0, &b"a"[..]));
 
-    let of_no_key = PutRequest {
+    let missing_key = PutRequest {
         key: Bytes::from_static(b"nobody"),
         ..keeps_value.clone()
     };
-    let refused = shard.refusal(Kind::Put(of_no_key));
+    let refused = shard.refusal(Kind::Put(missing_key));
     assert_eq!(refused, (3, "etcdserver: key not found".to_string()));
     let with_value = PutRequest {
         value: Bytes::from_static(b"b"),
@@ -214,77 +226,66 @@ fn a_put_keeps_what_it_is_told_to_keep() {
 }
 
 #[test]
-fn a_lease_takes_its_keys_with_it() {
+fn ending_a_lease_deletes_its_keys() {
     let mut shard = Shard::default();
-    let with_lease = |key: &str, lease| {
-        Kind::Put(PutRequest {
-            lease,
-            ..put(key, "v")
-        })
-    };
+    let with_lease = |key: &str, lease| Kind::Put(leased(key, "v", lease));
     let missing = (5, "etcdserver: requested lease not found".to_string());
     assert_eq!(shard.refusal(with_lease("x", 7)), missing);
-    shard.ask(grant(7, 0));
-    shard.ask(grant(8, 60));
+    shard.call_etcd(grant(7, 0));
+    shard.call_etcd(grant(8, 60));
     let exists = (9, "etcdserver: lease already exists".to_string());
     assert_eq!(shard.refusal(grant(7, 5)), exists);
     for key in ["a", "b", "moved", "native"] {
-        shard.ask(with_lease(key, 7));
+        shard.call_etcd(with_lease(key, 7));
     }
-    shard.ask(with_lease("moved", 8));
-    shard.apply(vec![Op::Put {
-        key: Bytes::from_static(b"native"),
-        value: Bytes::from_static(b"v"),
-    }]);
-    let Answered::TimeToLive(told) = shard.ask(Kind::TimeToLive(LeaseTimeToLiveRequest {
-        id: 7,
-        keys: true,
-    })) else {
+    shard.call_etcd(with_lease("moved", 8));
+    put_natively(&mut shard, "native", "v");
+    let Answered::TimeToLive(response) =
+        shard.call_etcd(Kind::TimeToLive(LeaseTimeToLiveRequest {
+            id: 7,
+            keys: true,
+        }))
+    else {
         panic!("no time to live");
     };
     assert_eq!(
-        (told.granted_ttl, told.keys),
+        (response.granted_ttl, response.keys),
         (2, vec!["a".into(), "b".into()])
     );
 
-    // Only the primary that counted its time may end it.
+    // Only the primary that timed the lease may expire it.
     let expire = |epoch| command::Kind::Expire(Expiry { lease: 7, epoch });
     assert_eq!(shard.refusal(expire(2)), missing);
     let before = shard.version;
-    shard.ask(expire(1));
+    shard.call_etcd(expire(1));
     assert_eq!(shard.version, before + 1, "all keys go at one revision");
     assert_eq!(names(&kvs(&mut shard, all())), ["moved", "native"]);
     assert_eq!(
         shard.refusal(Kind::Revoke(LeaseRevokeRequest { id: 7 })),
         missing
     );
-    let Answered::KeepAlive(told) = shard.ask(Kind::KeepAlive(LeaseKeepAliveRequest { id: 7 }))
+    let Answered::KeepAlive(response) =
+        shard.call_etcd(Kind::KeepAlive(LeaseKeepAliveRequest { id: 7 }))
     else {
         panic!("no answer to a renewal");
     };
-    assert_eq!(told.ttl, 0);
-    shard.ask(Kind::Revoke(LeaseRevokeRequest { id: 8 }));
+    assert_eq!(response.ttl, 0);
+    shard.call_etcd(Kind::Revoke(LeaseRevokeRequest { id: 8 }));
     assert_eq!(shard.objects.len(), 1, "nothing is left of the leases");
 }
 
 #[test]
-fn a_lease_with_much_in_its_keys_ends_in_steps() {
+fn a_lease_with_many_or_large_keys_is_revoked_in_steps() {
     let mut shard = Shard::default();
-    shard.ask(grant(7, 60));
+    shard.call_etcd(grant(7, 60));
     for key in 0..1_500 {
-        shard.ask(Kind::Put(PutRequest {
-            lease: 7,
-            ..put(&format!("small/{key:04}"), "v")
-        }));
+        shard.call_etcd(Kind::Put(leased(&format!("small/{key:04}"), "v", 7)));
     }
     let large = "v".repeat(1_000_000);
     for key in 0..12 {
-        shard.ask(Kind::Put(PutRequest {
-            lease: 7,
-            ..put(&format!("large/{key:02}"), &large)
-        }));
+        shard.call_etcd(Kind::Put(leased(&format!("large/{key:02}"), &large, 7)));
     }
-    // A native client counts there now: that is no key of the lease any more.
+    // A native client replaces this key by a counter, which detaches the key from the lease.
     let key = Bytes::from_static(b"small/0001");
     shard.apply(vec![
         Op::Delete { key: key.clone() },
@@ -295,16 +296,13 @@ fn a_lease_with_much_in_its_keys_ends_in_steps() {
         },
     ]);
     let mut steps = 1;
-    while let Answered::Ending(_) = shard.ask(Kind::Revoke(LeaseRevokeRequest { id: 7 })) {
+    while let Answered::Ending(_) = shard.call_etcd(Kind::Revoke(LeaseRevokeRequest { id: 7 })) {
         steps += 1;
-        // With the first step it is over for everybody.
-        let renewed = shard.ask(Kind::KeepAlive(LeaseKeepAliveRequest { id: 7 }));
-        assert!(matches!(renewed, Answered::KeepAlive(told) if told.ttl == 0));
+        // The lease counts as revoked from the first step on.
+        let renewed = shard.call_etcd(Kind::KeepAlive(LeaseKeepAliveRequest { id: 7 }));
+        assert!(matches!(renewed, Answered::KeepAlive(response) if response.ttl == 0));
         let missing = (5, "etcdserver: requested lease not found".to_string());
-        let put = PutRequest {
-            lease: 7,
-            ..put("x", "v")
-        };
+        let put = leased("x", "v", 7);
         assert_eq!(shard.refusal(Kind::Put(put)), missing);
     }
     assert_eq!(steps, 6);
@@ -312,7 +310,7 @@ fn a_lease_with_much_in_its_keys_ends_in_steps() {
 }
 
 #[test]
-fn a_transaction_compares_with_what_was_there_before_it() {
+fn comparisons_see_the_state_before_the_transaction() {
     let mut shard = Shard::default();
     let absent = compare("x", CompareResult::Equal, TargetUnion::CreateRevision(0));
     let nested = TxnRequest {
@@ -320,7 +318,7 @@ fn a_transaction_compares_with_what_was_there_before_it() {
         success: vec![op(Request::RequestRange(all()))],
         failure: Vec::new(),
     };
-    let asked = TxnRequest {
+    let request = TxnRequest {
         compare: vec![absent],
         success: vec![
             op(Request::RequestPut(put("x", "a"))),
@@ -328,7 +326,7 @@ fn a_transaction_compares_with_what_was_there_before_it() {
         ],
         failure: vec![op(Request::RequestRange(all()))],
     };
-    let answer = transaction(&mut shard, asked.clone());
+    let answer = transaction(&mut shard, request.clone());
     assert!(answer.succeeded);
     let Some(Response::ResponseTxn(inner)) = &answer.responses[1].response else {
         panic!("{answer:?}");
@@ -339,7 +337,7 @@ fn a_transaction_compares_with_what_was_there_before_it() {
     assert_eq!(names(&found.kvs), ["x"], "it reads what it wrote");
 
     let before = shard.version;
-    let answer = transaction(&mut shard, asked);
+    let answer = transaction(&mut shard, request);
     assert!(!answer.succeeded && answer.responses.len() == 1);
     assert_eq!(shard.version, before, "what writes nothing has no revision");
 }
@@ -347,29 +345,22 @@ fn a_transaction_compares_with_what_was_there_before_it() {
 #[test]
 fn a_key_that_is_absent_has_zeros_and_no_value() {
     let mut shard = Shard::default();
-    shard.ask(Kind::Put(put("a/1", "v")));
-    shard.ask(Kind::Put(put("a/2", "w")));
+    shard.call_etcd(Kind::Put(put("a/1", "v")));
+    shard.call_etcd(Kind::Put(put("a/2", "w")));
     let mut holds = |compare| {
         let compare = vec![compare];
-        let asked = TxnRequest {
+        let request = TxnRequest {
             compare,
             ..TxnRequest::default()
         };
-        transaction(&mut shard, asked).succeeded
+        transaction(&mut shard, request).succeeded
     };
     use CompareResult::{Equal, Greater, Less, NotEqual};
+    let value = |text: &'static str| TargetUnion::Value(text.into());
     assert!(holds(compare("no", Less, TargetUnion::ModRevision(1))));
-    assert!(!holds(compare(
-        "no",
-        Equal,
-        TargetUnion::Value(Bytes::new())
-    )));
-    assert!(!holds(compare(
-        "no",
-        NotEqual,
-        TargetUnion::Value("v".into())
-    )));
-    assert!(holds(compare("a/1", Equal, TargetUnion::Value("v".into()))));
+    assert!(!holds(compare("no", Equal, value(""))));
+    assert!(!holds(compare("no", NotEqual, value("v"))));
+    assert!(holds(compare("a/1", Equal, value("v"))));
     let in_range = |compare: Compare| Compare {
         range_end: Bytes::from_static(b"a0"),
         ..compare
@@ -379,11 +370,7 @@ fn a_key_that_is_absent_has_zeros_and_no_value() {
         Greater,
         TargetUnion::Version(0)
     ))));
-    assert!(!holds(in_range(compare(
-        "a/",
-        Equal,
-        TargetUnion::Value("v".into())
-    ))));
+    assert!(!holds(in_range(compare("a/", Equal, value("v")))));
 }
 
 #[test]
@@ -395,7 +382,7 @@ fn a_transaction_that_writes_a_key_twice_is_refused() {
     );
     let put_x = || op(Request::RequestPut(put("x", "a")));
     let delete_all = || op(Request::RequestDeleteRange(delete("a", "z")));
-    let of = |success| {
+    let txn = |success| {
         Kind::Txn(TxnRequest {
             success,
             ..TxnRequest::default()
@@ -408,40 +395,40 @@ fn a_transaction_that_writes_a_key_twice_is_refused() {
             failure,
         }))
     };
-    assert_eq!(shard.refusal(of(vec![put_x(), put_x()])), twice);
-    assert_eq!(shard.refusal(of(vec![put_x(), delete_all()])), twice);
+    assert_eq!(shard.refusal(txn(vec![put_x(), put_x()])), twice);
+    assert_eq!(shard.refusal(txn(vec![put_x(), delete_all()])), twice);
     let in_both = nested(vec![put_x()], vec![put_x()]);
-    assert_eq!(shard.refusal(of(vec![put_x(), in_both.clone()])), twice);
-    assert!(matches!(shard.ask(of(vec![in_both])), Answered::Txn(_)));
+    assert_eq!(shard.refusal(txn(vec![put_x(), in_both.clone()])), twice);
     assert!(matches!(
-        shard.ask(of(vec![delete_all(), delete_all()])),
+        shard.call_etcd(txn(vec![in_both])),
+        Answered::Txn(_)
+    ));
+    assert!(matches!(
+        shard.call_etcd(txn(vec![delete_all(), delete_all()])),
         Answered::Txn(_)
     ));
 }
 
 #[test]
-fn what_is_refused_in_a_transaction_leaves_nothing_behind() {
+fn a_refused_transaction_writes_nothing() {
     let mut shard = Shard::default();
-    let lost = PutRequest {
-        lease: 9,
-        ..put("b", "v")
-    };
-    let asked = TxnRequest {
+    let lost = leased("b", "v", 9);
+    let request = TxnRequest {
         success: vec![
             op(Request::RequestPut(put("a", "v"))),
             op(Request::RequestPut(lost)),
         ],
         ..TxnRequest::default()
     };
-    assert_eq!(shard.refusal(Kind::Txn(asked)).0, 5);
+    assert_eq!(shard.refusal(Kind::Txn(request)).0, 5);
     assert!(shard.objects.is_empty());
 }
 
 #[test]
-fn revisions_to_come_and_compacted_ones_are_refused() {
+fn future_and_compacted_revisions_are_refused() {
     let mut shard = Shard::default();
     for value in ["a", "b", "c"] {
-        shard.ask(Kind::Put(put("x", value)));
+        shard.call_etcd(Kind::Put(put("x", value)));
     }
     let at = |revision| Kind::Range(RangeRequest { revision, ..all() });
     let compact = |revision| {
@@ -450,7 +437,7 @@ fn revisions_to_come_and_compacted_ones_are_refused() {
             physical: false,
         })
     };
-    let gone = (
+    let compacted = (
         11,
         "etcdserver: mvcc: required revision has been compacted".to_string(),
     );
@@ -460,8 +447,8 @@ fn revisions_to_come_and_compacted_ones_are_refused() {
     );
     assert_eq!(shard.refusal(at(4)), future);
     assert_eq!(shard.refusal(compact(4)), future);
-    assert!(matches!(shard.ask(compact(3)), Answered::Compact(_)));
-    assert_eq!(shard.refusal(compact(3)), gone);
-    assert_eq!(shard.refusal(at(2)), gone);
-    assert!(matches!(shard.ask(at(3)), Answered::Range(_)));
+    assert!(matches!(shard.call_etcd(compact(3)), Answered::Compact(_)));
+    assert_eq!(shard.refusal(compact(3)), compacted);
+    assert_eq!(shard.refusal(at(2)), compacted);
+    assert!(matches!(shard.call_etcd(at(3)), Answered::Range(_)));
 }

@@ -1,4 +1,5 @@
-//! Users where no real etcd can be asked: tokens as time passes, certificates, and transactions in one another.
+//! Tests of authentication that cannot be compared with a real etcd: token expiry, certificates and nested
+//! transactions.
 
 use super::{Shard, put};
 use crate::messages::answer::Kind as Answered;
@@ -10,40 +11,46 @@ use crate::messages::etcdserverpb as pb;
 use crate::messages::etcdserverpb::request_op::Request;
 use crate::messages::{AuthCommand, Login, NewPassword, Password, Shown};
 use crate::refusal::{self, Refused};
-use bytes::Bytes;
 
 fn auth(kind: Auth) -> Kind {
     Kind::Auth(AuthCommand { kind: Some(kind) })
 }
 
-fn is_answered(shard: &mut Shard, kind: Kind) {
-    let answer = shard.ask(kind);
+fn assert_ok(shard: &mut Shard, kind: Kind) {
+    let answer = shard.call_etcd(kind);
     assert!(!matches!(answer, Answered::Refusal(_)), "{answer:?}");
 }
 
-fn is_refused(shard: &mut Shard, kind: Kind, with: Refused) {
+fn assert_refused(shard: &mut Shard, kind: Kind, with: Refused) {
     assert_eq!(shard.refusal(kind).1, with.text);
 }
 
-/// Ann may write the key `a`, and not read it.
+fn assert_denied(shard: &mut Shard, kind: Kind) {
+    assert_refused(shard, kind, refusal::PERMISSION_DENIED);
+}
+
+fn administer(shard: &mut Shard, kind: Auth) {
+    assert_ok(shard, auth(kind));
+}
+
+/// Lets the role `writer` write a key or a range.
+fn permit_writes(shard: &mut Shard, key: &'static str, range_end: &'static str) {
+    let perm = Some(Permission {
+        perm_type: Type::Write.into(),
+        key: key.into(),
+        range_end: range_end.into(),
+    });
+    let name = "writer".to_string();
+    let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
+    administer(shard, Auth::RoleGrantPermission(grant));
+}
+
+/// Returns a shard with authentication enabled. User `ann` may write the key `a`, but not read it.
 fn with_users() -> Shard {
     let mut shard = Shard::default();
     let name = "writer".to_string();
-    is_answered(
-        &mut shard,
-        auth(Auth::RoleAdd(pb::AuthRoleAddRequest { name: name.clone() })),
-    );
-    let perm = Some(Permission {
-        perm_type: Type::Write.into(),
-        key: "a".into(),
-        range_end: Bytes::new(),
-    });
-    is_answered(
-        &mut shard,
-        auth(Auth::RoleGrantPermission(
-            pb::AuthRoleGrantPermissionRequest { name, perm },
-        )),
-    );
+    administer(&mut shard, Auth::RoleAdd(pb::AuthRoleAddRequest { name }));
+    permit_writes(&mut shard, "a", "");
     for (user, role) in [("root", "root"), ("ann", "writer")] {
         let (user, role) = (user.to_string(), role.to_string());
         let new = NewPassword {
@@ -51,22 +58,17 @@ fn with_users() -> Shard {
             password: Some(Password::default()),
             no_password: false,
         };
-        is_answered(&mut shard, auth(Auth::UserAdd(new)));
-        is_answered(
-            &mut shard,
-            auth(Auth::UserGrantRole(pb::AuthUserGrantRoleRequest {
-                user,
-                role,
-            })),
-        );
+        administer(&mut shard, Auth::UserAdd(new));
+        let grant = pb::AuthUserGrantRoleRequest { user, role };
+        administer(&mut shard, Auth::UserGrantRole(grant));
     }
-    is_answered(&mut shard, auth(Auth::Enable(pb::AuthEnableRequest {})));
+    administer(&mut shard, Auth::Enable(pb::AuthEnableRequest {}));
     shard
 }
 
-fn shows(shard: &mut Shard, token: &'static str, name: &str, now_s: u64) {
+fn set_credentials(shard: &mut Shard, token: &'static str, name: &str, now_s: u64) {
     let (token, name) = (token.into(), name.to_string());
-    shard.shown = Some(Shown { token, name, now_s });
+    shard.credentials = Some(Shown { token, name, now_s });
 }
 
 fn login(token: &'static str, password: Password) -> Kind {
@@ -82,14 +84,14 @@ fn login(token: &'static str, password: Password) -> Kind {
 fn a_token_lasts_while_it_is_used_and_a_later_login_deletes_it() {
     let mut shard = with_users();
     let (objects, write) = (shard.objects.len(), || Kind::Put(put("a", "1")));
-    is_answered(&mut shard, login("t", Password::default()));
+    assert_ok(&mut shard, login("t", Password::default()));
     for now_s in (0..3_000).step_by(299) {
-        shows(&mut shard, "t", "", now_s);
-        is_answered(&mut shard, write());
+        set_credentials(&mut shard, "t", "", now_s);
+        assert_ok(&mut shard, write());
     }
-    shows(&mut shard, "t", "", 3_600);
-    is_refused(&mut shard, write(), refusal::INVALID_TOKEN);
-    is_answered(&mut shard, login("s", Password::default()));
+    set_credentials(&mut shard, "t", "", 3_600);
+    assert_refused(&mut shard, write(), refusal::INVALID_TOKEN);
+    assert_ok(&mut shard, login("s", Password::default()));
     assert_eq!(shard.objects.len(), objects + ["a", "s"].len());
 }
 
@@ -99,31 +101,23 @@ fn a_password_that_changed_while_it_was_compared_gives_no_token() {
         iterations: 1,
         ..Password::default()
     };
-    is_refused(&mut with_users(), login("t", old), refusal::AUTH_FAILED);
+    assert_refused(&mut with_users(), login("t", old), refusal::AUTH_FAILED);
 }
 
 #[test]
-fn without_a_token_the_caller_is_the_user_that_his_certificate_names() {
+fn without_a_token_the_certificate_names_the_user() {
     let mut shard = with_users();
-    shows(&mut shard, "", "ann", 0);
-    is_answered(&mut shard, Kind::Put(put("a", "1")));
-    is_refused(
-        &mut shard,
-        Kind::Put(put("b", "1")),
-        refusal::PERMISSION_DENIED,
-    );
-    shows(&mut shard, "", "bob", 0);
-    is_refused(
-        &mut shard,
-        Kind::Put(put("a", "1")),
-        refusal::PERMISSION_DENIED,
-    );
+    set_credentials(&mut shard, "", "ann", 0);
+    assert_ok(&mut shard, Kind::Put(put("a", "1")));
+    assert_denied(&mut shard, Kind::Put(put("b", "1")));
+    set_credentials(&mut shard, "", "bob", 0);
+    assert_denied(&mut shard, Kind::Put(put("a", "1")));
 }
 
 #[test]
-fn a_transaction_gives_nothing_that_its_operations_would_not() {
+fn a_transaction_needs_the_permissions_of_its_operations() {
     let mut shard = with_users();
-    shows(&mut shard, "", "ann", 0);
+    set_credentials(&mut shard, "", "ann", 0);
     let txn = |request| pb::TxnRequest {
         success: vec![pb::RequestOp {
             request: Some(request),
@@ -131,34 +125,26 @@ fn a_transaction_gives_nothing_that_its_operations_would_not() {
         ..pb::TxnRequest::default()
     };
     let nested = |put| Kind::Txn(txn(Request::RequestTxn(txn(Request::RequestPut(put)))));
-    is_answered(&mut shard, nested(put("a", "1")));
+    assert_ok(&mut shard, nested(put("a", "1")));
     let reads = pb::PutRequest {
         prev_kv: true,
         ..put("a", "2")
     };
     for put in [put("b", "1"), reads] {
-        is_refused(&mut shard, nested(put), refusal::PERMISSION_DENIED);
+        assert_denied(&mut shard, nested(put));
     }
 }
 
 #[test]
 fn a_user_revokes_a_lease_only_if_permitted_to_write_all_its_keys() {
     let mut shard = with_users();
-    shows(&mut shard, "", "root", 0);
-    for (key, range_end) in [("b", "c"), ("d", "e")] {
-        let perm = Some(Permission {
-            perm_type: Type::Write.into(),
-            key: key.into(),
-            range_end: range_end.into(),
-        });
-        let name = "writer".to_string();
-        let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
-        is_answered(&mut shard, auth(Auth::RoleGrantPermission(grant)));
-    }
+    set_credentials(&mut shard, "", "root", 0);
+    permit_writes(&mut shard, "b", "c");
+    permit_writes(&mut shard, "d", "e");
     // The key `c` lies between the ranges, behind more keys than one check reads.
     for (id, between) in [(1, "c"), (2, "e"), (3, "a")] {
-        shows(&mut shard, "", "root", 0);
-        is_answered(
+        set_credentials(&mut shard, "", "root", 0);
+        assert_ok(
             &mut shard,
             Kind::Grant(pb::LeaseGrantRequest { id, ttl: 60 }),
         );
@@ -168,13 +154,13 @@ fn a_user_revokes_a_lease_only_if_permitted_to_write_all_its_keys() {
                 lease: id,
                 ..put(&key, "v")
             };
-            is_answered(&mut shard, Kind::Put(put));
+            assert_ok(&mut shard, Kind::Put(put));
         }
-        shows(&mut shard, "", "ann", 0);
+        set_credentials(&mut shard, "", "ann", 0);
         let revoke = Kind::Revoke(pb::LeaseRevokeRequest { id });
         match between {
-            "a" => is_answered(&mut shard, revoke),
-            _ => is_refused(&mut shard, revoke, refusal::PERMISSION_DENIED),
+            "a" => assert_ok(&mut shard, revoke),
+            _ => assert_denied(&mut shard, revoke),
         }
     }
 }

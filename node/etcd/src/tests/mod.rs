@@ -1,4 +1,5 @@
-//! The function over one shard in memory: what etcd answers, case by case, and random commands beside a plain model.
+//! Tests of the function on one in-memory shard: etcd's responses case by case, and random commands against a simple
+//! model.
 
 mod answers;
 mod auth;
@@ -26,8 +27,8 @@ use understudy_protocol::request::{Op, Request};
 pub struct Shard {
     pub objects: BTreeMap<Bytes, Object>,
     pub version: u64,
-    /// Who asks.
-    pub shown: Option<Shown>,
+    /// The caller's credentials.
+    pub credentials: Option<Shown>,
 }
 
 impl State for Shard {
@@ -64,16 +65,21 @@ impl State for Shard {
             fits
         });
         let fit = fit.count();
-        let are_all = fit == found.len();
+        let is_complete = fit == found.len();
         found.truncate(fit);
-        Ok((found, are_all))
+        Ok((found, is_complete))
     }
 }
 
 impl Shard {
-    pub fn ask(&mut self, kind: Kind) -> Answered {
-        let (kind, shown) = (Some(kind), self.shown.clone());
-        let input = Command { kind, shown }.encode_to_vec().into();
+    pub fn call_etcd(&mut self, kind: Kind) -> Answered {
+        let (kind, credentials) = (Some(kind), self.credentials.clone());
+        let input = Command {
+            kind,
+            shown: credentials,
+        }
+        .encode_to_vec()
+        .into();
         let computed = EtcdFunctions.call(ETCD, &input, self);
         let computed = computed.expect("nothing of the shard is in the way");
         if !computed.ops.is_empty() {
@@ -83,16 +89,16 @@ impl Shard {
         answer.kind.expect("each answer has a kind")
     }
 
-    /// As any client of the shard writes.
+    /// Applies operations as a native client's write would.
     pub fn apply(&mut self, ops: Vec<Op>) {
-        let pair = self.next();
+        let position = self.next();
         let id = RequestId {
             client: ClientId(1),
-            sequence: Sequence(pair.version.0),
+            sequence: Sequence(position.version.0),
         };
         let request = Request::new(id, NamespaceId(1), ops, Vec::new(), Sequence(0));
         let lookup = |key: &Bytes| Ok::<_, Infallible>(self.objects.get(key).cloned());
-        let Ok(evaluated) = evaluate(&request, pair, lookup);
+        let Ok(evaluated) = evaluate(&request, position, lookup);
         assert!(matches!(evaluated.outcome, Outcome::Applied(_)));
         for (key, object) in evaluated.written.after {
             match object {
@@ -104,7 +110,7 @@ impl Shard {
     }
 
     pub fn refusal(&mut self, kind: Kind) -> (i32, String) {
-        match self.ask(kind) {
+        match self.call_etcd(kind) {
             Answered::Refusal(Refusal { code, text }) => (code, text),
             other => panic!("it was not refused: {other:?}"),
         }

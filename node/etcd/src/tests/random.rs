@@ -1,4 +1,5 @@
-//! Random commands beside a model that is too simple to be wrong: a list of keys with all that etcd tells of them.
+//! Runs random commands against the shard and against a trivial reference model: a map of keys with their etcd
+//! metadata.
 
 use super::{Shard, all};
 use crate::messages::answer::Kind as Answered;
@@ -19,11 +20,11 @@ struct Model {
     leases: BTreeSet<i64>,
 }
 
-/// Knuth's multiplier; a seed gives the same numbers for ever.
-struct Dice(u64);
+/// A linear congruential generator with Knuth's multiplier. A seed always gives the same numbers.
+struct Rng(u64);
 
-impl Dice {
-    fn upto(&mut self, bound: u64) -> u64 {
+impl Rng {
+    fn below(&mut self, bound: u64) -> u64 {
         let next = self.0.wrapping_mul(6_364_136_223_846_793_005);
         self.0 = next.wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
@@ -40,15 +41,15 @@ impl Dice {
             b"\xff\xff",
             b"z",
         ];
-        Bytes::from_static(KEYS[self.upto(8) as usize])
+        Bytes::from_static(KEYS[self.below(8) as usize])
     }
 
     fn put(&mut self) -> PutRequest {
         PutRequest {
             key: self.key(),
-            value: self.upto(100).to_string().into(),
-            lease: if self.upto(3) == 0 {
-                1 + self.upto(3) as i64
+            value: self.below(100).to_string().into(),
+            lease: if self.below(3) == 0 {
+                1 + self.below(3) as i64
             } else {
                 0
             },
@@ -59,7 +60,7 @@ impl Dice {
     fn delete(&mut self) -> DeleteRangeRequest {
         DeleteRangeRequest {
             key: self.key(),
-            range_end: if self.upto(3) == 0 {
+            range_end: if self.below(3) == 0 {
                 self.key()
             } else {
                 Bytes::new()
@@ -70,27 +71,27 @@ impl Dice {
 }
 
 impl Model {
-    fn put(&mut self, asked: &PutRequest, revision: i64) -> bool {
-        if asked.lease != 0 && !self.leases.contains(&asked.lease) {
+    fn put(&mut self, request: &PutRequest, revision: i64) -> bool {
+        if request.lease != 0 && !self.leases.contains(&request.lease) {
             return false;
         }
-        let before = self.keys.get(&asked.key);
+        let before = self.keys.get(&request.key);
         let new = KeyValue {
-            key: asked.key.clone(),
+            key: request.key.clone(),
             create_revision: before.map_or(revision, |kv| kv.create_revision),
             mod_revision: revision,
             version: before.map_or(0, |kv| kv.version) + 1,
-            value: asked.value.clone(),
-            lease: asked.lease,
+            value: request.value.clone(),
+            lease: request.lease,
         };
-        self.keys.insert(asked.key.clone(), new);
+        self.keys.insert(request.key.clone(), new);
         true
     }
 
-    fn delete(&mut self, asked: &DeleteRangeRequest) -> Vec<KeyValue> {
-        let inside = |key: &Bytes| match asked.range_end.is_empty() {
-            true => *key == asked.key,
-            false => *key >= asked.key && *key < asked.range_end,
+    fn delete(&mut self, request: &DeleteRangeRequest) -> Vec<KeyValue> {
+        let inside = |key: &Bytes| match request.range_end.is_empty() {
+            true => *key == request.key,
+            false => *key >= request.key && *key < request.range_end,
         };
         let gone: Vec<KeyValue> = self
             .keys
@@ -107,41 +108,46 @@ impl Model {
 }
 
 #[test]
-fn random_commands_do_what_a_plain_list_does() {
+fn random_commands_match_the_reference_model() {
     for seed in 0..300 {
-        let (mut shard, mut model, mut dice) = (Shard::default(), Model::default(), Dice(seed));
+        let (mut shard, mut model, mut rng) = (Shard::default(), Model::default(), Rng(seed));
         for step in 0..60 {
             let revision = shard.version as i64 + 1;
             let at = format!("seed {seed}, step {step}");
-            match dice.upto(8) {
+            match rng.below(8) {
                 0..3 => {
-                    let asked = dice.put();
-                    let done = matches!(shard.ask(Kind::Put(asked.clone())), Answered::Put(_));
-                    assert_eq!(done, model.put(&asked, revision), "{at}");
+                    let request = rng.put();
+                    let done = matches!(
+                        shard.call_etcd(Kind::Put(request.clone())),
+                        Answered::Put(_)
+                    );
+                    assert_eq!(done, model.put(&request, revision), "{at}");
                 }
                 3 => {
-                    let asked = dice.delete();
-                    let Answered::DeleteRange(told) = shard.ask(Kind::DeleteRange(asked.clone()))
+                    let request = rng.delete();
+                    let Answered::DeleteRange(response) =
+                        shard.call_etcd(Kind::DeleteRange(request.clone()))
                     else {
                         panic!("{at}: not deleted");
                     };
-                    assert_eq!(told.prev_kvs, model.delete(&asked), "{at}");
+                    assert_eq!(response.prev_kvs, model.delete(&request), "{at}");
                 }
                 4 => {
-                    let id = 1 + dice.upto(3) as i64;
-                    let asked = LeaseGrantRequest { ttl: 5, id };
-                    let done = matches!(shard.ask(Kind::Grant(asked)), Answered::Grant(_));
+                    let id = 1 + rng.below(3) as i64;
+                    let request = LeaseGrantRequest { ttl: 5, id };
+                    let done = matches!(shard.call_etcd(Kind::Grant(request)), Answered::Grant(_));
                     assert_eq!(done, model.leases.insert(id), "{at}");
                 }
                 5 => {
-                    let id = 1 + dice.upto(3) as i64;
-                    let asked = LeaseRevokeRequest { id };
-                    let done = matches!(shard.ask(Kind::Revoke(asked)), Answered::Revoke(_));
+                    let id = 1 + rng.below(3) as i64;
+                    let request = LeaseRevokeRequest { id };
+                    let done =
+                        matches!(shard.call_etcd(Kind::Revoke(request)), Answered::Revoke(_));
                     assert_eq!(done, model.revoke(id), "{at}");
                 }
                 _ => {
-                    let (tested, put, delete) = (dice.key(), dice.put(), dice.delete());
-                    let is_there = Compare {
+                    let (tested, put, delete) = (rng.key(), rng.put(), rng.delete());
+                    let is_absent = Compare {
                         target: CompareTarget::Version.into(),
                         key: tested.clone(),
                         target_union: Some(TargetUnion::Version(0)),
@@ -150,12 +156,12 @@ fn random_commands_do_what_a_plain_list_does() {
                     let op = |request| RequestOp {
                         request: Some(request),
                     };
-                    let asked = TxnRequest {
-                        compare: vec![is_there],
+                    let request = TxnRequest {
+                        compare: vec![is_absent],
                         success: vec![op(Request::RequestPut(put.clone()))],
                         failure: vec![op(Request::RequestDeleteRange(delete.clone()))],
                     };
-                    let answer = shard.ask(Kind::Txn(asked));
+                    let answer = shard.call_etcd(Kind::Txn(request));
                     match model.keys.contains_key(&tested) {
                         true => drop(model.delete(&delete)),
                         false => {
@@ -165,17 +171,17 @@ fn random_commands_do_what_a_plain_list_does() {
                     }
                 }
             }
-            let Answered::Range(told) = shard.ask(Kind::Range(all())) else {
+            let Answered::Range(response) = shard.call_etcd(Kind::Range(all())) else {
                 panic!("{at}: no range");
             };
             assert_eq!(
-                told.kvs,
+                response.kvs,
                 model.keys.values().cloned().collect::<Vec<_>>(),
                 "{at}"
             );
         }
         for id in 1..=3 {
-            shard.ask(Kind::Revoke(LeaseRevokeRequest { id }));
+            shard.call_etcd(Kind::Revoke(LeaseRevokeRequest { id }));
             model.revoke(id);
         }
         assert_eq!(

@@ -1,40 +1,42 @@
-//! A model of eager replication where any copy takes updates.
+//! A model of eager replication in which any replica accepts updates.
 //!
-//! With voting every copy locks what is written, and a transaction that meets another one's lock is aborted. Without voting one copy
-//! puts all updates of a shard into an order; each copy then comes to the same by itself, and an update is aborted when what it
-//! changes was changed after it began.
+//! With voting, every replica locks the written objects, and a transaction that meets another one's lock is aborted.
+//! Without voting, one replica (the sequencer) orders all updates of a shard, and every replica applies them in that
+//! order. An update is then aborted if an object that it writes has changed since it began.
 
 use super::Algorithm;
 use super::pending::Pending;
 use super::rounds::{self, Rounds};
 use crate::scenario::Scenario;
 use crate::transaction::Transaction;
-use crate::world::{Placement, Server, Shard, Turn};
+use crate::world::{Placement, Server, Shard, StepContext};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 #[derive(Debug)]
 pub struct EagerEverywhere {
-    /// `None`: there is no voting.
+    /// `None` without voting.
     rounds: Option<Rounds>,
+    /// Whether each write of a transaction is ordered in its own step (linear interaction), instead of all in one
+    /// (constant).
     linear: bool,
     writes: Pending<OrderedUpdate>,
-    /// So many updates of each shard have their place.
-    places: Vec<u64>,
-    /// The place of the update that changed an object last.
-    changed: BTreeMap<u32, u64>,
-    /// Up to which place each copy is.
-    reached: BTreeMap<(Server, Shard), u64>,
+    /// The last sequence number assigned in each shard.
+    last_seq: Vec<u64>,
+    /// The sequence number of the last update of each object.
+    object_seq: BTreeMap<u32, u64>,
+    /// The last sequence number that each replica has applied.
+    applied_seq: BTreeMap<(Server, Shard), u64>,
 }
 
-/// An update on its way through the order.
+/// An update that is being ordered.
 #[derive(Clone, Debug)]
 pub struct OrderedUpdate {
     transaction: Rc<Transaction>,
-    /// The copy that took it, and up to where that was then.
-    by: Server,
-    began: u64,
-    /// Which of its writes this is about; with constant interaction there is one step for all.
+    /// The replica that accepted the update. `start_seq` is that replica's sequence number at the time.
+    origin: Server,
+    start_seq: u64,
+    /// The number of the write that this message is about. With constant interaction, one step covers all writes.
     step: u64,
     is_last: bool,
 }
@@ -42,9 +44,9 @@ pub struct OrderedUpdate {
 #[derive(Debug)]
 pub enum Message {
     Round(rounds::Message),
-    /// To the copy that orders.
+    /// A request to the sequencer.
     Order(OrderedUpdate),
-    /// From it. `None`: the update is aborted.
+    /// The sequencer's decision: the sequence number, or `None` if the update is aborted.
     InOrder(OrderedUpdate, Option<u64>),
 }
 
@@ -57,9 +59,9 @@ impl Algorithm for EagerEverywhere {
             rounds: voting.then(|| Rounds::new(scenario, true)),
             linear: scenario.replication.linear,
             writes: Pending::new(),
-            places: vec![0; scenario.load.shards as usize],
-            changed: BTreeMap::new(),
-            reached: BTreeMap::new(),
+            last_seq: vec![0; scenario.load.shards as usize],
+            object_seq: BTreeMap::new(),
+            applied_seq: BTreeMap::new(),
         }
     }
 
@@ -67,57 +69,55 @@ impl Algorithm for EagerEverywhere {
         placement.nearest_copy(at, transaction.shard)
     }
 
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Message>) {
+    fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
         if !transaction.is_update() {
-            turn.execute(&transaction);
-            return turn.answer(&transaction);
+            ctx.execute(&transaction);
+            return ctx.answer(&transaction);
         }
         if let Some(rounds) = &mut self.rounds {
-            return turn.with(Message::Round, |turn| rounds.begin(transaction, turn));
+            return ctx.nested(Message::Round, |ctx| rounds.begin(transaction, ctx));
         }
-        turn.execute(&transaction);
-        let reached = self.reached.get(&(turn.at(), transaction.shard));
+        ctx.execute(&transaction);
+        let reached = self.applied_seq.get(&(ctx.at(), transaction.shard));
         let update = OrderedUpdate {
-            by: turn.at(),
-            began: reached.copied().unwrap_or_default(),
+            origin: ctx.at(),
+            start_seq: reached.copied().unwrap_or_default(),
             step: 1,
             is_last: !self.linear || transaction.writes == 1,
             transaction,
         };
-        self.ask(update, turn);
+        self.request_order(update, ctx);
     }
 
-    fn on_message(&mut self, from: Server, message: Message, turn: &mut Turn<'_, Message>) {
+    fn on_message(&mut self, from: Server, message: Message, ctx: &mut StepContext<'_, Message>) {
         match message {
             Message::Round(message) => {
                 let rounds = self.rounds.as_mut().expect("only with voting");
-                turn.with(Message::Round, |turn| {
-                    rounds.on_message(from, message, turn)
-                });
+                ctx.nested(Message::Round, |ctx| rounds.on_message(from, message, ctx));
             }
-            Message::Order(update) => self.order(update, turn),
-            Message::InOrder(update, place) => self.take(update, place, turn),
+            Message::Order(update) => self.order(update, ctx),
+            Message::InOrder(update, seq) => self.deliver(update, seq, ctx),
         }
     }
 
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Message>) {
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Message>) {
         if let Some(rounds) = &mut self.rounds {
-            return turn.with(Message::Round, |turn| rounds.on_durable(numbers, turn));
+            return ctx.nested(Message::Round, |ctx| rounds.on_durable(numbers, ctx));
         }
         for number in numbers {
             let Some(update) = self.writes.take(*number) else {
                 continue;
             };
-            match update.by == turn.at() {
-                true => turn.answer(&update.transaction),
-                false => turn.applied(&update.transaction),
+            match update.origin == ctx.at() {
+                true => ctx.answer(&update.transaction),
+                false => ctx.on_applied(&update.transaction),
             }
         }
     }
 
-    fn on_row(&mut self, shard: Shard, turn: &mut Turn<'_, Message>) {
+    fn on_row(&mut self, shard: Shard, ctx: &mut StepContext<'_, Message>) {
         if let Some(rounds) = &mut self.rounds {
-            turn.with(Message::Round, |turn| rounds.on_row(shard, turn));
+            ctx.nested(Message::Round, |ctx| rounds.on_row(shard, ctx));
         }
     }
 
@@ -129,60 +129,65 @@ impl Algorithm for EagerEverywhere {
 }
 
 impl EagerEverywhere {
-    fn ask(&mut self, update: OrderedUpdate, turn: &mut Turn<'_, Message>) {
-        let orders = turn.placement().primary(update.transaction.shard);
-        if orders == turn.at() {
-            return self.order(update, turn);
+    fn request_order(&mut self, update: OrderedUpdate, ctx: &mut StepContext<'_, Message>) {
+        let sequencer = ctx.placement().primary(update.transaction.shard);
+        if sequencer == ctx.at() {
+            return self.order(update, ctx);
         }
-        let bytes = self.bytes(&update, turn);
-        turn.send(orders, bytes, Message::Order(update));
+        let bytes = self.bytes(&update, ctx);
+        ctx.send(sequencer, bytes, Message::Order(update));
     }
 
-    fn bytes(&self, update: &OrderedUpdate, turn: &Turn<'_, Message>) -> u64 {
-        let all = turn.update_bytes(&update.transaction);
+    fn bytes(&self, update: &OrderedUpdate, ctx: &StepContext<'_, Message>) -> u64 {
+        let all = ctx.update_bytes(&update.transaction);
         match self.linear {
             true => all / update.transaction.writes,
             false => all,
         }
     }
 
-    /// Gives an update its place, unless what it changes was changed since it began.
-    fn order(&mut self, update: OrderedUpdate, turn: &mut Turn<'_, Message>) {
+    /// Assigns an update its sequence number, or aborts it if an object that it writes has changed since it began.
+    fn order(&mut self, update: OrderedUpdate, ctx: &mut StepContext<'_, Message>) {
         let shard = update.transaction.shard;
-        let is_new = |object| self.changed.get(&object) > Some(&update.began);
-        let place = match update.is_last && update.transaction.written().any(is_new) {
+        let is_new = |object| self.object_seq.get(&object) > Some(&update.start_seq);
+        let seq = match update.is_last && update.transaction.written().any(is_new) {
             true => None,
-            false => Some(self.places[shard.0] + u64::from(update.is_last)),
+            false => Some(self.last_seq[shard.0] + u64::from(update.is_last)),
         };
-        if let Some(place) = place
+        if let Some(seq) = seq
             && update.is_last
         {
-            self.places[shard.0] = place;
+            self.last_seq[shard.0] = seq;
             let written = update.transaction.written();
-            self.changed.extend(written.map(|object| (object, place)));
+            self.object_seq.extend(written.map(|object| (object, seq)));
         }
-        let bytes = self.bytes(&update, turn);
-        for copy in turn.others(shard) {
-            turn.send(copy, bytes, Message::InOrder(update.clone(), place));
+        let bytes = self.bytes(&update, ctx);
+        for copy in ctx.others(shard) {
+            ctx.send(copy, bytes, Message::InOrder(update.clone(), seq));
         }
-        self.take(update, place, turn);
+        self.deliver(update, seq, ctx);
     }
 
-    /// At every copy, in the same order.
-    fn take(&mut self, update: OrderedUpdate, place: Option<u64>, turn: &mut Turn<'_, Message>) {
-        let is_mine = update.by == turn.at();
-        let Some(place) = place else {
+    /// Handles the sequencer's decision. Every replica does this in the same order.
+    fn deliver(
+        &mut self,
+        update: OrderedUpdate,
+        seq: Option<u64>,
+        ctx: &mut StepContext<'_, Message>,
+    ) {
+        let is_mine = update.origin == ctx.at();
+        let Some(seq) = seq else {
             if is_mine {
-                turn.abort(&update.transaction);
+                ctx.abort(&update.transaction);
             }
             return;
         };
         if update.is_last {
             let shard = update.transaction.shard;
-            self.reached.insert((turn.at(), shard), place);
-            let volume = turn.volume(&update.transaction);
+            self.applied_seq.insert((ctx.at(), shard), seq);
+            let volume = ctx.volume(&update.transaction);
             let number = self.writes.put(update);
-            turn.write(number, volume);
+            ctx.write(number, volume);
         } else if is_mine {
             let step = update.step + 1;
             let is_last = step == update.transaction.writes;
@@ -191,7 +196,7 @@ impl EagerEverywhere {
                 is_last,
                 ..update
             };
-            self.ask(next, turn);
+            self.request_order(next, ctx);
         }
     }
 }

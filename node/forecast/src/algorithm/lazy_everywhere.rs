@@ -1,41 +1,41 @@
-//! A model of lazy replication where any copy takes updates: it answers at once and tells the others, and two copies may change the
-//! same object without knowing of each other. The newer change wins, and the conflict is counted.
+//! A model of lazy replication in which any replica accepts updates. It responds at once and then forwards the update,
+//! so two replicas may change the same object concurrently. The newer change wins, and the conflict is counted.
 
 use super::Algorithm;
 use super::pending::Pending;
 use crate::scenario::Scenario;
 use crate::transaction::Transaction;
-use crate::world::{Placement, Server, Turn};
+use crate::world::{Placement, Server, StepContext};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 #[derive(Debug)]
 pub struct LazyEverywhere {
-    writes: Pending<Written>,
-    /// Which change of an object a copy has.
+    writes: Pending<PendingWrite>,
+    /// The latest change of each object on each replica.
     newest: BTreeMap<(Server, u32), Change>,
 }
 
-/// Names a change: the newest one wins everywhere.
+/// The id of a change. The greatest one wins on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Change {
     at_us: u64,
-    by: Server,
+    origin: Server,
     number: u64,
 }
 
-/// An update with what it changed, and what stood there before.
+/// An update, with its change id and the previous change of each object that it wrote.
 #[derive(Clone, Debug)]
 pub struct Update {
     transaction: Rc<Transaction>,
     change: Change,
-    before: Vec<Option<Change>>,
+    previous: Vec<Option<Change>>,
 }
 
 #[derive(Debug)]
-enum Written {
-    Here(Update),
-    Copied(Rc<Transaction>),
+enum PendingWrite {
+    Local(Update),
+    Replicated(Rc<Transaction>),
 }
 
 impl Algorithm for LazyEverywhere {
@@ -52,56 +52,56 @@ impl Algorithm for LazyEverywhere {
         placement.nearest_copy(at, transaction.shard)
     }
 
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Update>) {
-        turn.execute(&transaction);
+    fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Update>) {
+        ctx.execute(&transaction);
         if !transaction.is_update() {
-            return turn.answer(&transaction);
+            return ctx.answer(&transaction);
         }
         let change = Change {
-            at_us: turn.now_us(),
-            by: turn.at(),
+            at_us: ctx.now_us(),
+            origin: ctx.at(),
             number: transaction.client as u64,
         };
         let written = transaction.written();
-        let before = written.map(|object| self.newest.insert((turn.at(), object), change));
+        let before = written.map(|object| self.newest.insert((ctx.at(), object), change));
         let update = Update {
             change,
-            before: before.collect(),
+            previous: before.collect(),
             transaction: transaction.clone(),
         };
-        let number = self.writes.put(Written::Here(update));
-        turn.write(number, turn.volume(&transaction));
+        let number = self.writes.put(PendingWrite::Local(update));
+        ctx.write(number, ctx.volume(&transaction));
     }
 
-    fn on_message(&mut self, _: Server, update: Update, turn: &mut Turn<'_, Update>) {
-        let (at, transaction) = (turn.at(), update.transaction);
-        for (object, before) in transaction.written().zip(update.before) {
-            let here = self.newest.get(&(at, object)).copied();
-            let unseen = here.filter(|here| Some(*here) != before && *here != update.change);
-            // Both of the two copies see it; one of them counts it.
-            if unseen.is_some_and(|here| here.by == at && update.change.by < at) {
-                turn.conflict();
+    fn on_message(&mut self, _: Server, update: Update, ctx: &mut StepContext<'_, Update>) {
+        let (at, transaction) = (ctx.at(), update.transaction);
+        for (object, before) in transaction.written().zip(update.previous) {
+            let local = self.newest.get(&(at, object)).copied();
+            let unseen = local.filter(|local| Some(*local) != before && *local != update.change);
+            // Both replicas see the conflict, but only one of them counts it.
+            if unseen.is_some_and(|local| local.origin == at && update.change.origin < at) {
+                ctx.on_conflict();
             }
-            if here < Some(update.change) {
+            if local < Some(update.change) {
                 self.newest.insert((at, object), update.change);
             }
         }
-        let volume = turn.volume(&transaction);
-        let number = self.writes.put(Written::Copied(transaction));
-        turn.write_in_background(number, volume);
+        let volume = ctx.volume(&transaction);
+        let number = self.writes.put(PendingWrite::Replicated(transaction));
+        ctx.write_in_background(number, volume);
     }
 
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Update>) {
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Update>) {
         for number in numbers {
             match self.writes.take(*number) {
-                Some(Written::Here(update)) => {
-                    turn.answer(&update.transaction);
-                    let bytes = turn.update_bytes(&update.transaction);
-                    for copy in turn.others(update.transaction.shard) {
-                        turn.send_in_background(copy, bytes, update.clone());
+                Some(PendingWrite::Local(update)) => {
+                    ctx.answer(&update.transaction);
+                    let bytes = ctx.update_bytes(&update.transaction);
+                    for copy in ctx.others(update.transaction.shard) {
+                        ctx.send_in_background(copy, bytes, update.clone());
                     }
                 }
-                Some(Written::Copied(transaction)) => turn.applied(&transaction),
+                Some(PendingWrite::Replicated(transaction)) => ctx.on_applied(&transaction),
                 None => {}
             }
         }

@@ -1,38 +1,39 @@
-//! A model of lazy replication from a primary copy: it answers when its own disk has the update, or when enough copies have it too,
-//! and tells the others afterwards.
+//! A model of lazy replication from a primary. The primary responds when the update is on its own disk, or on enough
+//! replicas too, and the other replicas get it afterwards.
 
 use super::Algorithm;
 use super::pending::Pending;
 use crate::scenario::Scenario;
 use crate::transaction::Transaction;
-use crate::world::{Server, Turn};
+use crate::world::{Server, StepContext};
 use std::rc::Rc;
 
-/// An acknowledgement.
+/// The size of an acknowledgement.
 const ACK_BYTES: u64 = 60;
 
 #[derive(Debug)]
 pub struct LazyPrimary {
+    /// The number of other replicas that must acknowledge an update before the primary responds.
     wait_for: u64,
-    writes: Pending<Written>,
-    /// Updates that still need so many acknowledgements.
+    writes: Pending<PendingWrite>,
+    /// The updates that wait for acknowledgements, each with the number still missing.
     waiting: Pending<(Rc<Transaction>, u64)>,
 }
 
-/// What is on its way to a disk.
+/// A write that is not durable yet.
 #[derive(Debug)]
-enum Written {
-    Here(Rc<Transaction>),
-    Copied {
+enum PendingWrite {
+    Local(Rc<Transaction>),
+    Replicated {
         transaction: Rc<Transaction>,
         primary: Server,
-        waits: Option<u64>,
+        handle: Option<u64>,
     },
 }
 
 #[derive(Debug)]
 pub enum Message {
-    /// With the number under which the primary waits for the acknowledgement, if it does.
+    /// An update, with the handle under which the primary waits for the acknowledgement, if it does.
     Update(Rc<Transaction>, Option<u64>),
     Ack(Option<u64>),
 }
@@ -48,29 +49,29 @@ impl Algorithm for LazyPrimary {
         }
     }
 
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Message>) {
-        turn.execute(&transaction);
+    fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
+        ctx.execute(&transaction);
         if transaction.is_update() {
-            let volume = turn.volume(&transaction);
-            let number = self.writes.put(Written::Here(transaction));
-            turn.write(number, volume);
+            let volume = ctx.volume(&transaction);
+            let number = self.writes.put(PendingWrite::Local(transaction));
+            ctx.write(number, volume);
         } else {
-            turn.answer(&transaction);
+            ctx.answer(&transaction);
         }
     }
 
-    fn on_message(&mut self, from: Server, message: Message, turn: &mut Turn<'_, Message>) {
+    fn on_message(&mut self, from: Server, message: Message, ctx: &mut StepContext<'_, Message>) {
         match message {
-            Message::Update(transaction, waits) => {
-                let volume = turn.volume(&transaction);
-                let number = self.writes.put(Written::Copied {
+            Message::Update(transaction, handle) => {
+                let volume = ctx.volume(&transaction);
+                let number = self.writes.put(PendingWrite::Replicated {
                     transaction,
                     primary: from,
-                    waits,
+                    handle,
                 });
-                match waits {
-                    Some(_) => turn.write(number, volume),
-                    None => turn.write_in_background(number, volume),
+                match handle {
+                    Some(_) => ctx.write(number, volume),
+                    None => ctx.write_in_background(number, volume),
                 }
             }
             Message::Ack(None) => {}
@@ -81,25 +82,25 @@ impl Algorithm for LazyPrimary {
                 *missing -= 1;
                 if *missing == 0 {
                     let waiting = self.waiting.take(number);
-                    turn.answer(&waiting.expect("it waits").0);
+                    ctx.answer(&waiting.expect("the update is still waiting").0);
                 }
             }
         }
     }
 
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Message>) {
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Message>) {
         for number in numbers {
             match self.writes.take(*number) {
-                Some(Written::Here(transaction)) => self.tell(transaction, turn),
-                Some(Written::Copied {
+                Some(PendingWrite::Local(transaction)) => self.replicate(transaction, ctx),
+                Some(PendingWrite::Replicated {
                     transaction,
                     primary,
-                    waits,
+                    handle,
                 }) => {
-                    turn.applied(&transaction);
-                    match waits {
-                        Some(_) => turn.send(primary, ACK_BYTES, Message::Ack(waits)),
-                        None => turn.send_in_background(primary, ACK_BYTES, Message::Ack(waits)),
+                    ctx.on_applied(&transaction);
+                    match handle {
+                        Some(_) => ctx.send(primary, ACK_BYTES, Message::Ack(handle)),
+                        None => ctx.send_in_background(primary, ACK_BYTES, Message::Ack(handle)),
                     }
                 }
                 None => {}
@@ -109,20 +110,20 @@ impl Algorithm for LazyPrimary {
 }
 
 impl LazyPrimary {
-    fn tell(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Message>) {
-        let others = turn.others(transaction.shard);
-        // After an outage there may be fewer copies than were asked for.
+    fn replicate(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
+        let others = ctx.others(transaction.shard);
+        // After an outage there may be fewer replicas than `wait_for`.
         let wait_for = self.wait_for.min(others.len() as u64);
-        let waits = (wait_for > 0).then(|| self.waiting.put((transaction.clone(), wait_for)));
-        if waits.is_none() {
-            turn.answer(&transaction);
+        let handle = (wait_for > 0).then(|| self.waiting.put((transaction.clone(), wait_for)));
+        if handle.is_none() {
+            ctx.answer(&transaction);
         }
-        let bytes = turn.update_bytes(&transaction);
+        let bytes = ctx.update_bytes(&transaction);
         for copy in others {
-            let update = Message::Update(transaction.clone(), waits);
-            match waits {
-                Some(_) => turn.send(copy, bytes, update),
-                None => turn.send_in_background(copy, bytes, update),
+            let update = Message::Update(transaction.clone(), handle);
+            match handle {
+                Some(_) => ctx.send(copy, bytes, update),
+                None => ctx.send_in_background(copy, bytes, update),
             }
         }
     }

@@ -1,14 +1,13 @@
-//! How copies are kept alike: one file for each algorithm.
+//! The replication algorithms that can be forecast, one per file.
 //!
-//! An algorithm decides what its servers do with transactions, messages and what became durable. The world has clients, links,
-//! processors, disks and outages, and measures.
+//! An algorithm decides how its servers handle transactions, messages and completed writes. The module `world`
+//! simulates clients, links, processors, disks and outages, and takes the measurements.
 //!
-//! To add one, implement [`Algorithm`] in a file here; its documentation has an example. Then give it a `Kind` and an entry of `ALGORITHMS`
-//! in `scenario/algorithms.rs`, and a line in [`run`].
+//! To add an algorithm, implement [`Algorithm`] in a file here; its documentation has an example. Then give it a `Kind`
+//! and an entry of `ALGORITHMS` in `scenario/algorithms.rs`, and a line in [`run`].
 
 mod eager_everywhere;
 mod eager_primary;
-mod haste;
 mod lazy_everywhere;
 mod lazy_primary;
 mod pending;
@@ -16,6 +15,7 @@ mod product;
 mod rounds;
 mod shared_store;
 mod sizes;
+mod urgency;
 
 pub use crate::scenario::ALGORITHMS;
 pub use crate::world::Algorithm;
@@ -24,7 +24,7 @@ use crate::result::Measured;
 use crate::scenario::{Kind, Scenario};
 use crate::world::simulate;
 
-/// One run of a scenario, with the algorithm that it names.
+/// Runs a scenario once, with the algorithm that it names.
 pub fn run(scenario: &Scenario, seed: u64) -> Measured {
     match scenario.replication.algorithm.kind {
         Kind::Lazy => simulate::<product::Product<false>>(scenario, seed),

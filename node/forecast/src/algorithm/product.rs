@@ -1,15 +1,16 @@
-//! The product's own decisions: every server holds copies as a node does, and they replicate as nodes do.
+//! Runs Understudy's real replication code in a forecast: every simulated server hosts replicas as a data node does.
 //!
-//! This is the third driver of `protocol::copies`, beside the node's threads and the fault simulator. It has no managers: every lease
-//! holds, and the scenario's placement gives the rows. Of what copies ask of managers it grants what concerns the in-sync set.
+//! This is the third driver of `protocol::copies`, besides the node's data threads and the fault simulator. There are
+//! no managers: leases never expire, and shard assignments come from the scenario's placement. Only assignment requests
+//! that change the in-sync set are granted.
 
 use super::Algorithm;
-use super::haste::Haste;
 use super::pending::Pending;
 use super::sizes::{size_of, volume_of};
+use super::urgency::Urgency;
 use crate::scenario::{Arrivals, Forward, Scenario};
 use crate::transaction::Transaction;
-use crate::world::{Placement, Server, Shard, Turn};
+use crate::world::{Placement, Server, Shard, StepContext};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -19,7 +20,7 @@ use understudy_proto::{
 };
 use understudy_protocol::assignment::{Assignment, InSyncSet};
 use understudy_protocol::computed::BuiltIn;
-use understudy_protocol::control::message::Ask;
+use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::copies::{Copies, Notice, StepOutput};
 use understudy_protocol::policy::ReplicationFormat;
 use understudy_protocol::request::{Op, Request};
@@ -30,68 +31,69 @@ use understudy_protocol::store::Batch;
 use understudy_protocol::testing::{KnownClients, MemoryStore};
 use understudy_protocol::time::{Duration, Instant};
 
-/// How often a node's thread lets time pass for those of its copies that wait for something.
+/// The interval at which a data thread ticks the replicas that have a timer running.
 const TICK_MS: u64 = 10;
 /// The nodes' heartbeat interval.
 const INTERVAL_MS: u64 = 100;
-/// Clocks begin here, so that nothing lies before their start.
-const CLOCK_BEGINS: Instant = Instant(1_000_000_000);
+/// The initial clock value, large enough that subtracting a duration cannot underflow.
+const CLOCK_START: Instant = Instant(1_000_000_000);
 const DEADLINE: Duration = Duration::from_millis(10_000);
-/// What copies that follow need is kept in any case; more of the log would only take memory.
+/// The retained log size. Records that following replicas need are kept anyway, so more would only use memory.
 const LOG_BYTES: u64 = 64 * 1024;
 const LOG_AGE: Duration = Duration::from_millis(600_000);
-/// So many answers of a client may overtake each other where it does not wait for them.
+/// The maximum number of responses to one client that may be reordered under open-loop load.
 const UNANSWERED_MAX: u64 = 64;
 
 #[derive(Debug)]
 pub struct Product<const IN_SYNC: bool> {
     hosts: Vec<Host>,
-    rows: Vec<Row>,
-    spreads: Vec<ShardPropagation>,
-    /// On their way to a disk.
+    assignments: Vec<AssignmentState>,
+    propagation: Vec<ShardPropagation>,
+    /// Batches that are being written to disk.
     batches: Pending<(Server, Batch)>,
-    /// Who waits for an answer.
+    /// Transactions that wait for a response.
     waiting: Pending<Rc<Transaction>>,
     clients: KnownClients,
     /// The keys of all objects, four bytes each.
     keys: Bytes,
     value: Bytes,
-    /// A client has so many transactions under way at most.
-    unanswered: u64,
+    /// The maximum number of transactions that one client has in flight.
+    in_flight_max: u64,
     wait_for: u32,
+    /// The largest latency between two sites, including jitter.
     slowest_ms: f64,
     out: StepOutput,
 }
 
-/// A server.
+/// The state of one simulated server.
 #[derive(Debug)]
 struct Host {
     me: ProcessId,
     copies: Copies,
     store: MemoryStore,
-    haste: Haste,
+    urgency: Urgency,
 }
 
-/// What the naming table says of a shard beyond the placement.
+/// The part of a shard's assignment that the placement does not hold.
 #[derive(Clone, Default, Debug)]
-struct Row {
+struct AssignmentState {
     revision: u64,
-    /// The placement's revision that it was made of.
-    placed: u64,
+    /// The placement revision from which this state was computed.
+    placement_revision: u64,
     members: BTreeSet<CopyId>,
 }
 
-/// How far the copies of a shard are.
+/// The replication progress of one shard's replicas.
 #[derive(Default, Debug)]
 struct ShardPropagation {
     applied: BTreeMap<Server, u64>,
-    /// Acknowledged updates with their versions that some copy may lack.
+    /// Acknowledged updates, with their versions, that some replica may not have applied yet.
     acknowledged: VecDeque<(u64, Rc<Transaction>)>,
 }
 
-struct Always;
+struct PermanentLease;
 
-impl Lease for Always {
+impl Lease for PermanentLease {
     fn holds(&self, _: ShardId, _: Epoch, _: Instant) -> bool {
         true
     }
@@ -146,7 +148,7 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
                 me,
                 copies: copies_of(me),
                 store: MemoryStore::new(),
-                haste: Haste::default(),
+                urgency: Urgency::default(),
             }
         };
         let load = &scenario.load;
@@ -155,8 +157,8 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         let latencies = wan.map(|link| link.latency_ms + link.jitter_ms);
         Product {
             hosts: (0..scenario.servers()).map(host).collect(),
-            rows: vec![Row::default(); load.shards as usize],
-            spreads: (0..load.shards)
+            assignments: vec![AssignmentState::default(); load.shards as usize],
+            propagation: (0..load.shards)
                 .map(|_| ShardPropagation::default())
                 .collect(),
             batches: Pending::new(),
@@ -171,7 +173,7 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
             },
             keys: keys.collect::<Vec<u8>>().into(),
             value: vec![b'v'; load.value_bytes as usize].into(),
-            unanswered: match load.arrivals {
+            in_flight_max: match load.arrivals {
                 Arrivals::Closed => 1,
                 Arrivals::Open | Arrivals::Steady => UNANSWERED_MAX,
             },
@@ -181,19 +183,23 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         }
     }
 
-    /// Copies subscribe. Until they wait long enough for the slowest link they ask again and again.
+    /// Leaves time for the replicas to subscribe. They retry until their timeout covers the slowest link.
     fn settles_ms(&self) -> f64 {
         1_000.0 + 40.0 * self.slowest_ms
     }
 
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Self::Message>) {
-        turn.execute(&transaction);
+    fn on_request(
+        &mut self,
+        transaction: Rc<Transaction>,
+        ctx: &mut StepContext<'_, Self::Message>,
+    ) {
+        ctx.execute(&transaction);
         if transaction.is_update() {
-            self.write(transaction, turn);
-        } else if self.may_read(transaction.shard, turn) {
-            turn.answer(&transaction);
+            self.write(transaction, ctx);
+        } else if self.may_read(transaction.shard, ctx) {
+            ctx.answer(&transaction);
         } else {
-            turn.refuse(&transaction);
+            ctx.refuse(&transaction);
         }
     }
 
@@ -201,80 +207,86 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         &mut self,
         from: Server,
         (shard, message): Self::Message,
-        turn: &mut Turn<'_, Self::Message>,
+        ctx: &mut StepContext<'_, Self::Message>,
     ) {
         let from = node_of(from);
-        self.step(shard, Input::Message { from, message }, turn);
+        self.step(shard, Input::Message { from, message }, ctx);
     }
 
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Self::Message>) {
-        // As the node's writer does: each shard is told once how far it is durable.
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Self::Message>) {
+        // Like the node's writer, this reports only the newest durable batch of each shard.
         let mut persisted = BTreeMap::new();
-        let host = &mut self.hosts[turn.at().0];
+        let host = &mut self.hosts[ctx.at().0];
         for number in numbers {
             let Some((_, batch)) = self.batches.take(*number) else {
                 continue;
             };
             persisted.insert(shard_of(batch.shard), batch.number);
             let written = host.store.write(batch);
-            written.expect("a store in memory takes everything");
+            written.expect("an in-memory store accepts every write");
         }
         host.store.sync();
         for (shard, number) in persisted {
-            self.step(shard, Input::Persisted { number }, turn);
-            self.note_applied(shard, turn);
+            self.step(shard, Input::Persisted { number }, ctx);
+            self.record_applied(shard, ctx);
         }
     }
 
-    fn on_tick(&mut self, turn: &mut Turn<'_, Self::Message>) {
-        let (at, now) = (turn.at(), now(turn));
+    fn on_tick(&mut self, ctx: &mut StepContext<'_, Self::Message>) {
+        let (at, now) = (ctx.at(), now(ctx));
         let copies = self.hosts[at.0].copies.iter();
         let shards = copies.map(|(id, copy)| {
-            let (shard, known) = (shard_of(id), copy.assignment().map(|row| row.revision.0));
-            let is_new = known.unwrap_or_default() < self.rows[shard.0].revision;
+            let (shard, known) = (
+                shard_of(id),
+                copy.assignment().map(|assignment| assignment.revision.0),
+            );
+            let is_new = known.unwrap_or_default() < self.assignments[shard.0].revision;
             let is_due = copy.next_tick().is_some_and(|due| due <= now);
             (shard, is_new, is_due)
         });
-        let here = shards.filter(|(shard, ..)| turn.has(*shard));
-        let concerned: Vec<_> = here.filter(|(_, new, due)| *new || *due).collect();
-        for (shard, is_new, is_due) in concerned {
+        let here = shards.filter(|(shard, ..)| ctx.serves(*shard));
+        let affected: Vec<_> = here.filter(|(_, new, due)| *new || *due).collect();
+        for (shard, is_new, is_due) in affected {
             if is_new {
-                self.assign(shard, turn);
+                self.assign(shard, ctx);
             }
             if is_due {
-                self.step(shard, Input::Tick, turn);
+                self.step(shard, Input::Tick, ctx);
             }
         }
     }
 
-    fn on_row(&mut self, shard: Shard, turn: &mut Turn<'_, Self::Message>) {
-        self.rows[shard.0].place(shard, turn.placement(), &self.hosts);
-        self.assign(shard, turn);
+    fn on_row(&mut self, shard: Shard, ctx: &mut StepContext<'_, Self::Message>) {
+        self.assignments[shard.0].refresh(shard, ctx.placement(), &self.hosts);
+        self.assign(shard, ctx);
     }
 
     fn on_down(&mut self, server: Server) {
-        self.batches.retain(|(of, _)| *of != server);
-        // The next process of the server finds what was durable.
+        self.batches.retain(|(owner, _)| *owner != server);
+        // The server's next process finds only the durable data.
         let host = &mut self.hosts[server.0];
         host.store.crash(0);
         host.me = process(server, host.me.incarnation.0 + 1);
         host.copies = copies_of(host.me);
-        host.haste = Haste::default();
+        host.urgency = Urgency::default();
     }
 
-    /// As the managers choose: the one whose log is longest.
+    /// Picks the replica with the longest log, as the managers do.
     fn successor(&self, shard: Shard, candidates: &[Server]) -> Server {
         let end = |server: &&Server| {
             let copy = self.hosts[server.0].copies.get(shard_id(shard));
             let end = copy.map(|copy| copy.report().position);
             (end, std::cmp::Reverse(**server))
         };
-        *candidates.iter().max_by_key(end).expect("there is one")
+        *candidates
+            .iter()
+            .max_by_key(end)
+            .expect("there is a candidate")
     }
 }
 
 impl<const IN_SYNC: bool> Product<IN_SYNC> {
-    fn write(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, (Shard, Message)>) {
+    fn write(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, (Shard, Message)>) {
         let operations = transaction.operations.iter().map(|operation| {
             let at = operation.object as usize * 4;
             let key = self.keys.slice(at..at + 4);
@@ -290,7 +302,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             client: ClientId(transaction.client as u128 + 1),
             sequence: Sequence(transaction.sequence),
         };
-        let answered = Sequence(transaction.sequence.saturating_sub(self.unanswered));
+        let answered = Sequence(transaction.sequence.saturating_sub(self.in_flight_max));
         let operations = operations.collect();
         let request = Request::new(id, NamespaceId(1), operations, Vec::new(), answered);
         let shard = transaction.shard;
@@ -298,49 +310,51 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             caller: Caller(self.waiting.put(transaction)),
             request,
             copies: self.wait_for,
-            deadline: now(turn) + DEADLINE,
+            deadline: now(ctx) + DEADLINE,
             consent: None,
         };
-        self.step(shard, Input::Write(write), turn);
+        self.step(shard, Input::Write(write), ctx);
     }
 
-    fn may_read(&self, shard: Shard, turn: &Turn<'_, (Shard, Message)>) -> bool {
-        let host = &self.hosts[turn.at().0];
+    fn may_read(&self, shard: Shard, ctx: &StepContext<'_, (Shard, Message)>) -> bool {
+        let host = &self.hosts[ctx.at().0];
         let Some(copy) = host.copies.get(shard_id(shard)) else {
             return false;
         };
-        match turn.placement().primary(shard) == turn.at() {
-            true => copy.check_primary(&context(host, &self.clients, now(turn))),
+        match ctx.placement().primary(shard) == ctx.at() {
+            true => copy.check_primary(&context(host, &self.clients, now(ctx))),
             false => copy.check_readable(),
         }
         .is_ok()
     }
 
-    /// Tells the copy of this server its row.
-    fn assign(&mut self, shard: Shard, turn: &mut Turn<'_, (Shard, Message)>) {
-        let row = self.assignment(shard, turn.placement());
-        let (host, id) = (&mut self.hosts[turn.at().0], shard_id(shard));
-        if host.copies.lacks(id, &row) {
+    /// Delivers the shard's assignment to this server's replica, and opens the replica if needed.
+    fn assign(&mut self, shard: Shard, ctx: &mut StepContext<'_, (Shard, Message)>) {
+        let assignment = self.assignment(shard, ctx.placement());
+        let (host, id) = (&mut self.hosts[ctx.at().0], shard_id(shard));
+        if host.copies.must_open(id, &assignment) {
             let saved = host.store.open_shard(id);
-            let saved = saved.expect("nothing damages a store in memory");
-            host.copies.open(id, saved, now(turn));
+            let saved = saved.expect("an in-memory store is never corrupt");
+            host.copies.open(id, saved, now(ctx));
         }
-        self.step(shard, Input::Assignment(row), turn);
+        self.step(shard, Input::Assignment(assignment), ctx);
     }
 
     fn assignment(&self, shard: Shard, placement: &Placement) -> Assignment {
-        let row = &self.rows[shard.0];
+        let state = &self.assignments[shard.0];
         let id = |server: &Server| self.hosts[server.0].me;
         let (primary, others) = placement
             .copies(shard)
             .split_first()
             .expect("a shard has a primary");
-        // Where only the primary's site is in sync, the others follow without being counted on.
-        let counts = |copy: &&Server| !IN_SYNC || placement.is_eager(*primary, **copy);
-        let (secondaries, joining): (Vec<&Server>, Vec<&Server>) = others.iter().partition(counts);
+        // If only the primary's site is in sync, replicas at other sites follow as joining replicas, which no write
+        // waits for.
+        let is_counted = |copy: &&Server| !IN_SYNC || placement.is_eager(*primary, **copy);
+        let (secondaries, joining): (Vec<&Server>, Vec<&Server>) =
+            others.iter().partition(is_counted);
         let copies = |list: Vec<&Server>| list.into_iter().map(|copy| id(copy).copy()).collect();
         Assignment {
-            revision: Revision(row.revision),
+            revision: Revision(state.revision),
             epoch: Epoch(placement.epoch(shard)),
             primary: Some(id(primary)),
             secondaries: copies(secondaries),
@@ -349,7 +363,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
             oldest_open_cut: None,
             open_cut_lists_me: false,
             in_sync: IN_SYNC.then(|| InSyncSet {
-                members: row.members.clone(),
+                members: state.members.clone(),
                 eligible: BTreeSet::new(),
                 min: 1,
             }),
@@ -361,24 +375,24 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
 
     // ---- steps
 
-    fn step(&mut self, shard: Shard, input: Input, turn: &mut Turn<'_, (Shard, Message)>) {
-        let now = now(turn);
+    fn step(&mut self, shard: Shard, input: Input, ctx: &mut StepContext<'_, (Shard, Message)>) {
+        let now = now(ctx);
         let mut out = std::mem::take(&mut self.out);
-        let host = &mut self.hosts[turn.at().0];
+        let host = &mut self.hosts[ctx.at().0];
         let context = Context {
             now,
             wall_ms: now.0 / 1_000,
             stored: &host.store,
-            lease: &Always,
+            lease: &PermanentLease,
             clients: &self.clients,
             pace: &Unbounded,
             functions: &BuiltIn,
         };
         let id = shard_id(shard);
-        let awaited = host.haste.is_write_awaited(&host.copies, id, &input);
+        let awaited = host.urgency.track_awaited_write(&host.copies, id, &input);
         host.copies.step(&context, id, input, &mut out);
         for effect in out.effects.drain(..) {
-            self.carry_out(shard, effect, awaited, turn);
+            self.apply_effect(shard, effect, awaited, ctx);
         }
         for notice in out.notices.drain(..) {
             self.grant(shard, notice);
@@ -386,29 +400,29 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
         self.out = out;
     }
 
-    /// `awaited`: somebody waits for what is written.
-    fn carry_out(
+    /// Executes an effect. `awaited` means that a client waits for the batch to become durable.
+    fn apply_effect(
         &mut self,
         shard: Shard,
         effect: Effect,
         awaited: bool,
-        turn: &mut Turn<'_, (Shard, Message)>,
+        ctx: &mut StepContext<'_, (Shard, Message)>,
     ) {
         match effect {
             Effect::Persist(batch) => {
                 let volume = volume_of(&batch);
-                let number = self.batches.put((turn.at(), batch));
+                let number = self.batches.put((ctx.at(), batch));
                 match awaited {
-                    true => turn.write(number, volume),
-                    false => turn.write_in_background(number, volume),
+                    true => ctx.write(number, volume),
+                    false => ctx.write_in_background(number, volume),
                 }
             }
             Effect::Send { to, message } => {
                 let bytes = size_of(&message);
-                let haste = &self.hosts[turn.at().0].haste;
-                match haste.is_message_awaited(shard_id(shard), &message) {
-                    true => turn.send(server_of(to), bytes, (shard, message)),
-                    false => turn.send_in_background(server_of(to), bytes, (shard, message)),
+                let urgency = &self.hosts[ctx.at().0].urgency;
+                match urgency.is_message_awaited(shard_id(shard), &message) {
+                    true => ctx.send(server_of(to), bytes, (shard, message)),
+                    false => ctx.send_in_background(server_of(to), bytes, (shard, message)),
                 }
             }
             Effect::Reply { caller, answer } => {
@@ -416,79 +430,83 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
                     return;
                 };
                 match answer {
-                    Ok(answer) => self.acknowledge(transaction, answer.pair, turn),
-                    Err(_) => turn.refuse(&transaction),
+                    Ok(answer) => self.acknowledge(transaction, answer.pair, ctx),
+                    Err(_) => ctx.refuse(&transaction),
                 }
             }
             Effect::Broken(error) => panic!("{}: {error}", shard_id(shard)),
-            // Sealing, reading and scrubbing are not asked for; the rest is for people.
+            // A forecast requests no seals, reads or scrubs, and the other effects are only for the operator.
             _ => {}
         }
     }
 
-    /// What a copy asks of managers.
+    /// Grants a replica's request to change the in-sync set, in place of the managers.
     fn grant(&mut self, shard: Shard, notice: Notice) {
-        let row = &mut self.rows[shard.0];
+        let state = &mut self.assignments[shard.0];
         let changed = match notice {
-            Notice::Ask(Ask::AddInSync { copy, .. }) => row.members.insert(copy),
-            Notice::Ask(Ask::DropInSync { copy, .. }) => row.members.remove(&copy),
+            Notice::Request(AssignmentRequest::AddInSync { copy, .. }) => {
+                state.members.insert(copy)
+            }
+            Notice::Request(AssignmentRequest::DropInSync { copy, .. }) => {
+                state.members.remove(&copy)
+            }
             _ => false,
         };
-        row.revision += u64::from(changed);
+        state.revision += u64::from(changed);
     }
 
-    // ---- how far the copies are
+    // ---- replication progress
 
     fn acknowledge(
         &mut self,
         transaction: Rc<Transaction>,
-        pair: LogPosition,
-        turn: &mut Turn<'_, (Shard, Message)>,
+        position: LogPosition,
+        ctx: &mut StepContext<'_, (Shard, Message)>,
     ) {
-        let propagation = &mut self.spreads[transaction.shard.0];
-        let version = pair.version.0;
-        let others = turn.others(transaction.shard);
-        let has = |copy: &&Server| {
+        let propagation = &mut self.propagation[transaction.shard.0];
+        let version = position.version.0;
+        let others = ctx.others(transaction.shard);
+        let has_applied = |copy: &&Server| {
             propagation
                 .applied
                 .get(*copy)
                 .is_some_and(|at| *at >= version)
         };
-        let have = others.iter().filter(has).count();
-        (0..have).for_each(|_| turn.applied(&transaction));
-        // in_sync: the others show it when they learn that it is committed.
+        let applied = others.iter().filter(has_applied).count();
+        (0..applied).for_each(|_| ctx.on_applied(&transaction));
+        // In `in_sync` mode, secondaries store an update first and apply it when they learn that it is committed.
         let stored = |copy: &Server| {
             let copy = self.hosts[copy.0].copies.get(shard_id(transaction.shard));
-            copy.is_some_and(|copy| copy.report().durable >= pair)
+            copy.is_some_and(|copy| copy.report().durable >= position)
         };
         if others.iter().any(stored) {
-            turn.stored(&transaction);
+            ctx.on_stored(&transaction);
         }
-        turn.answer(&transaction);
-        if have < others.len() {
+        ctx.answer(&transaction);
+        if applied < others.len() {
             propagation.acknowledged.push_back((version, transaction));
         }
     }
 
-    /// A copy shows more than before.
-    fn note_applied(&mut self, shard: Shard, turn: &mut Turn<'_, (Shard, Message)>) {
-        let at = turn.at();
-        if turn.placement().primary(shard) == at {
+    /// Records the updates that this server's secondary has applied since the last call.
+    fn record_applied(&mut self, shard: Shard, ctx: &mut StepContext<'_, (Shard, Message)>) {
+        let at = ctx.at();
+        if ctx.placement().primary(shard) == at {
             return;
         }
         let copy = self.hosts[at.0].copies.get(shard_id(shard));
         let Some(applied) = copy.map(|copy| copy.report().applied.version.0) else {
             return;
         };
-        let propagation = &mut self.spreads[shard.0];
-        let before = propagation.applied.insert(at, applied).unwrap_or_default();
-        let new = |version: u64| before < version && version <= applied;
-        let shown = propagation.acknowledged.iter();
-        for (_, transaction) in shown.filter(|(version, _)| new(*version)) {
-            turn.applied(transaction);
+        let propagation = &mut self.propagation[shard.0];
+        let previous = propagation.applied.insert(at, applied).unwrap_or_default();
+        let is_new = |version: u64| previous < version && version <= applied;
+        let unapplied = propagation.acknowledged.iter();
+        for (_, transaction) in unapplied.filter(|(version, _)| is_new(*version)) {
+            ctx.on_applied(transaction);
         }
-        let copies = turn.others(shard).into_iter().chain([at]);
-        let primary = turn.placement().primary(shard);
+        let copies = ctx.others(shard).into_iter().chain([at]);
+        let primary = ctx.placement().primary(shard);
         let others = copies.filter(|copy| *copy != primary);
         let reached =
             others.map(|copy| propagation.applied.get(&copy).copied().unwrap_or_default());
@@ -500,30 +518,30 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
     }
 }
 
-impl Row {
-    /// The placement may have changed since the row was made.
-    fn place(&mut self, shard: Shard, placement: &Placement, hosts: &[Host]) {
-        let placed = placement.revision(shard);
-        if self.placed == placed {
+impl AssignmentState {
+    /// Updates the state if the placement has changed since it was computed.
+    fn refresh(&mut self, shard: Shard, placement: &Placement, hosts: &[Host]) {
+        let revision = placement.revision(shard);
+        if self.placement_revision == revision {
             return;
         }
         let primary = placement.primary(shard);
         let eager = placement.copies(shard).iter();
         let eager = eager.filter(|copy| placement.is_eager(primary, **copy));
         let eager: BTreeSet<CopyId> = eager.map(|copy| hosts[copy.0].me.copy()).collect();
-        match self.placed {
+        match self.placement_revision {
             0 => self.members = eager,
-            // Whoever comes back is a member again once it has everything.
+            // A returning replica rejoins the in-sync set only after it has caught up.
             _ => self.members.retain(|copy| eager.contains(copy)),
         }
         self.members.insert(hosts[primary.0].me.copy());
-        self.placed = placed;
+        self.placement_revision = revision;
         self.revision += 1;
     }
 }
 
-fn now<M>(turn: &Turn<'_, M>) -> Instant {
-    CLOCK_BEGINS + Duration(turn.now_us())
+fn now<M>(ctx: &StepContext<'_, M>) -> Instant {
+    CLOCK_START + Duration(ctx.now_us())
 }
 
 fn context<'a>(host: &'a Host, clients: &'a KnownClients, now: Instant) -> Context<'a> {
@@ -531,7 +549,7 @@ fn context<'a>(host: &'a Host, clients: &'a KnownClients, now: Instant) -> Conte
         now,
         wall_ms: now.0 / 1_000,
         stored: &host.store,
-        lease: &Always,
+        lease: &PermanentLease,
         clients,
         pace: &Unbounded,
         functions: &BuiltIn,

@@ -1,31 +1,33 @@
-//! What eager models share: rounds in which every copy is told something and agrees.
+//! The part that the eager (synchronous) replication models share. The server that accepts an update is its
+//! coordinator. In each round, the coordinator sends changes to every replica and waits for acks.
 //!
-//! With constant interaction all changes of a transaction go in one round, with linear interaction each write has its own. With
-//! voting a round follows in which the copies are told the decision. Where any copy takes updates, copies lock the objects, and one
-//! that is locked already is a reason to refuse.
+//! With constant interaction, all changes of a transaction go in one round. With linear interaction, each write has its
+//! own round. With voting, a final round announces the decision. If any replica may take updates, replicas lock the
+//! objects, and refuse a change whose object is already locked.
 
 use super::pending::Pending;
 use crate::scenario::Scenario;
 use crate::transaction::Transaction;
-use crate::world::{Server, Shard, Turn};
+use crate::world::{Server, Shard, StepContext};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-/// A message without changes.
-const WORD_BYTES: u64 = 60;
+/// The size of a message that carries no changes.
+const CONTROL_BYTES: u64 = 60;
 
 #[derive(Debug)]
 pub struct Rounds {
     linear: bool,
     voting: bool,
+    /// The running transactions. Messages name one by its handle, which is called `run`.
     runs: Pending<RunningTransaction>,
-    writes: Pending<Written>,
-    /// Who holds an object at a server. `None`: nobody has to.
+    writes: Pending<PendingWrite>,
+    /// The lock holder by server and object. `None` if the model needs no locks.
     locks: Option<BTreeMap<(Server, u32), Holder>>,
 }
 
-/// A client's transaction, by both their numbers. One that is sent again after an outage has its locks already.
+/// A transaction's client and sequence number. A transaction that is resent after an outage already holds its locks.
 type Holder = (usize, u64);
 
 /// A transaction at the server that coordinates it.
@@ -33,19 +35,19 @@ type Holder = (usize, u64);
 struct RunningTransaction {
     transaction: Rc<Transaction>,
     at: Server,
-    /// So many operations ran.
+    /// The number of operations executed so far.
     executed: usize,
-    /// Who has not agreed yet in this round.
-    waits: Vec<Server>,
-    /// Nothing is on its way to the disk here.
+    /// The replicas that have not yet acknowledged the current round.
+    waiting_for: Vec<Server>,
+    /// True if the coordinator has no disk write outstanding.
     on_disk: bool,
     decided: bool,
 }
 
 #[derive(Debug)]
-enum Written {
-    Here(u64),
-    Copied {
+enum PendingWrite {
+    Coordinator(u64),
+    Replica {
         transaction: Rc<Transaction>,
         from: Server,
         run: u64,
@@ -80,80 +82,85 @@ impl Rounds {
         }
     }
 
-    /// An update begins here.
-    pub fn begin(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Message>) {
+    /// Starts an update with this server as its coordinator.
+    pub fn begin(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
         let run = self.runs.put(RunningTransaction {
             transaction,
-            at: turn.at(),
+            at: ctx.at(),
             executed: 0,
-            waits: Vec::new(),
+            waiting_for: Vec::new(),
             on_disk: true,
             decided: false,
         });
-        self.go_on(run, turn);
+        self.advance(run, ctx);
     }
 
-    pub fn on_message(&mut self, from: Server, message: Message, turn: &mut Turn<'_, Message>) {
+    pub fn on_message(
+        &mut self,
+        from: Server,
+        message: Message,
+        ctx: &mut StepContext<'_, Message>,
+    ) {
         match message {
             Message::Change {
                 run,
                 transaction,
                 operations,
-            } => self.on_change(from, run, transaction, operations, turn),
+            } => self.on_change(from, run, transaction, operations, ctx),
             Message::Agreed(run) => {
-                if let Some(known) = self.runs.get(run) {
-                    known.waits.retain(|copy| *copy != from);
-                    self.go_on(run, turn);
+                if let Some(running) = self.runs.get(run) {
+                    running.waiting_for.retain(|copy| *copy != from);
+                    self.advance(run, ctx);
                 }
             }
-            Message::Refused(run) => self.give_up(run, turn),
+            Message::Refused(run) => self.abort(run, ctx),
             Message::Decision {
                 run,
                 transaction,
                 commit,
             } => {
-                self.unlock(turn.at(), &transaction);
+                self.unlock(ctx.at(), &transaction);
                 if commit {
-                    turn.applied(&transaction);
-                    turn.send(from, WORD_BYTES, Message::Agreed(run));
+                    ctx.on_applied(&transaction);
+                    ctx.send(from, CONTROL_BYTES, Message::Agreed(run));
                 }
             }
         }
     }
 
-    pub fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Message>) {
+    pub fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Message>) {
         for number in numbers {
             match self.writes.take(*number) {
-                Some(Written::Here(run)) => {
-                    if let Some(known) = self.runs.get(run) {
-                        known.on_disk = true;
-                        self.go_on(run, turn);
+                Some(PendingWrite::Coordinator(run)) => {
+                    if let Some(running) = self.runs.get(run) {
+                        running.on_disk = true;
+                        self.advance(run, ctx);
                     }
                 }
-                Some(Written::Copied {
+                Some(PendingWrite::Replica {
                     transaction,
                     from,
                     run,
                 }) => {
-                    let is_eager = turn.placement().is_eager(from, turn.at());
+                    let is_eager = ctx.placement().is_eager(from, ctx.at());
                     if !self.voting || !is_eager {
-                        turn.applied(&transaction);
+                        ctx.on_applied(&transaction);
                     }
-                    turn.send(from, WORD_BYTES, Message::Agreed(run));
+                    ctx.send(from, CONTROL_BYTES, Message::Agreed(run));
                 }
                 None => {}
             }
         }
     }
 
-    /// Nobody waits for a copy that is one no more.
-    pub fn on_row(&mut self, shard: Shard, turn: &mut Turn<'_, Message>) {
+    /// Stops waiting for replicas that were removed from the shard.
+    pub fn on_row(&mut self, shard: Shard, ctx: &mut StepContext<'_, Message>) {
         for number in self.runs.numbers() {
-            let run = self.runs.get(number).expect("it is kept");
-            if run.at == turn.at() && run.transaction.shard == shard {
-                let copies = turn.placement().copies(shard);
-                run.waits.retain(|copy| copies.contains(copy));
-                self.go_on(number, turn);
+            let run = self.runs.get(number).expect("the transaction is running");
+            if run.at == ctx.at() && run.transaction.shard == shard {
+                let copies = ctx.placement().copies(shard);
+                run.waiting_for.retain(|copy| copies.contains(copy));
+                self.advance(number, ctx);
             }
         }
     }
@@ -167,50 +174,50 @@ impl Rounds {
 
     // ---- at the coordinator
 
-    /// The next round, if the one before is over.
-    fn go_on(&mut self, number: u64, turn: &mut Turn<'_, Message>) {
+    /// Starts the next round if the previous one is complete.
+    fn advance(&mut self, number: u64, ctx: &mut StepContext<'_, Message>) {
         while let Some(run) = self.runs.get(number)
-            && run.waits.is_empty()
+            && run.waiting_for.is_empty()
             && run.on_disk
         {
-            let all = run.transaction.operations.len();
-            if run.executed < all {
-                self.next_changes(number, turn);
+            let count = run.transaction.operations.len();
+            if run.executed < count {
+                self.send_next_changes(number, ctx);
             } else if self.voting && !run.decided {
                 run.decided = true;
                 let transaction = run.transaction.clone();
-                let (eager, _) = turn.eager_and_later(transaction.shard);
-                run.waits = eager.clone();
-                self.decide(number, &transaction, eager, true, turn);
+                let (eager, _) = ctx.eager_and_later(transaction.shard);
+                run.waiting_for = eager.clone();
+                self.decide(number, &transaction, eager, true, ctx);
             } else {
-                let run = self.runs.take(number).expect("it was there");
-                self.unlock(turn.at(), &run.transaction);
-                turn.answer(&run.transaction);
+                let run = self.runs.take(number).expect("the transaction is running");
+                self.unlock(ctx.at(), &run.transaction);
+                ctx.answer(&run.transaction);
             }
         }
     }
 
-    /// Runs the next operations, and tells the copies.
-    fn next_changes(&mut self, number: u64, turn: &mut Turn<'_, Message>) {
-        let run = self.runs.get(number).expect("it is under way");
+    /// Executes the next operations and sends them to the replicas.
+    fn send_next_changes(&mut self, number: u64, ctx: &mut StepContext<'_, Message>) {
+        let run = self.runs.get(number).expect("the transaction is running");
         let transaction = run.transaction.clone();
         let from = run.executed;
         let operations = from..self.end_of_round(&transaction, from);
-        turn.execute_some(&transaction, operations.start, operations.end);
-        if !self.lock(turn.at(), &transaction, &operations) {
-            return self.give_up(number, turn);
+        ctx.execute_some(&transaction, operations.start, operations.end);
+        if !self.lock(ctx.at(), &transaction, &operations) {
+            return self.abort(number, ctx);
         }
         let is_last = operations.end == transaction.operations.len();
-        let (eager, later) = turn.eager_and_later(transaction.shard);
-        let all_bytes = turn.update_bytes(&transaction);
+        let (eager, later) = ctx.eager_and_later(transaction.shard);
+        let all_bytes = ctx.update_bytes(&transaction);
         if is_last {
-            let write = self.writes.put(Written::Here(number));
-            turn.write(write, turn.volume(&transaction));
+            let write = self.writes.put(PendingWrite::Coordinator(number));
+            ctx.write(write, ctx.volume(&transaction));
         }
-        let run = self.runs.get(number).expect("it is under way");
+        let run = self.runs.get(number).expect("the transaction is running");
         run.executed = operations.end;
         run.on_disk = !is_last;
-        run.waits = eager.clone();
+        run.waiting_for = eager.clone();
         let bytes = match self.linear {
             true => all_bytes / transaction.writes,
             false => all_bytes,
@@ -222,21 +229,21 @@ impl Rounds {
                 transaction: transaction.clone(),
                 operations: operations.clone(),
             };
-            turn.send(copy, bytes, message);
+            ctx.send(copy, bytes, message);
         }
     }
 
-    /// Where the next round ends: after the next write, or with the transaction when that is the last one.
+    /// Returns where the next round ends: after the next write, or at the transaction's end if that write is the last.
     fn end_of_round(&self, transaction: &Transaction, from: usize) -> usize {
-        let all = transaction.operations.len();
+        let count = transaction.operations.len();
         if !self.linear {
-            return all;
+            return count;
         }
         let rest = transaction.operations[from..].iter().enumerate();
         let mut writes = rest.filter(|(_, operation)| operation.writes);
         match (writes.next(), writes.next()) {
             (Some((at, _)), Some(_)) => from + at + 1,
-            _ => all,
+            _ => count,
         }
     }
 
@@ -246,7 +253,7 @@ impl Rounds {
         transaction: &Rc<Transaction>,
         copies: Vec<Server>,
         commit: bool,
-        turn: &mut Turn<'_, Message>,
+        ctx: &mut StepContext<'_, Message>,
     ) {
         for copy in copies {
             let decision = Message::Decision {
@@ -254,25 +261,25 @@ impl Rounds {
                 transaction: transaction.clone(),
                 commit,
             };
-            turn.send(copy, WORD_BYTES, decision);
+            ctx.send(copy, CONTROL_BYTES, decision);
         }
     }
 
-    /// A copy, or this one, refused.
-    fn give_up(&mut self, number: u64, turn: &mut Turn<'_, Message>) {
+    /// Aborts a transaction that the coordinator or another replica refused.
+    fn abort(&mut self, number: u64, ctx: &mut StepContext<'_, Message>) {
         let Some(run) = self.runs.take(number) else {
             return;
         };
-        self.unlock(turn.at(), &run.transaction);
-        // Without a round before it nobody else knows of the transaction.
+        self.unlock(ctx.at(), &run.transaction);
+        // Before the first round, no other replica knows of the transaction.
         if run.executed > 0 {
-            let (eager, _) = turn.eager_and_later(run.transaction.shard);
-            self.decide(number, &run.transaction, eager, false, turn);
+            let (eager, _) = ctx.eager_and_later(run.transaction.shard);
+            self.decide(number, &run.transaction, eager, false, ctx);
         }
-        turn.abort(&run.transaction);
+        ctx.abort(&run.transaction);
     }
 
-    // ---- at the other copies
+    // ---- at the other replicas
 
     fn on_change(
         &mut self,
@@ -280,26 +287,26 @@ impl Rounds {
         run: u64,
         transaction: Rc<Transaction>,
         operations: Range<usize>,
-        turn: &mut Turn<'_, Message>,
+        ctx: &mut StepContext<'_, Message>,
     ) {
-        if !self.lock(turn.at(), &transaction, &operations) {
-            turn.send(from, WORD_BYTES, Message::Refused(run));
+        if !self.lock(ctx.at(), &transaction, &operations) {
+            ctx.send(from, CONTROL_BYTES, Message::Refused(run));
         } else if operations.end < transaction.operations.len() {
-            turn.send(from, WORD_BYTES, Message::Agreed(run));
+            ctx.send(from, CONTROL_BYTES, Message::Agreed(run));
         } else {
-            let volume = turn.volume(&transaction);
-            let write = self.writes.put(Written::Copied {
+            let volume = ctx.volume(&transaction);
+            let write = self.writes.put(PendingWrite::Replica {
                 transaction,
                 from,
                 run,
             });
-            turn.write(write, volume);
+            ctx.write(write, volume);
         }
     }
 
     // ---- locks
 
-    /// False: another transaction has one of the objects.
+    /// Locks the written objects. Returns false if another transaction holds one of them.
     fn lock(&mut self, at: Server, transaction: &Transaction, operations: &Range<usize>) -> bool {
         let Some(locks) = &mut self.locks else {
             return true;

@@ -1,15 +1,15 @@
-//! A model of servers that use one store: nothing is copied or kept in memory, and every operation asks the store. A server can take
-//! over another one's clients, and everything ends with the store.
+//! A model of servers that share one store. Nothing is replicated or cached, so every operation is a request to the
+//! store. A server can take over another server's clients, but the store is a single point of failure.
 
 use super::Algorithm;
 use super::pending::Pending;
 use crate::scenario::Scenario;
 use crate::transaction::Transaction;
-use crate::world::{Placement, Server, Shard, Turn};
+use crate::world::{Placement, Server, Shard, StepContext};
 use std::rc::Rc;
 
-/// A question, or a word that something was done.
-const WORD_BYTES: u64 = 60;
+/// The size of a read request or an acknowledgement.
+const CONTROL_BYTES: u64 = 60;
 
 #[derive(Debug)]
 pub struct SharedStore {
@@ -18,9 +18,9 @@ pub struct SharedStore {
 
 #[derive(Debug)]
 pub enum Message {
-    /// To the store: the operation of that index.
-    Ask(Rc<Transaction>, usize),
-    Told(Rc<Transaction>, usize),
+    /// Asks the store to execute the operation with this index.
+    Request(Rc<Transaction>, usize),
+    Response(Rc<Transaction>, usize),
 }
 
 fn store(placement: &Placement) -> Server {
@@ -40,75 +40,90 @@ impl Algorithm for SharedStore {
         at
     }
 
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Message>) {
-        self.ask(transaction, 0, turn);
+    fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, Message>) {
+        self.request(transaction, 0, ctx);
     }
 
-    fn on_message(&mut self, from: Server, message: Message, turn: &mut Turn<'_, Message>) {
+    fn on_message(&mut self, from: Server, message: Message, ctx: &mut StepContext<'_, Message>) {
         match message {
-            Message::Ask(transaction, index) => self.run(transaction, index, from, turn),
-            Message::Told(transaction, index) => self.go_on(transaction, index, turn),
+            Message::Request(transaction, index) => self.run(transaction, index, from, ctx),
+            Message::Response(transaction, index) => self.advance(transaction, index, ctx),
         }
     }
 
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Message>) {
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Message>) {
         for number in numbers {
-            if let Some((transaction, asked)) = self.writes.take(*number) {
+            if let Some((transaction, requester)) = self.writes.take(*number) {
                 let last = transaction.operations.len() - 1;
-                self.tell(transaction, last, asked, turn);
+                self.respond(transaction, last, requester, ctx);
             }
         }
     }
 }
 
 impl SharedStore {
-    fn ask(&mut self, transaction: Rc<Transaction>, index: usize, turn: &mut Turn<'_, Message>) {
-        let store = store(turn.placement());
-        if store == turn.at() {
-            return self.run(transaction, index, store, turn);
+    fn request(
+        &mut self,
+        transaction: Rc<Transaction>,
+        index: usize,
+        ctx: &mut StepContext<'_, Message>,
+    ) {
+        let store = store(ctx.placement());
+        if store == ctx.at() {
+            return self.run(transaction, index, store, ctx);
         }
         let bytes = match transaction.operations[index].writes {
-            true => turn.update_bytes(&transaction) / transaction.writes,
-            false => WORD_BYTES,
+            true => ctx.update_bytes(&transaction) / transaction.writes,
+            false => CONTROL_BYTES,
         };
-        turn.send(store, bytes, Message::Ask(transaction, index));
+        ctx.send(store, bytes, Message::Request(transaction, index));
     }
 
-    /// At the store. What a transaction wrote is on the disk before its last operation is answered.
+    /// Executes an operation at the store. A transaction's writes are durable before its last operation gets a
+    /// response.
     fn run(
         &mut self,
         transaction: Rc<Transaction>,
         index: usize,
-        asked: Server,
-        turn: &mut Turn<'_, Message>,
+        requester: Server,
+        ctx: &mut StepContext<'_, Message>,
     ) {
-        turn.execute_some(&transaction, index, index + 1);
+        ctx.execute_some(&transaction, index, index + 1);
         if transaction.is_update() && index + 1 == transaction.operations.len() {
-            let volume = turn.volume(&transaction);
-            let number = self.writes.put((transaction, asked));
-            turn.write(number, volume);
+            let volume = ctx.volume(&transaction);
+            let number = self.writes.put((transaction, requester));
+            ctx.write(number, volume);
         } else {
-            self.tell(transaction, index, asked, turn);
+            self.respond(transaction, index, requester, ctx);
         }
     }
 
-    fn tell(
+    fn respond(
         &mut self,
         transaction: Rc<Transaction>,
         index: usize,
-        asked: Server,
-        turn: &mut Turn<'_, Message>,
+        requester: Server,
+        ctx: &mut StepContext<'_, Message>,
     ) {
-        if asked == turn.at() {
-            return self.go_on(transaction, index, turn);
+        if requester == ctx.at() {
+            return self.advance(transaction, index, ctx);
         }
-        turn.send(asked, WORD_BYTES, Message::Told(transaction, index));
+        ctx.send(
+            requester,
+            CONTROL_BYTES,
+            Message::Response(transaction, index),
+        );
     }
 
-    fn go_on(&mut self, transaction: Rc<Transaction>, index: usize, turn: &mut Turn<'_, Message>) {
+    fn advance(
+        &mut self,
+        transaction: Rc<Transaction>,
+        index: usize,
+        ctx: &mut StepContext<'_, Message>,
+    ) {
         match index + 1 < transaction.operations.len() {
-            true => self.ask(transaction, index + 1, turn),
-            false => turn.answer(&transaction),
+            true => self.request(transaction, index + 1, ctx),
+            false => ctx.answer(&transaction),
         }
     }
 }

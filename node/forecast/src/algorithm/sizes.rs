@@ -1,4 +1,4 @@
-//! About how many bytes the messages of the product's copies take on their way, and what their batches take on the disk.
+//! Approximate sizes of the replicas' messages on the wire and of their batches on disk.
 
 use crate::world::Volume;
 use understudy_protocol::object::Object;
@@ -6,7 +6,7 @@ use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::{Batch, StoreChange};
 
-/// A message that carries no objects, and what each component has beside its value.
+/// The size of a message without objects, and the overhead of each component.
 const SMALL_BYTES: usize = 60;
 
 pub fn size_of(message: &Message) -> u64 {
@@ -26,7 +26,7 @@ pub fn size_of(message: &Message) -> u64 {
     (SMALL_BYTES + contents) as u64
 }
 
-/// in_sync: objects and outcomes come in a later batch than the records.
+/// Returns how much a batch writes. In `in_sync` mode, objects and outcomes come in a later batch than their records.
 pub fn volume_of(batch: &Batch) -> Volume {
     let mut volume = Volume {
         updates: 0,

@@ -1,25 +1,26 @@
-//! The figures that `[want]` may bound and `show` name.
+//! The named figures of a forecast, which a scenario can bound in `[want]` and list in `show`.
 
 use super::{Forecast, Response};
 use serde::Serialize;
 
 pub struct Figure {
     pub name: &'static str,
-    /// The bound is the least that is wanted, not the most.
+    /// True if a bound on this figure is a minimum, false if it is a maximum.
     pub at_least: bool,
+    /// Reads the figure's value from a forecast.
     pub of: fn(&Forecast) -> Option<f64>,
 }
 
-/// A bound that a forecast does not keep.
+/// A bound that a forecast violates.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct MissedBound {
     pub figure: &'static str,
     pub wanted: f64,
-    /// `None`: there is none, because the servers are overloaded.
+    /// `None` if the figure has no value because the servers are overloaded.
     pub got: Option<f64>,
 }
 
-const fn most(name: &'static str, of: fn(&Forecast) -> Option<f64>) -> Figure {
+const fn at_most(name: &'static str, of: fn(&Forecast) -> Option<f64>) -> Figure {
     Figure {
         name,
         at_least: false,
@@ -27,7 +28,7 @@ const fn most(name: &'static str, of: fn(&Forecast) -> Option<f64>) -> Figure {
     }
 }
 
-const fn least(name: &'static str, of: fn(&Forecast) -> Option<f64>) -> Figure {
+const fn at_least(name: &'static str, of: fn(&Forecast) -> Option<f64>) -> Figure {
     Figure {
         name,
         at_least: true,
@@ -44,26 +45,26 @@ fn updates(forecast: &Forecast) -> Option<&Response> {
 }
 
 pub static FIGURES: &[Figure] = &[
-    most("read_mean_ms", |f| Some(reads(f)?.mean_ms)),
-    most("read_p50_ms", |f| Some(reads(f)?.p50_ms)),
-    most("read_p99_ms", |f| Some(reads(f)?.p99_ms)),
-    most("update_mean_ms", |f| Some(updates(f)?.mean_ms)),
-    most("update_p50_ms", |f| Some(updates(f)?.p50_ms)),
-    most("update_p99_ms", |f| Some(updates(f)?.p99_ms)),
-    most("staleness_mean_ms", |f| Some(f.staleness.as_ref()?.mean_ms)),
-    most("staleness_p99_ms", |f| Some(f.staleness.as_ref()?.p99_ms)),
-    most("versions_behind", |f| Some(f.staleness.as_ref()?.versions)),
-    most("on_one_disk", |f| Some(f.on_one_disk)),
-    most("aborted_share", |f| Some(f.aborted_share)),
-    most("conflicts_per_s", |f| Some(f.conflicts_per_s)),
-    most("busy_share", |f| Some(f.busiest().busy)),
-    most("messages_per_s", |f| {
+    at_most("read_mean_ms", |f| Some(reads(f)?.mean_ms)),
+    at_most("read_p50_ms", |f| Some(reads(f)?.p50_ms)),
+    at_most("read_p99_ms", |f| Some(reads(f)?.p99_ms)),
+    at_most("update_mean_ms", |f| Some(updates(f)?.mean_ms)),
+    at_most("update_p50_ms", |f| Some(updates(f)?.p50_ms)),
+    at_most("update_p99_ms", |f| Some(updates(f)?.p99_ms)),
+    at_most("staleness_mean_ms", |f| Some(f.staleness.as_ref()?.mean_ms)),
+    at_most("staleness_p99_ms", |f| Some(f.staleness.as_ref()?.p99_ms)),
+    at_most("versions_behind", |f| Some(f.staleness.as_ref()?.versions)),
+    at_most("on_one_disk", |f| Some(f.on_one_disk)),
+    at_most("aborted_share", |f| Some(f.aborted_share)),
+    at_most("conflicts_per_s", |f| Some(f.conflicts_per_s)),
+    at_most("busy_share", |f| Some(f.busiest().busy)),
+    at_most("messages_per_s", |f| {
         Some(f.traffic.between_servers.messages_per_s)
     }),
-    most("packets_per_s", |f| {
+    at_most("packets_per_s", |f| {
         Some(f.traffic.between_servers.packets_per_s)
     }),
-    most("packets_per_s_most", |f| {
+    at_most("packets_per_s_most", |f| {
         Some(
             f.over_time
                 .packets
@@ -73,24 +74,24 @@ pub static FIGURES: &[Figure] = &[
                 .fold(0.0, f64::max),
         )
     }),
-    most("bytes_per_s", |f| {
+    at_most("bytes_per_s", |f| {
         Some(f.traffic.between_servers.bytes_per_s)
     }),
-    least("transactions_per_s", |f| Some(f.transactions_per_s)),
-    least("answered_in_outages", |f| f.answered_in_outages),
+    at_least("transactions_per_s", |f| Some(f.transactions_per_s)),
+    at_least("answered_in_outages", |f| f.answered_in_outages),
 ];
 
 impl Figure {
-    /// Whether a forecast keeps the bound.
-    pub fn misses(&self, forecast: &Forecast, wanted: f64) -> Option<MissedBound> {
+    /// Returns the violation if the forecast does not meet the bound.
+    pub fn check_bound(&self, forecast: &Forecast, wanted: f64) -> Option<MissedBound> {
         let got = (self.of)(forecast);
-        let kept = match got {
+        let is_met = match got {
             Some(got) if self.at_least => got >= wanted,
             Some(got) => got <= wanted,
-            // What does not occur, such as updates where all only read, misses nothing.
+            // A figure without samples, such as update times under a read-only load, violates no bound.
             None => forecast.overloaded.is_none(),
         };
-        (!kept).then_some(MissedBound {
+        (!is_met).then_some(MissedBound {
             figure: self.name,
             wanted,
             got,

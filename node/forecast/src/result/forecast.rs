@@ -1,4 +1,4 @@
-//! What a forecast tells.
+//! The forecast of one scenario, as it is printed and serialized.
 
 use super::{MissedBound, PerSecond, Resource};
 use crate::costs::Costs;
@@ -7,52 +7,52 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Forecast {
-    /// What makes it another than the others of the same file.
+    /// The compared values that distinguish this forecast from the others of the same file.
     pub choices: Vec<Choice>,
     pub algorithm: &'static str,
     pub runs: u64,
-    /// Of the load, without its warm-up, over all runs.
+    /// The simulated duration of the load without warm-up, summed over all runs.
     pub seconds: f64,
-    /// More comes than can be answered, so there are no response times.
+    /// Set if the load exceeds the capacity. There are no response times then.
     pub overloaded: Option<Overload>,
     pub transactions_per_s: f64,
-    /// Over all sites.
+    /// Response times over all sites.
     pub reads: Option<Response>,
     pub updates: Option<Response>,
     pub sites: Vec<SiteResponse>,
-    /// How far copies are behind. `None`: there are no updates, or no other copies.
+    /// The replication lag. `None` if there are no updates or no other replicas.
     pub staleness: Option<Staleness>,
-    /// Acknowledged updates that only one disk has: on average, and the most.
+    /// The mean and the maximum number of acknowledged updates that only one disk has.
     pub on_one_disk: f64,
     pub on_one_disk_most: u64,
     pub aborted_share: f64,
-    /// Not answered before the client gave up.
+    /// The share of transactions that timed out at the client.
     pub failed_share: f64,
-    /// Updates of the same object by two copies that did not know of each other.
+    /// The rate of concurrent updates of one object at two replicas.
     pub conflicts_per_s: f64,
     pub cache_misses_per_s: f64,
-    /// Of what was sent while a server was down, the part that was answered within the clients' patience.
+    /// The share of transactions sent during an outage that succeeded within `patience_ms`.
     pub answered_in_outages: Option<f64>,
-    /// The busiest of each kind; the first one is what limits.
+    /// The busiest resource of each kind. The first one is the bottleneck.
     pub resources: Vec<Resource>,
-    /// Of all servers, for each transaction.
+    /// CPU time per transaction by component, summed over all servers.
     pub cpu_us: BTreeMap<&'static str, f64>,
-    pub traffic: Traffics,
-    /// Of the first run.
+    pub traffic: TrafficRates,
+    /// Time series of the first run.
     pub over_time: OverTime,
-    /// What `[want]` asks for and is not so.
+    /// The bounds in `[want]` that are violated.
     pub missed: Vec<MissedBound>,
     pub notes: Vec<String>,
-    /// What it was computed with.
+    /// The cost model that was used.
     pub costs: Costs,
-    /// As in [`Scenario`](crate::Scenario).
+    /// The figures to print in place of the default columns.
     #[serde(skip)]
     pub show: Vec<&'static str>,
-    /// Events of all runs.
+    /// The number of simulation events in all runs.
     pub events: u64,
 }
 
-/// A value that a combination has, and others have not.
+/// The value of one `[compare]` key in this combination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Choice {
     pub key: String,
@@ -62,7 +62,7 @@ pub struct Choice {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Overload {
     pub resource: String,
-    /// The load that it can carry.
+    /// The throughput that the servers sustain.
     pub transactions_per_s: f64,
 }
 
@@ -71,7 +71,7 @@ pub struct Overload {
 pub struct Response {
     pub count: u64,
     pub mean_ms: f64,
-    /// The mean is so exact in 95 of 100 cases. `None`: there are too few to tell.
+    /// The half-width of the mean's 95 % confidence interval. `None` if there are too few samples.
     pub within_ms: Option<f64>,
     pub p50_ms: f64,
     pub p99_ms: f64,
@@ -84,18 +84,18 @@ pub struct SiteResponse {
     pub updates: Option<Response>,
 }
 
-/// From the acknowledgement of an update until a copy shows it.
+/// The time from the acknowledgement of an update until a replica has applied it.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Staleness {
     pub mean_ms: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    /// Acknowledged updates that a copy lacks, on average over time and copies.
+    /// The number of acknowledged updates that a replica lacks, averaged over time and replicas.
     pub versions: f64,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Traffics {
+pub struct TrafficRates {
     pub between_servers: Flow,
     pub with_clients: Flow,
 }
@@ -104,14 +104,14 @@ pub struct Traffics {
 pub struct Flow {
     pub messages_per_s: f64,
     pub packets_per_s: f64,
-    /// With the packets' headers.
+    /// Includes packet headers.
     pub bytes_per_s: f64,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct OverTime {
     pub transactions: PerSecond,
-    /// Between servers.
+    /// Packets and bytes count only the traffic between servers.
     pub packets: PerSecond,
     pub bytes: PerSecond,
 }

@@ -1,43 +1,43 @@
-//! How many of something there are at a time: the mean over time, and the most.
+//! A gauge that tracks its time-weighted mean and its maximum.
 
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Gauge {
-    now: i64,
-    most: i64,
-    /// The number times how long it was that, in nanoseconds.
+    value: i64,
+    max: i64,
+    /// The integral of the value over time in nanoseconds.
     sum: i128,
-    began: u64,
-    changed: u64,
+    started_at: u64,
+    changed_at: u64,
 }
 
 impl Gauge {
-    pub fn change(&mut self, by: i64, at: u64) {
-        self.sum += i128::from(self.now) * i128::from(at - self.changed);
-        self.changed = at;
-        self.now += by;
-        self.most = self.most.max(self.now);
+    pub fn change(&mut self, delta: i64, at: u64) {
+        self.sum += i128::from(self.value) * i128::from(at - self.changed_at);
+        self.changed_at = at;
+        self.value += delta;
+        self.max = self.max.max(self.value);
     }
 
-    pub fn now(&self) -> i64 {
-        self.now
+    pub fn value(&self) -> i64 {
+        self.value
     }
 
-    pub fn most(&self) -> i64 {
-        self.most
+    pub fn max(&self) -> i64 {
+        self.max
     }
 
-    pub fn count_anew(&mut self, at: u64) {
-        (self.sum, self.began, self.changed) = (0, at, at);
-        self.most = self.now;
+    pub fn reset(&mut self, at: u64) {
+        (self.sum, self.started_at, self.changed_at) = (0, at, at);
+        self.max = self.value;
     }
 
-    /// The number times how long it was that, up to then.
+    /// Returns the integral of the value up to the time `at`.
     pub fn sum(&self, at: u64) -> i128 {
-        self.sum + i128::from(self.now) * i128::from(at - self.changed)
+        self.sum + i128::from(self.value) * i128::from(at - self.changed_at)
     }
 
     pub fn mean(&self, at: u64) -> f64 {
-        self.sum(at) as f64 / (at - self.began).max(1) as f64
+        self.sum(at) as f64 / (at - self.started_at).max(1) as f64
     }
 }
 
@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mean_weighs_each_number_by_its_time() {
+    fn the_mean_is_weighted_by_time() {
         let mut gauge = Gauge::default();
         gauge.change(2, 10);
         gauge.change(-1, 20);
-        assert_eq!((gauge.sum(40), gauge.most(), gauge.now()), (40, 2, 1));
+        assert_eq!((gauge.sum(40), gauge.max(), gauge.value()), (40, 2, 1));
         assert_eq!(gauge.mean(40), 1.0);
-        gauge.count_anew(40);
-        assert_eq!((gauge.mean(60), gauge.most()), (1.0, 1));
+        gauge.reset(40);
+        assert_eq!((gauge.mean(60), gauge.max()), (1.0, 1));
     }
 }

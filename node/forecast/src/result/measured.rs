@@ -1,23 +1,23 @@
-//! What one run measured.
+//! The raw measurements of one run.
 
 use super::{Series, Times};
 use serde::Serialize;
 
-/// What processor time goes into.
+/// A category of CPU time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(usize)]
 pub enum Component {
-    /// Waking a thread for a turn.
+    /// Waking a thread.
     Threads,
-    /// Taking messages apart and putting them together.
+    /// Encoding and decoding messages.
     Transport,
     /// Running operations.
     Transactions,
-    /// Writing updates where they ran.
+    /// Writing updates at the server that executed them.
     Store,
     /// Writing updates that came from another server.
     Replication,
-    /// What makes the load, where it shares the machine.
+    /// The load generator, if it shares the servers' machine.
     Clients,
 }
 
@@ -37,11 +37,11 @@ impl Component {
 pub struct Traffic {
     pub messages: u64,
     pub packets: u64,
-    /// With the headers of the packets.
+    /// Includes packet headers.
     pub bytes: u64,
 }
 
-/// How much of the time something was busy.
+/// The utilization of one resource.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Resource {
     pub name: String,
@@ -57,39 +57,41 @@ pub struct SiteTimes {
 
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// From the end of the warm-up to the last answer that counts.
+    /// The time from the end of the warm-up to the last counted response.
     pub seconds: f64,
-    /// Over all sites, and by the client's.
+    /// Response times over all sites, and by the client's site.
     pub all: SiteTimes,
     pub sites: Vec<SiteTimes>,
     pub answered: u64,
     pub aborted: u64,
-    /// Not answered before the client gave up.
+    /// Transactions that timed out at the client.
     pub failed: u64,
-    /// Transactions under way, over time.
-    pub under_way: f64,
+    /// The time-weighted mean number of transactions in flight.
+    pub in_flight: f64,
+    /// The time from the acknowledgement of an update until a replica has applied it.
     pub lag: Times,
-    /// Acknowledged updates that a copy lacks, on average over time and copies.
+    /// The number of acknowledged updates that a replica lacks, averaged over time and replicas.
     pub missing: f64,
+    /// The mean and the maximum number of acknowledged updates that only one disk has.
     pub on_one_disk: f64,
     pub on_one_disk_most: u64,
     pub conflicts: u64,
     pub cache_misses: u64,
-    /// Sent while a server was down, and of those answered before patience ended.
+    /// The number of transactions sent during an outage, and how many of them succeeded within `patience_ms`.
     pub during_outages: Option<(u64, u64)>,
     pub between_servers: Traffic,
     pub with_clients: Traffic,
     /// By [`Component`], in seconds.
     pub cpu: [f64; Component::COUNT],
-    /// The busiest processors, disk and line.
+    /// The busiest machine, thread, disk and network link.
     pub resources: Vec<Resource>,
-    /// More came than was answered.
+    /// True if the load exceeded the capacity.
     pub overloaded: bool,
     pub packets: Series,
     pub bytes: Series,
     pub answers: Series,
-    /// How long the load lasted, in the world's time.
-    pub lasted: u64,
-    /// Events that it took.
+    /// The duration of the load in simulated nanoseconds.
+    pub duration: u64,
+    /// The number of simulation events.
     pub events: u64,
 }

@@ -1,4 +1,4 @@
-//! What came of a scenario: what each run measures, what a forecast tells, and how that is shown.
+//! The results of a scenario: the measurements of each run, the forecast computed from them, and its output formats.
 
 mod figures;
 mod forecast;
@@ -11,7 +11,7 @@ mod times;
 
 pub use figures::{FIGURES, Figure, MissedBound};
 pub use forecast::{
-    Choice, Flow, Forecast, OverTime, Overload, Response, SiteResponse, Staleness, Traffics,
+    Choice, Flow, Forecast, OverTime, Overload, Response, SiteResponse, Staleness, TrafficRates,
 };
 pub use gauge::Gauge;
 pub use html::html;

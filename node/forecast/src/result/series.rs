@@ -1,20 +1,20 @@
-//! Something over time, in a bounded number of equal steps.
+//! A time series with a bounded number of equally long steps.
 
 use serde::Serialize;
 
 const SECOND: u64 = 1_000_000_000;
-/// With more, two steps become one.
+/// The maximum number of steps. Beyond it, neighbouring steps are merged.
 const STEPS_MAX: usize = 240;
 
 /// Sums for each step. The time is in nanoseconds since the load began.
 #[derive(Clone, Default, Debug)]
 pub struct Series {
-    /// A step is a second, doubled so often.
+    /// A step lasts 2^`doublings` seconds.
     doublings: u32,
     steps: Vec<f64>,
 }
 
-/// For each second, averaged over each step.
+/// Rates per second, averaged over each step.
 #[derive(Clone, Default, Debug, PartialEq, Serialize)]
 pub struct PerSecond {
     pub step_s: u64,
@@ -40,11 +40,11 @@ impl Series {
         ((at / SECOND) >> self.doublings) as usize
     }
 
-    /// Of the steps that were over by then.
+    /// Returns the rates of the steps that are complete at the time `until`.
     pub fn per_second(&self, until: u64) -> PerSecond {
         let step_s = 1 << self.doublings;
-        let whole = self.step(until);
-        let steps = (0..whole).map(|step| self.steps.get(step).copied().unwrap_or_default());
+        let complete = self.step(until);
+        let steps = (0..complete).map(|step| self.steps.get(step).copied().unwrap_or_default());
         PerSecond {
             step_s,
             per_s: steps.map(|sum| sum / step_s as f64).collect(),
@@ -60,13 +60,13 @@ mod tests {
     fn long_times_have_wider_steps_and_the_same_sum() {
         let mut series = Series::default();
         (0..1_000).for_each(|second| series.add(second * SECOND, 3.0));
-        let told = series.per_second(1_000 * SECOND);
-        assert_eq!(told.step_s, 8);
-        assert_eq!(told.per_s, vec![3.0; 125]);
+        let rates = series.per_second(1_000 * SECOND);
+        assert_eq!(rates.step_s, 8);
+        assert_eq!(rates.per_s, vec![3.0; 125]);
     }
 
     #[test]
-    fn a_step_that_is_not_over_is_left_out() {
+    fn an_incomplete_step_is_omitted() {
         let mut series = Series::default();
         series.add(SECOND + 5, 7.0);
         assert_eq!(series.per_second(2 * SECOND - 1).per_s, [0.0]);

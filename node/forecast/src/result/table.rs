@@ -1,16 +1,16 @@
-//! Forecasts as tables for people.
+//! Formats forecasts as text tables.
 
 use super::{FIGURES, Forecast, Response};
 
-/// Whoever prints it aligns the columns.
+/// A table of unpadded cells. The caller aligns the columns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     pub heading: Vec<String>,
     pub rows: Vec<Vec<String>>,
 }
 
-/// The columns, unless a scenario wants others.
-const USUAL: [&str; 8] = [
+/// The default columns, used unless a scenario sets `show`.
+const DEFAULT_COLUMNS: [&str; 8] = [
     "transactions/s",
     "read ms",
     "p99",
@@ -21,7 +21,7 @@ const USUAL: [&str; 8] = [
     "busiest",
 ];
 
-/// One line for each combination: what tells it from the others, then what somebody decides by.
+/// Returns one row for each combination: its compared values, then its main figures.
 pub fn summary(forecasts: &[Forecast]) -> Table {
     let choices = forecasts.first().map(|first| &first.choices);
     let mut heading: Vec<String> = choices
@@ -31,7 +31,7 @@ pub fn summary(forecasts: &[Forecast]) -> Table {
         .collect();
     let show = forecasts.first().map_or(&[][..], |first| &first.show);
     match show.is_empty() {
-        true => heading.extend(USUAL.map(String::from)),
+        true => heading.extend(DEFAULT_COLUMNS.map(String::from)),
         false => heading.extend(show.iter().map(ToString::to_string)),
     }
     let misses = forecasts.iter().any(|forecast| !forecast.missed.is_empty());
@@ -56,7 +56,7 @@ pub fn summary(forecasts: &[Forecast]) -> Table {
     }
 }
 
-/// As `-` where there is none.
+/// Formats the named figure, or `-` if it has no value.
 fn figure(forecast: &Forecast, name: &str) -> String {
     let figure = FIGURES.iter().find(|figure| figure.name == name);
     let value = figure.and_then(|figure| (figure.of)(forecast));
@@ -111,14 +111,14 @@ pub fn by_site(forecast: &Forecast) -> Table {
     }
 }
 
-/// What all were computed with, on one line. `None`: not all with the same.
+/// Returns the cost model on one line, or `None` if the forecasts used different ones.
 pub fn costs(forecasts: &[Forecast]) -> Option<String> {
     let first = forecasts.first()?.costs;
     let same = forecasts.iter().all(|forecast| forecast.costs == first);
     same.then(|| first.summary())
 }
 
-/// With three digits that mean something.
+/// Formats a number with about three significant digits.
 pub fn number(value: f64) -> String {
     let digits = match value.abs() {
         large if large >= 99.95 => 0,
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn numbers_have_three_digits() {
-        let told = [0.0, 0.1234, 9.996, 45.67, 99.96, 12_345.6].map(number);
-        assert_eq!(told, ["0.00", "0.12", "10.0", "45.7", "100", "12346"]);
+        let formatted = [0.0, 0.1234, 9.996, 45.67, 99.96, 12_345.6].map(number);
+        assert_eq!(formatted, ["0.00", "0.12", "10.0", "45.7", "100", "12346"]);
     }
 }

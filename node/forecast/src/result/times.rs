@@ -1,11 +1,11 @@
-//! Durations that were measured: their mean with its interval, and their quantiles.
+//! Statistics of measured durations: the mean with its confidence interval, and quantiles.
 
 use hdrhistogram::Histogram;
 
-/// Durations of one kind, in nanoseconds of the world's time.
+/// Durations of one kind, in simulated nanoseconds.
 #[derive(Clone, Debug)]
 pub struct Times {
-    /// In microseconds, exact to a thousandth.
+    /// The durations in microseconds, with three significant digits.
     histogram: Histogram<u64>,
     sum: u128,
     batches: Batches,
@@ -22,15 +22,15 @@ impl Times {
 
     pub fn add(&mut self, time: u64) {
         let recorded = self.histogram.record(time / 1_000);
-        recorded.expect("a histogram grows as far as it has to");
+        recorded.expect("the histogram resizes itself");
         self.sum += u128::from(time);
         self.batches.add(time as f64);
     }
 
-    /// What another run measured.
-    pub fn join(&mut self, other: &Times) {
+    /// Adds the measurements of another run.
+    pub fn merge(&mut self, other: &Times) {
         let joined = self.histogram.add(&other.histogram);
-        joined.expect("a histogram grows as far as it has to");
+        joined.expect("the histogram resizes itself");
         self.sum += other.sum;
     }
 
@@ -50,7 +50,7 @@ impl Times {
         self.histogram.value_at_quantile(quantile) as f64 / 1e3
     }
 
-    /// The mean is so exact, 95 times of 100. `None`: there are too few.
+    /// Returns the half-width of the mean's 95 % confidence interval, or `None` if there are too few samples.
     pub fn interval_ms(&self) -> Option<f64> {
         Some(self.batches.interval()? / 1e6)
     }
@@ -62,13 +62,13 @@ impl Default for Times {
     }
 }
 
-/// Means of equally many values that came one after the other. Neighbours resemble each other, means of long batches hardly do, so
-/// these tell how exact the mean of all is.
+/// The method of batch means. Consecutive samples are correlated, but the means of long batches hardly are, so the
+/// confidence interval is computed from those means.
 #[derive(Clone, Default, Debug)]
 struct Batches {
-    /// So many values are in each; 0: one.
+    /// Each batch holds 2^`doublings` samples.
     doublings: u32,
-    full: Vec<f64>,
+    means: Vec<f64>,
     sum: f64,
     count: u64,
 }
@@ -84,36 +84,36 @@ impl Batches {
         if self.count < size {
             return;
         }
-        self.full.push(self.sum / size as f64);
+        self.means.push(self.sum / size as f64);
         (self.sum, self.count) = (0.0, 0);
-        if self.full.len() == BATCHES_MAX {
-            let pairs = self.full.chunks_exact(2);
-            self.full = pairs.map(|pair| (pair[0] + pair[1]) / 2.0).collect();
+        if self.means.len() == BATCHES_MAX {
+            let pairs = self.means.chunks_exact(2);
+            self.means = pairs.map(|pair| (pair[0] + pair[1]) / 2.0).collect();
             self.doublings += 1;
         }
     }
 
     fn interval(&self) -> Option<f64> {
-        (self.full.len() >= BATCHES_MIN).then(|| interval(&self.full))
+        (self.means.len() >= BATCHES_MIN).then(|| interval(&self.means))
     }
 }
 
-/// Half of the 95 % interval of the mean of independent values, of which there are at least two.
+/// Returns the half-width of the 95 % confidence interval for the mean of at least two independent values.
 pub fn interval(values: &[f64]) -> f64 {
     let count = values.len() as f64;
     let mean = values.iter().sum::<f64>() / count;
     let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
-    student(values.len() - 1) * (squares / (count - 1.0) / count).sqrt()
+    student_t(values.len() - 1) * (squares / (count - 1.0) / count).sqrt()
 }
 
-/// Student's t for 95 % on both sides.
-fn student(freedom: usize) -> f64 {
+/// Returns the two-sided 95 % critical value of Student's t distribution.
+fn student_t(freedom: usize) -> f64 {
     const FIRST: [f64; 10] = [
         12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228,
     ];
     match FIRST.get(freedom - 1) {
         Some(t) => *t,
-        // The first terms of the expansion: exact to 0.001 from here on.
+        // The first terms of the series expansion are accurate to 0.001 from here on.
         None => {
             let (z, n) = (1.959_964_f64, freedom as f64);
             let first = (z.powi(3) + z) / (4.0 * n);
@@ -127,10 +127,10 @@ fn student(freedom: usize) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dice::Dice;
+    use crate::dice::SeededRng;
 
     #[test]
-    fn students_t_is_that_of_the_tables() {
+    fn students_t_matches_published_tables() {
         for (freedom, t) in [
             (1, 12.706),
             (10, 2.228),
@@ -138,17 +138,17 @@ mod tests {
             (20, 2.086),
             (30, 2.042),
         ] {
-            assert!((student(freedom) - t).abs() < 0.001, "{freedom}");
+            assert!((student_t(freedom) - t).abs() < 0.001, "{freedom}");
         }
     }
 
     #[test]
-    fn nineteen_of_twenty_intervals_hold_the_mean() {
-        let mut dice = Dice::new(3, 0_u64, 0);
+    fn nineteen_of_twenty_intervals_contain_the_mean() {
+        let mut rng = SeededRng::new(3, 0_u64, 0);
         let mut holds = 0;
         for _ in 0..400 {
             let mut times = Times::new();
-            (0..500).for_each(|_| times.add(dice.exponential(1e6) as u64));
+            (0..500).for_each(|_| times.add(rng.exponential(1e6) as u64));
             let off = (times.mean_ms() - 1.0).abs();
             holds += u32::from(off <= times.interval_ms().expect("there are enough"));
         }

@@ -1,4 +1,4 @@
-//! The algorithms by their names, and which keys go with each.
+//! The list of algorithms, with the scenario keys that each one supports.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -11,20 +11,20 @@ pub enum Kind {
     SharedStore,
 }
 
-/// What the key `algorithm` may name.
+/// One possible value of the key `algorithm`.
 #[derive(Debug)]
 pub struct Entry {
     pub name: &'static str,
     pub about: &'static str,
-    /// An update is answered once the other copies have it.
+    /// True if an update is acknowledged only after the other replicas have it.
     pub eager: bool,
-    /// It knows the keys `interaction` and `voting`.
+    /// True if the algorithm supports the keys `interaction` and `voting`.
     pub eager_model: bool,
-    /// It knows the key `wait_for`.
+    /// True if the algorithm supports the key `wait_for`.
     pub waits: bool,
-    /// It has more than one copy.
+    /// True if the algorithm keeps more than one replica.
     pub copies: bool,
-    /// It keeps the objects themselves, as the product does.
+    /// True if the simulation stores the actual objects, because it runs Understudy's real code.
     pub stores: bool,
     pub kind: Kind,
 }

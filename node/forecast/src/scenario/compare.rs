@@ -1,49 +1,49 @@
 //! The table `[compare]`: each of its lists replaces one value of the file, and every combination is a scenario of its own.
 //!
-//! A combination is read like a file in which its values were written. So every key can be compared, and a wrong value is told
-//! at its place in the list.
+//! A combination is parsed as if its values were written in the file. So every key can be compared, and an invalid
+//! value is reported at its position in the list.
 
-use super::mistake::Mistake;
+use super::error::ScenarioError;
 use super::read::read;
-use super::section::Notes;
+use super::section::ErrorLog;
 use super::{COMBINATIONS_MAX, Choice, Scenario};
 use std::borrow::Cow;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The table whose keys may be compared without naming it.
-const SHORT: &str = "replication";
+/// The table that an unqualified key in `[compare]` refers to.
+const DEFAULT_TABLE: &str = "replication";
 
-/// A list to choose from.
-struct Varied<'t> {
-    /// From the outermost table on.
+/// One compared key with its list of values.
+struct ComparedKey<'t> {
+    /// The key's path, starting at the outermost table.
     path: Vec<String>,
-    /// As it is called in the file.
+    /// The key as it is written in the file.
     name: String,
     values: Vec<Spanned<DeValue<'t>>>,
 }
 
 /// Reads all combinations of a file.
-pub fn combinations(text: &str) -> Result<Vec<Scenario>, Vec<Mistake>> {
-    let notes = Notes::new(text);
-    let (mut root, errors) = DeTable::parse_recoverable(text);
-    for error in errors {
+pub fn combinations(text: &str) -> Result<Vec<Scenario>, Vec<ScenarioError>> {
+    let errors = ErrorLog::new(text);
+    let (mut root, syntax_errors) = DeTable::parse_recoverable(text);
+    for error in syntax_errors {
         let at = error.span().map_or(0, |span| span.start);
-        notes.add(at, "", error.message().to_string(), None);
+        errors.add(at, "", error.message().to_string(), None);
     }
-    if !notes.is_empty() {
-        return Err(notes.into_mistakes());
+    if !errors.is_empty() {
+        return Err(errors.into_errors());
     }
     let mut varied = Vec::new();
     if let Some(compare) = root.get_mut().remove("compare") {
-        collect(&notes, &compare, &mut Vec::new(), &mut varied);
+        collect(&errors, &compare, &mut Vec::new(), &mut varied);
         let count = varied
             .iter()
             .try_fold(1_usize, |count, each| count.checked_mul(each.values.len()));
         if count.is_none_or(|count| count > COMBINATIONS_MAX) {
             let problem = format!("expected at most {COMBINATIONS_MAX} combinations");
-            notes.add(compare.span().start, "compare", problem, None);
-            return Err(notes.into_mistakes());
+            errors.add(compare.span().start, "compare", problem, None);
+            return Err(errors.into_errors());
         }
     }
     let mut scenarios = Vec::new();
@@ -55,24 +55,24 @@ pub fn combinations(text: &str) -> Result<Vec<Scenario>, Vec<Mistake>> {
             let value = &each.values[*index];
             choices.push(Choice {
                 key: each.name.clone(),
-                value: plain(value.get_ref()),
+                value: format_value(value.get_ref()),
             });
             if !put(root.get_mut(), &each.path, value) {
-                let problem = "this is no table".to_string();
-                notes.add(value.span().start, &each.name, problem, None);
+                let problem = "this is not a table".to_string();
+                errors.add(value.span().start, &each.name, problem, None);
             }
         }
-        scenarios.extend(read(&notes, &root, choices));
-        next = following(chosen, &varied).filter(|_| !notes.are_enough());
+        scenarios.extend(read(&errors, &root, choices));
+        next = next_combination(chosen, &varied).filter(|_| !errors.is_full());
     }
-    match notes.is_empty() {
+    match errors.is_empty() {
         true => Ok(scenarios),
-        false => Err(notes.into_mistakes()),
+        false => Err(errors.into_errors()),
     }
 }
 
-/// The next combination; the last list changes first.
-fn following(mut chosen: Vec<usize>, varied: &[Varied<'_>]) -> Option<Vec<usize>> {
+/// Returns the next combination. The last list varies fastest.
+fn next_combination(mut chosen: Vec<usize>, varied: &[ComparedKey<'_>]) -> Option<Vec<usize>> {
     for (index, each) in chosen.iter_mut().zip(varied).rev() {
         *index += 1;
         if *index < each.values.len() {
@@ -85,10 +85,10 @@ fn following(mut chosen: Vec<usize>, varied: &[Varied<'_>]) -> Option<Vec<usize>
 
 /// Finds the lists in `[compare]`, in the order of the file.
 fn collect<'t>(
-    notes: &Notes,
+    errors: &ErrorLog,
     value: &Spanned<DeValue<'t>>,
     path: &mut Vec<String>,
-    found: &mut Vec<Varied<'t>>,
+    keys: &mut Vec<ComparedKey<'t>>,
 ) {
     let name = path.join(".");
     match value.get_ref() {
@@ -97,13 +97,13 @@ fn collect<'t>(
             entries.sort_by_key(|(key, _)| key.span().start);
             for (key, value) in entries {
                 path.push(key.get_ref().to_string());
-                collect(notes, value, path, found);
+                collect(errors, value, path, keys);
                 path.pop();
             }
         }
         DeValue::Array(list) if !list.is_empty() && !path.is_empty() => {
-            let short = (path.len() == 1).then(|| SHORT.to_string());
-            found.push(Varied {
+            let short = (path.len() == 1).then(|| DEFAULT_TABLE.to_string());
+            keys.push(ComparedKey {
                 path: short.into_iter().chain(path.iter().cloned()).collect(),
                 name,
                 values: list.to_vec(),
@@ -115,12 +115,12 @@ fn collect<'t>(
                 true => "compare".to_string(),
                 false => format!("compare.{name}"),
             };
-            notes.add(value.span().start, &name, problem, None);
+            errors.add(value.span().start, &name, problem, None);
         }
     }
 }
 
-/// Writes a value into the tree. False: something on its path is no table.
+/// Sets the value at `path`. Returns false if an element of the path is not a table.
 fn put<'t>(table: &mut DeTable<'t>, path: &[String], value: &Spanned<DeValue<'t>>) -> bool {
     let (key, rest) = path.split_first().expect("a path has a key");
     let name = Spanned::new(value.span(), Cow::Owned(key.clone()));
@@ -139,8 +139,8 @@ fn put<'t>(table: &mut DeTable<'t>, path: &[String], value: &Spanned<DeValue<'t>
     }
 }
 
-/// A value as it stands in the heading of a result.
-fn plain(value: &DeValue<'_>) -> String {
+/// Formats a value for the result table.
+fn format_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => text.to_string(),
         DeValue::Integer(number) => number.to_string(),
@@ -148,7 +148,10 @@ fn plain(value: &DeValue<'_>) -> String {
         DeValue::Boolean(flag) => flag.to_string(),
         DeValue::Datetime(date) => date.to_string(),
         DeValue::Array(list) => {
-            let items: Vec<String> = list.iter().map(|each| plain(each.get_ref())).collect();
+            let items: Vec<String> = list
+                .iter()
+                .map(|each| format_value(each.get_ref()))
+                .collect();
             format!("[{}]", items.join(", "))
         }
         DeValue::Table(_) => "a table".to_string(),

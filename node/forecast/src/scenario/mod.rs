@@ -1,11 +1,11 @@
-//! What is to be forecast: places, links, costs, load and replication, checked as a whole.
+//! A scenario is the validated input of a forecast: sites, links, costs, load and replication.
 //!
-//! `read` and `replication` take them from the text of a file, `compare` makes one of each combination, `section` and `mistake` tell
-//! all that is wrong at once. Nothing here runs anything.
+//! `read` and `replication` parse the keys of a file, `compare` expands it into one scenario for each combination of
+//! compared values, and `section` and `error` collect all errors in one pass. Nothing here runs a simulation.
 
 mod algorithms;
 mod compare;
-mod mistake;
+mod error;
 mod read;
 mod replication;
 mod section;
@@ -13,22 +13,22 @@ mod section;
 pub use crate::costs::Costs;
 pub use crate::result::Choice;
 pub use algorithms::{ALGORITHMS, Entry, Kind};
-pub use mistake::{Mistake, Mistakes};
+pub use error::{ScenarioError, ScenarioErrors};
 
-/// How many combinations a file may have.
+/// The maximum number of combinations in one file.
 pub const COMBINATIONS_MAX: usize = 1_000;
 pub const SITES_MAX: usize = 50;
 pub const OUTAGES_MAX: usize = 100;
 pub const SERVERS_MAX: u64 = 1_000;
 pub const CLIENTS_MAX: u64 = 100_000;
 pub const OBJECTS_MAX: u64 = 1_000_000;
-/// Of one run.
+/// The maximum number of transactions in one run.
 pub const TRANSACTIONS_MAX: u64 = 10_000_000;
 
 /// One combination of a file, ready to run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// What makes it this combination; empty: the file compares nothing.
+    /// The compared values of this combination. Empty if the file compares nothing.
     pub choices: Vec<Choice>,
     pub sites: Vec<Site>,
     /// Between the servers of a site, and from a site's servers to its clients.
@@ -43,80 +43,83 @@ pub struct Scenario {
     pub outages: Vec<Outage>,
     pub run: Run,
     pub want: Want,
-    /// Names of figures that the table has instead of its usual columns.
+    /// The figures to print in place of the default columns.
     pub show: Vec<&'static str>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
     pub name: String,
-    /// For each of its servers, how many clients are connected to it.
+    /// The number of clients connected to each server of the site.
     pub clients: Vec<u64>,
 }
 
-/// One way between two places; both directions are alike.
+/// A symmetric network link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
-    /// One way.
+    /// The one-way latency.
     pub latency_ms: f64,
-    /// Each message takes up to so much longer, evenly drawn.
+    /// The maximum extra delay of a message, which is uniformly distributed.
     pub jitter_ms: f64,
     pub mbit: f64,
-    /// Of what is sent, so much goes into a packet at most.
+    /// The maximum payload of a packet.
     pub packet_bytes: u64,
     pub mss_bytes: u64,
     pub mtu_bytes: u64,
-    /// Each packet is acknowledged by one without contents.
+    /// True if each packet is acknowledged by an empty packet.
     pub packet_acks: bool,
 }
 
-/// What every server is.
+/// The hardware of every server.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ServerSpec {
     pub cores: u64,
-    pub shares_machine: Shares,
+    pub shares_machine: MachineSharing,
     /// Objects that fit into memory; the others are read from the store.
     pub cache_objects: Option<u64>,
 }
 
-/// Who runs on one machine.
+/// The processes that share one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shares {
+pub enum MachineSharing {
     None,
     /// The servers of a site.
     Site,
-    /// All servers, and what makes the load.
+    /// All servers and the load generator.
     All,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Load {
+    /// The mean interval between two transactions of one client.
     pub every_ms: f64,
     pub arrivals: Arrivals,
     pub operations: u64,
+    /// The fraction of operations that are reads.
     pub reads: f64,
     /// Each transaction has the same number of reads.
     pub same_mix: bool,
     pub value_bytes: u64,
     pub objects: u64,
     pub shards: u64,
+    /// The exponent of the Zipf distribution of accesses. 0 means uniform.
     pub skew: f64,
-    /// The part of its transactions that a client makes on its site's own objects.
+    /// The share of a client's transactions that use objects of the client's own site.
     pub local: f64,
-    /// Answers that take longer do not count as answered during an outage.
-    pub patience_ms: f64,
+    /// During an outage, a response that takes longer than this counts as missing.
+    pub timeout_ms: f64,
 }
 
 impl Load {
-    /// Of each transaction's operations, when all have the same mix.
-    pub fn writes_of_all(&self) -> usize {
+    /// Returns the number of writes in each transaction if `same_mix` is set.
+    pub fn fixed_writes(&self) -> usize {
         (self.operations as f64 * (1.0 - self.reads)).round() as usize
     }
 
-    /// The part of the transactions that are updates.
+    /// Returns the share of transactions that are updates.
     pub fn updates(&self) -> f64 {
         match self.same_mix {
-            true => f64::from(self.writes_of_all() > 0),
+            true => f64::from(self.fixed_writes() > 0),
             false => 1.0 - self.reads.powf(self.operations as f64),
         }
     }
@@ -125,35 +128,38 @@ impl Load {
 /// When a client sends its next transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrivals {
-    /// Some time after the answer to the one before.
+    /// Closed loop: a random time after the previous response.
     Closed,
-    /// At any time, whatever became of those before.
+    /// Open loop: at random times, regardless of earlier responses.
     Open,
-    /// Always as long after the one before.
+    /// Open loop with a fixed interval.
     Steady,
 }
 
 #[derive(Clone, Debug)]
 pub struct Replication {
     pub algorithm: &'static Entry,
-    /// Of each shard, if `placement` does not give it fewer.
+    /// The number of replicas of each shard, unless `placement` lists fewer.
     pub copies: u64,
     pub primaries: Primaries,
-    /// That may have copies, by their numbers; empty: all.
+    /// The indexes of the sites that may host replicas. Empty means all sites.
     pub sites: Vec<usize>,
-    /// The servers of each shard's copies, the primary first; with fewer than there are shards the list begins anew. Empty: they are
-    /// placed by the fields before.
+    /// The servers of each shard's replicas, the primary first. The list repeats if it has fewer entries than there are
+    /// shards. If it is empty, the fields above determine the placement.
     pub placement: Vec<Vec<usize>>,
     pub forward: Forward,
-    /// Copies at other sites than the primary get updates later, whatever the algorithm does inside of a site.
+    /// True if replicas outside the primary's site are updated asynchronously, whatever the algorithm does within a
+    /// site.
     pub lazy_between_sites: bool,
-    /// An update is answered when so many other copies have it.
+    /// The number of other replicas that must have an update before the response is sent.
     pub wait_for: u64,
     pub reads_at: ReadsAt,
     pub updates: Updates,
+    /// True if each write of a transaction is replicated in its own round, instead of all in one.
     pub linear: bool,
+    /// True if the replicas vote on an update, and a final round announces the decision.
     pub voting: bool,
-    /// From the end of a server until other copies took over.
+    /// The time from a server's failure until other replicas take over.
     pub take_over_ms: f64,
 }
 
@@ -161,43 +167,43 @@ pub struct Replication {
 pub enum Primaries {
     Spread,
     NearWriters,
-    /// By the number of the site.
+    /// All primaries are at the site with this index.
     Site(usize),
 }
 
-/// What the product sends of an update to the copies.
+/// The format in which Understudy replicates an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forward {
-    /// Old and new values of what changed.
+    /// The old and new values of the changed components.
     Components,
-    /// The request, which each copy runs again.
+    /// The request, which each replica executes again.
     Operation,
-    /// The whole objects, too.
+    /// The complete objects as well.
     Object,
 }
 
-/// Which copy answers a transaction that only reads.
+/// The replica that serves a read-only transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadsAt {
     Primary,
-    /// The nearest one.
+    /// The nearest replica.
     Any,
 }
 
-/// What becomes of an update at a server that may not run it.
+/// How an update reaches the server that may execute it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Updates {
     /// The client knows the primary.
     Direct,
-    /// The server passes it on, and the answer back.
+    /// The client's server forwards the request and relays the response.
     Forward,
-    /// The server names the primary, and the client asks that.
+    /// The client's server redirects the client to the primary.
     Reject,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outage {
-    /// Counted over all sites.
+    /// The server's index, counted over all sites.
     pub server: usize,
     pub at_s: f64,
     pub for_s: f64,
@@ -205,27 +211,27 @@ pub struct Outage {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Run {
-    /// For each client, on average.
+    /// The mean number of transactions per client.
     pub transactions: u64,
-    /// The part of them that comes first and does not count.
+    /// The share of transactions at the start that is not measured.
     pub warm_up: f64,
-    /// Runs are added until the 95 % intervals are so narrow, as a part of the mean. `None`: one run.
+    /// Runs are added until the 95 % confidence intervals are at most this fraction of the mean. `None` means one run.
     pub within: Option<f64>,
     pub runs_max: u64,
     pub seed: u64,
 }
 
-/// Bounds that the result is held against.
+/// The bounds from `[want]`, against which the result is checked.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Want {
-    /// Each with the name of the figure in the result.
+    /// The name of each bounded figure, with its bound.
     pub bounds: Vec<(&'static str, f64)>,
 }
 
 impl Scenario {
-    /// Reads a file that was named so: one scenario for each combination, or all that is wrong.
-    pub fn read(file: &str, text: &str) -> Result<Vec<Scenario>, Mistakes> {
-        compare::combinations(text).map_err(|list| Mistakes {
+    /// Parses a file into one scenario for each combination, or returns all errors. `file` is the name used in errors.
+    pub fn read(file: &str, text: &str) -> Result<Vec<Scenario>, ScenarioErrors> {
+        compare::combinations(text).map_err(|list| ScenarioErrors {
             file: file.to_string(),
             list,
         })
@@ -233,10 +239,6 @@ impl Scenario {
 
     pub fn servers(&self) -> usize {
         self.sites.iter().map(|site| site.clients.len()).sum()
-    }
-
-    pub fn client_count(&self) -> u64 {
-        self.sites.iter().flat_map(|site| &site.clients).sum()
     }
 
     /// For each server, its site.
@@ -252,20 +254,20 @@ impl Scenario {
         &self.wan[a.min(b)][a.max(b)]
     }
 
-    /// How a server is called in results.
+    /// Returns a server's name as it appears in results.
     pub fn server_name(&self, server: usize) -> String {
-        let mut before = 0;
+        let mut offset = 0;
         for site in &self.sites {
-            if server < before + site.clients.len() {
-                return format!("{}-{}", site.name, server - before + 1);
+            if server < offset + site.clients.len() {
+                return format!("{}-{}", site.name, server - offset + 1);
             }
-            before += site.clients.len();
+            offset += site.clients.len();
         }
         unreachable!("there is no server {server}")
     }
 }
 
-/// Of all servers, in the order of their numbers.
+/// Returns the names of all servers in index order.
 fn server_names(sites: &[Site]) -> Vec<String> {
     let of_site = |site: &Site| {
         let name = site.name.clone();

@@ -1,10 +1,10 @@
-//! Every key of a scenario, with its bounds and its default, and what must fit together.
+//! Parses every key of a scenario with its range and default, and checks the constraints between keys.
 
 use super::replication::replication;
-use super::section::{Choices, Notes, Section};
+use super::section::{Choices, ErrorLog, Section};
 use super::{
-    Arrivals, CLIENTS_MAX, Choice, Costs, Link, Load, OBJECTS_MAX, OUTAGES_MAX, Outage, Run,
-    SERVERS_MAX, SITES_MAX, Scenario, ServerSpec, Shares, Site, TRANSACTIONS_MAX, Want,
+    Arrivals, CLIENTS_MAX, Choice, Costs, Link, Load, MachineSharing, OBJECTS_MAX, OUTAGES_MAX,
+    Outage, Run, SERVERS_MAX, SITES_MAX, Scenario, ServerSpec, Site, TRANSACTIONS_MAX, Want,
     server_names,
 };
 use crate::result::FIGURES;
@@ -14,20 +14,20 @@ use understudy_proto::limits::{
     OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, SHARDS_PER_NAMESPACE_MAX, VALUE_BYTES_MAX,
 };
 
-/// Names in `[link]` that are no sites.
+/// Names in `[link]` that are not site names.
 const LAN: &str = "lan";
 const WAN: &str = "wan";
 const CLIENTS: &str = "clients";
 
-/// For all copies of one run together.
+/// The memory limit for all replicas of one run together.
 const MEMORY_MAX: u64 = 8 << 30;
-/// Of simulated time in one run: more than eleven days.
+/// The maximum simulated time of one run, a little over eleven days.
 const SECONDS_MAX: f64 = 1e6;
 
-const SHARES: &Choices<Shares> = &[
-    ("none", Shares::None),
-    ("site", Shares::Site),
-    ("all", Shares::All),
+const SHARES: &Choices<MachineSharing> = &[
+    ("none", MachineSharing::None),
+    ("site", MachineSharing::Site),
+    ("all", MachineSharing::All),
 ];
 const ARRIVALS: &Choices<Arrivals> = &[
     ("closed", Arrivals::Closed),
@@ -35,9 +35,13 @@ const ARRIVALS: &Choices<Arrivals> = &[
     ("steady", Arrivals::Steady),
 ];
 
-/// Reads one combination. `None`: something is wrong, and noted.
-pub fn read(notes: &Notes, root: &Spanned<DeTable<'_>>, choices: Vec<Choice>) -> Option<Scenario> {
-    let root = Section::root(notes, root);
+/// Parses one combination. Returns `None` if an error was recorded.
+pub fn read(
+    errors: &ErrorLog,
+    root: &Spanned<DeTable<'_>>,
+    choices: Vec<Choice>,
+) -> Option<Scenario> {
+    let root = Section::root(errors, root);
     let sites = sites(root.section("site"))?;
     let links = links(root.section("link"), &sites);
     let server = server(root.section("server"));
@@ -52,7 +56,7 @@ pub fn read(notes: &Notes, root: &Spanned<DeTable<'_>>, choices: Vec<Choice>) ->
         check_memory(&root, &sites, &load, &run, replication.copies);
     }
     root.finish();
-    if !notes.is_empty() {
+    if !errors.is_empty() {
         return None;
     }
     let (lan, clients, wan) = links;
@@ -73,11 +77,11 @@ pub fn read(notes: &Notes, root: &Spanned<DeTable<'_>>, choices: Vec<Choice>) ->
     })
 }
 
-/// `None`: there are so many that nothing else is looked at.
+/// Returns `None` if there are too many sites. Nothing else is validated then.
 fn sites(table: Section<'_, '_>) -> Option<Vec<Site>> {
     let tables = table.sections();
     if !(1..=SITES_MAX).contains(&tables.len()) {
-        table.wrong_here(format!(
+        table.table_error(format!(
             "expected 1 to {SITES_MAX} sites, such as [site.eu]"
         ));
     }
@@ -88,13 +92,13 @@ fn sites(table: Section<'_, '_>) -> Option<Vec<Site>> {
     for (name, site) in tables {
         let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if name.len() > 40 || name.is_empty() || !name.chars().all(fits) {
-            table.wrong(
+            table.error(
                 &name,
                 "expected a name of up to 40 letters, digits, `-` and `_`",
             );
         }
         if [LAN, WAN, CLIENTS].contains(&name.as_str()) {
-            table.wrong(&name, "this is the name of a link, so no site can have it");
+            table.error(&name, "this is the name of a link, so no site can have it");
         }
         let servers = site.count("servers", 1..=SERVERS_MAX, 1) as usize;
         let clients = site.counts("clients", servers, 0..=CLIENTS_MAX, 10);
@@ -104,16 +108,16 @@ fn sites(table: Section<'_, '_>) -> Option<Vec<Site>> {
     let servers: usize = sites.iter().map(|site| site.clients.len()).sum();
     let clients: u64 = sites.iter().flat_map(|site| &site.clients).sum();
     if servers as u64 > SERVERS_MAX {
-        table.wrong_here(format!("{servers} servers; expected at most {SERVERS_MAX}"));
+        table.table_error(format!("{servers} servers; expected at most {SERVERS_MAX}"));
     } else if servers > 0 && !(1..=CLIENTS_MAX).contains(&clients) {
-        table.wrong_here(format!(
+        table.table_error(format!(
             "{clients} clients; expected 1 to {CLIENTS_MAX} over all sites"
         ));
     }
     Some(sites)
 }
 
-/// Those inside of a site, to the clients, and between the sites.
+/// Returns the links within a site, to the clients, and between sites.
 fn links(table: Section<'_, '_>, sites: &[Site]) -> (Link, Link, Vec<Vec<Link>>) {
     let lan = link(table.section(LAN), Some(0.1), 1_000.0);
     let clients = table.section(CLIENTS);
@@ -121,36 +125,36 @@ fn links(table: Section<'_, '_>, sites: &[Site]) -> (Link, Link, Vec<Vec<Link>>)
         true => link(clients, Some(0.1), 1_000.0),
         false => lan,
     };
-    let others = table.section(WAN);
-    let others = others.is_present().then(|| link(others, None, 100.0));
+    let default = table.section(WAN);
+    let default = default.is_present().then(|| link(default, None, 100.0));
     let names: Vec<String> = pairs(sites).map(|(a, b)| pair_name(a, b, sites)).collect();
     let mut wan: Vec<Vec<Option<Link>>> = vec![vec![None; sites.len()]; sites.len()];
     for (name, section) in table.sections() {
         if [LAN, WAN, CLIENTS].contains(&name.as_str()) {
             continue;
         }
-        let Some((a, b)) = ends(&name, sites) else {
+        let Some((a, b)) = parse_ends(&name, sites) else {
             let known = names.iter().map(String::as_str);
-            table.wrong_name(&name, known.chain([LAN, WAN, CLIENTS]));
+            table.unknown_table(&name, known.chain([LAN, WAN, CLIENTS]));
             continue;
         };
         wan[a.min(b)][a.max(b)] = Some(link(section, None, 100.0));
     }
     for (a, b) in pairs(sites) {
-        if wan[a][b].is_none() && others.is_none() {
-            table.wrong(
+        if wan[a][b].is_none() && default.is_none() {
+            table.error(
                 &pair_name(a, b, sites),
                 "these sites have no link: add this table, or [link.wan] for all that have none",
             );
         }
     }
-    let or_others = |link: Option<Link>| link.or(others).unwrap_or(lan);
+    let or_others = |link: Option<Link>| link.or(default).unwrap_or(lan);
     let wan = wan.into_iter();
     let wan = wan.map(|row| row.into_iter().map(or_others).collect());
     (lan, clients, wan.collect())
 }
 
-/// The numbers of every two sites.
+/// Returns the indexes of all pairs of sites.
 fn pairs(sites: &[Site]) -> impl Iterator<Item = (usize, usize)> + use<> {
     let count = sites.len();
     (0..count).flat_map(move |a| (a + 1..count).map(move |b| (a, b)))
@@ -160,8 +164,8 @@ fn pair_name(a: usize, b: usize, sites: &[Site]) -> String {
     format!("{}-{}", sites[a].name, sites[b].name)
 }
 
-/// Which sites `eu-us` names. A site's name may have a `-` of its own.
-fn ends(name: &str, sites: &[Site]) -> Option<(usize, usize)> {
+/// Returns the two sites in a link name such as `eu-us`. A site's name may itself contain `-`.
+fn parse_ends(name: &str, sites: &[Site]) -> Option<(usize, usize)> {
     let site = |name: &str| sites.iter().position(|site| site.name == name);
     let parts = name.match_indices('-');
     let mut ends = parts.filter_map(|(at, _)| Some((site(&name[..at])?, site(&name[at + 1..])?)));
@@ -169,9 +173,9 @@ fn ends(name: &str, sites: &[Site]) -> Option<(usize, usize)> {
 }
 
 fn link(table: Section<'_, '_>, latency_ms: Option<f64>, mbit: f64) -> Link {
-    let given = table.number_if_any("latency_ms", 0.0..=60_000.0);
+    let given = table.optional_number("latency_ms", 0.0..=60_000.0);
     if given.is_none() && latency_ms.is_none() && !table.has("latency_ms") {
-        table.wrong(
+        table.error(
             "latency_ms",
             "is missing: how long a message takes, one way",
         );
@@ -187,7 +191,7 @@ fn link(table: Section<'_, '_>, latency_ms: Option<f64>, mbit: f64) -> Link {
         packet_acks: table.flag("packet_acks", false),
     };
     if link.mss_bytes + 40 > link.mtu_bytes {
-        table.wrong(
+        table.error(
             "mss_bytes",
             format!(
                 "{} bytes and 40 of headers do not fit into mtu_bytes = {}",
@@ -202,8 +206,8 @@ fn link(table: Section<'_, '_>, latency_ms: Option<f64>, mbit: f64) -> Link {
 fn server(table: Section<'_, '_>) -> ServerSpec {
     let server = ServerSpec {
         cores: table.count("cores", 1..=1_024, 2),
-        shares_machine: table.word("shares_machine", SHARES, Shares::None),
-        cache_objects: table.count_if_any("cache_objects", 0..=OBJECTS_MAX),
+        shares_machine: table.choice("shares_machine", SHARES, MachineSharing::None),
+        cache_objects: table.optional_count("cache_objects", 0..=OBJECTS_MAX),
     };
     table.finish();
     server
@@ -233,15 +237,15 @@ fn costs(table: Section<'_, '_>) -> Costs {
 fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
     let part = 0.0..=1.0;
     let objects = table.count("objects", 1..=OBJECTS_MAX, 10_000);
-    let updates_per_s = table.number_if_any("updates_per_s", 0.001..=1e9);
-    // Clients that wait for answers make no certain number of updates.
+    let updates_per_s = table.optional_number("updates_per_s", 0.001..=1e9);
+    // A closed loop cannot hold a given update rate.
     let arrivals = match updates_per_s {
         Some(_) => Arrivals::Open,
         None => Arrivals::Closed,
     };
     let mut load = Load {
         every_ms: table.number("every_ms", 0.0..=86_400_000.0, 1_000.0),
-        arrivals: table.word("arrivals", ARRIVALS, arrivals),
+        arrivals: table.choice("arrivals", ARRIVALS, arrivals),
         operations: table.count("operations", 1..=OPS_PER_REQUEST_MAX as u64, 1),
         reads: table.number("reads", part.clone(), 0.8),
         same_mix: table.flag("same_mix", false),
@@ -254,37 +258,37 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
         ),
         skew: table.number("skew", 0.0..=10.0, 0.0),
         local: table.number("local", part, 0.0),
-        patience_ms: table.number("patience_ms", 1.0..=60_000.0, 1_000.0),
+        timeout_ms: table.number("patience_ms", 1.0..=60_000.0, 1_000.0),
     };
     if let Some(updates_per_s) = updates_per_s {
         let clients: u64 = sites.iter().flat_map(|site| &site.clients).sum();
         let updates = clients as f64 * load.updates();
         if table.has("every_ms") {
-            table.wrong(
+            table.error(
                 "updates_per_s",
                 "every_ms already says how much the clients send",
             );
         } else if load.arrivals == Arrivals::Closed {
             let why =
                 "with arrivals = \"closed\" it depends on the answers: use \"open\" or \"steady\"";
-            table.wrong("updates_per_s", why);
+            table.error("updates_per_s", why);
         } else if updates == 0.0 {
-            table.wrong("updates_per_s", "nobody writes anything in this load");
+            table.error("updates_per_s", "this load has no writes");
         } else {
             load.every_ms = updates * 1e3 / updates_per_s;
         }
     }
     if load.shards > load.objects {
-        table.wrong("shards", "there are more of them than objects");
+        table.error("shards", "there are more of them than objects");
     }
     if load.arrivals != Arrivals::Closed && load.every_ms <= 0.0 {
-        table.wrong(
+        table.error(
             "every_ms",
             "expected more than 0 unless arrivals = \"closed\"",
         );
     }
     if load.operations * load.value_bytes > REQUEST_BYTES_MAX as u64 {
-        table.wrong("value_bytes", "a transaction may write 4 MiB at most");
+        table.error("value_bytes", "a transaction may write 4 MiB at most");
     }
     table.finish();
     load
@@ -292,7 +296,7 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
 
 fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {
     if let Some(first) = list.get(OUTAGES_MAX) {
-        first.wrong_here(format!("expected at most {OUTAGES_MAX} outages"));
+        first.table_error(format!("expected at most {OUTAGES_MAX} outages"));
         list.truncate(OUTAGES_MAX);
     }
     let names = server_names(sites);
@@ -300,12 +304,12 @@ fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {
     for table in list {
         let server = table.text("server");
         if server.is_none() && !table.has("server") {
-            table.wrong("server", "is missing: which one, such as \"eu-1\"");
+            table.error("server", "is missing: which one, such as \"eu-1\"");
         }
         let number = server.and_then(|server| {
             let number = names.iter().position(|name| *name == server);
             if number.is_none() {
-                table.wrong_word("server", &server, names.iter().map(String::as_str));
+                table.invalid_choice("server", &server, names.iter().map(String::as_str));
             }
             number
         });
@@ -314,10 +318,10 @@ fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {
             at_s: table.number("at_s", 0.0..=86_400.0, 10.0),
             for_s: table.number("for_s", 0.001..=86_400.0, 30.0),
         };
-        let ends = |outage: &Outage| outage.at_s + outage.for_s;
-        let overlaps = |other: &Outage| outage.at_s <= ends(other) && other.at_s <= ends(&outage);
+        let end_s = |outage: &Outage| outage.at_s + outage.for_s;
+        let overlaps = |other: &Outage| outage.at_s <= end_s(other) && other.at_s <= end_s(&outage);
         if number.is_some() && outages.iter().any(overlaps) {
-            table.wrong("at_s", "two outages at a time cannot be forecast");
+            table.error("at_s", "two outages at a time cannot be forecast");
         }
         table.finish();
         outages.push(outage);
@@ -325,7 +329,7 @@ fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {
     outages
 }
 
-/// The copies of an algorithm that keeps the objects have to fit into this machine's memory, with what is kept of each request.
+/// Checks that the replicas' objects and per-request entries fit into memory, for algorithms that store them.
 fn check_memory(root: &Section<'_, '_>, sites: &[Site], load: &Load, run: &Run, copies: u64) {
     let clients: u64 = sites.iter().flat_map(|site| &site.clients).sum();
     let transactions = clients.saturating_mul(run.transactions);
@@ -337,7 +341,7 @@ fn check_memory(root: &Section<'_, '_>, sites: &[Site], load: &Load, run: &Run, 
     let entries = transactions.saturating_mul(200);
     let bytes = objects.saturating_add(entries).saturating_mul(copies);
     if bytes > MEMORY_MAX {
-        root.wrong(
+        root.error(
             "load",
             format!(
                 "the copies may take {} GiB of memory, and {} are the limit: use fewer objects, smaller values or fewer transactions",
@@ -353,19 +357,19 @@ fn run(table: Section<'_, '_>, sites: &[Site], load: &Load) -> Run {
     let run = Run {
         transactions: table.count("transactions", 1..=TRANSACTIONS_MAX, 100),
         warm_up: table.number("warm_up", 0.0..=0.9, 0.1),
-        within: table.number_if_any("within", 0.001..=1.0),
+        within: table.optional_number("within", 0.001..=1.0),
         runs_max: table.count("runs_max", 2..=1_000, 50),
         seed: table.count("seed", 0..=i64::MAX as u64, 1),
     };
     if run.transactions.saturating_mul(clients) > TRANSACTIONS_MAX {
-        table.wrong(
+        table.error(
             "transactions",
             format!("{clients} clients make more than {TRANSACTIONS_MAX} in one run"),
         );
     }
     let lasts_s = run.transactions as f64 * load.every_ms / 1e3;
     if lasts_s > SECONDS_MAX {
-        table.wrong(
+        table.error(
             "transactions",
             format!("this load lasts {lasts_s:.0} s, and {SECONDS_MAX} are the limit"),
         );
@@ -375,7 +379,7 @@ fn run(table: Section<'_, '_>, sites: &[Site], load: &Load) -> Run {
 }
 
 fn want(table: Section<'_, '_>) -> Want {
-    let bound = |name: &'static str| Some((name, table.number_if_any(name, 0.0..=1e12)?));
+    let bound = |name: &'static str| Some((name, table.optional_number(name, 0.0..=1e12)?));
     let bounds = FIGURES
         .iter()
         .filter_map(|figure| bound(figure.name))
@@ -384,15 +388,15 @@ fn want(table: Section<'_, '_>) -> Want {
     Want { bounds }
 }
 
-/// The columns of the table, if the usual ones are not wanted.
+/// Parses `show`, the columns that replace the default ones.
 fn show(root: &Section<'_, '_>) -> Vec<&'static str> {
-    let mut shown = Vec::new();
+    let mut columns = Vec::new();
     for name in root.texts("show").unwrap_or_default() {
         match FIGURES.iter().find(|figure| figure.name == name) {
-            Some(figure) if !shown.contains(&figure.name) => shown.push(figure.name),
-            Some(_) => root.wrong("show", format!("{name} stands there twice")),
-            None => root.wrong_word("show", &name, FIGURES.iter().map(|figure| figure.name)),
+            Some(figure) if !columns.contains(&figure.name) => columns.push(figure.name),
+            Some(_) => root.error("show", format!("{name} is listed twice")),
+            None => root.invalid_choice("show", &name, FIGURES.iter().map(|figure| figure.name)),
         }
     }
-    shown
+    columns
 }

@@ -1,4 +1,4 @@
-//! The table `[replication]`: how copies are kept alike, and where they are.
+//! Parses the table `[replication]`: the algorithm and the placement of replicas.
 
 use super::section::{Choices, Section};
 use super::{
@@ -21,32 +21,33 @@ const FORWARD: &Choices<Forward> = &[
 
 pub fn replication(table: Section<'_, '_>, sites: &[Site]) -> Replication {
     let algorithm = algorithm(&table);
-    let may_have = allowed_sites(&table, sites);
+    let replica_sites = allowed_sites(&table, sites);
     let numbered = sites.iter().enumerate();
-    let allowed = numbered.filter(|(site, _)| may_have.is_empty() || may_have.contains(site));
+    let allowed =
+        numbered.filter(|(site, _)| replica_sites.is_empty() || replica_sites.contains(site));
     let servers: usize = allowed.map(|(_, site)| site.clients.len()).sum();
     let servers = servers.max(1) as u64;
     let copies = table.count("copies", 1..=u64::from(COPIES_MAX), servers.min(3));
     if copies > servers {
-        let there = match may_have.is_empty() {
+        let there = match replica_sites.is_empty() {
             true => "there are",
             false => "these sites have",
         };
         let why = format!("{copies} copies need as many servers, and {there} {servers}");
-        table.wrong("copies", why);
+        table.error("copies", why);
     }
     let replication = Replication {
         algorithm,
         copies: if algorithm.copies { copies } else { 1 },
-        primaries: primaries(&table, sites, &may_have),
-        sites: may_have,
+        primaries: primaries(&table, sites, &replica_sites),
+        sites: replica_sites,
         placement: placement(&table, sites, copies),
-        forward: table.word("forward", FORWARD, Forward::Components),
+        forward: table.choice("forward", FORWARD, Forward::Components),
         lazy_between_sites: table.flag("lazy_between_sites", false),
         wait_for: table.count("wait_for", 0..=u64::from(COPIES_MAX) - 1, 0),
-        reads_at: table.word("reads_at", READS_AT, ReadsAt::Primary),
-        updates: table.word("updates", UPDATES, Updates::Direct),
-        linear: table.word(
+        reads_at: table.choice("reads_at", READS_AT, ReadsAt::Primary),
+        updates: table.choice("updates", UPDATES, Updates::Direct),
+        linear: table.choice(
             "interaction",
             &[("constant", false), ("linear", true)],
             false,
@@ -66,12 +67,12 @@ fn algorithm(table: &Section<'_, '_>) -> &'static Entry {
     let named = ALGORITHMS.iter().find(|entry| entry.name == name);
     named.unwrap_or_else(|| {
         let names = ALGORITHMS.iter().map(|entry| entry.name);
-        table.wrong_word("algorithm", &name, names);
+        table.invalid_choice("algorithm", &name, names);
         &ALGORITHMS[0]
     })
 }
 
-/// Sites that may have copies, by their numbers. Empty: all.
+/// Returns the indexes of the sites that may host replicas. Empty means all sites.
 fn allowed_sites(table: &Section<'_, '_>, sites: &[Site]) -> Vec<usize> {
     let mut allowed = Vec::new();
     for name in table.texts("sites").unwrap_or_default() {
@@ -79,7 +80,7 @@ fn allowed_sites(table: &Section<'_, '_>, sites: &[Site]) -> Vec<usize> {
             Some(site) => allowed.push(site),
             None => {
                 let names = sites.iter().map(|site| site.name.as_str());
-                table.wrong_word("sites", &name, names);
+                table.invalid_choice("sites", &name, names);
             }
         }
     }
@@ -93,29 +94,29 @@ fn primaries(table: &Section<'_, '_>, sites: &[Site], allowed: &[usize]) -> Prim
     ];
     let names = sites.iter().enumerate();
     choices.extend(names.map(|(number, site)| (site.name.as_str(), Primaries::Site(number))));
-    let primaries = table.word("primaries", &choices, Primaries::Spread);
+    let primaries = table.choice("primaries", &choices, Primaries::Spread);
     if let Primaries::Site(site) = primaries
         && !allowed.is_empty()
         && !allowed.contains(&site)
     {
-        table.wrong("primaries", "no copy may be there, as `sites` says");
+        table.error("primaries", "`sites` allows no copy at this site");
     }
     primaries
 }
 
-/// The servers of each shard's copies, the primary first. Some shards may have fewer than `copies`.
+/// Returns the servers of each shard's replicas, the primary first. Some shards may have fewer than `copies`.
 fn placement(table: &Section<'_, '_>, sites: &[Site], copies: u64) -> Vec<Vec<usize>> {
     let Some(texts) = table.texts("placement") else {
         return Vec::new();
     };
     for key in ["primaries", "sites"] {
         if table.has(key) {
-            table.wrong(key, "`placement` says already where the copies are");
+            table.error(key, "`placement` says already where the copies are");
         }
     }
     if texts.is_empty() || texts.len() > SHARDS_PER_NAMESPACE_MAX as usize {
         let most = SHARDS_PER_NAMESPACE_MAX;
-        table.wrong("placement", format!("expected 1 to {most} shards"));
+        table.error("placement", format!("expected 1 to {most} shards"));
         return Vec::new();
     }
     let names = server_names(sites);
@@ -129,59 +130,59 @@ fn placement(table: &Section<'_, '_>, sites: &[Site], copies: u64) -> Vec<Vec<us
         for name in text.split_whitespace() {
             match numbers.get(name) {
                 Some(server) if !servers.contains(server) => servers.push(*server),
-                Some(_) => table.wrong("placement", format!("{text:?} names {name} twice")),
+                Some(_) => table.error("placement", format!("{text:?} names {name} twice")),
                 None => {
                     let names = names.iter().map(String::as_str);
-                    table.wrong_word("placement", name, names);
+                    table.invalid_choice("placement", name, names);
                 }
             }
         }
         if !(1..=copies).contains(&(servers.len() as u64)) {
             let problem =
                 format!("expected a server for each shard, and up to {copies}; found {text:?}");
-            table.wrong("placement", problem);
+            table.error("placement", problem);
         }
         placement.push(servers);
     }
     placement
 }
 
-/// What does not go together.
+/// Reports keys that contradict each other or that the algorithm does not support.
 fn check(table: &Section<'_, '_>, replication: &Replication, copies: u64) {
     let algorithm = replication.algorithm;
-    let cannot = |key: &str, why: &str| {
-        table.wrong(key, format!("{} {why}", algorithm.name));
+    let reject = |key: &str, why: &str| {
+        table.error(key, format!("{} {why}", algorithm.name));
     };
     if replication.voting && !algorithm.eager_model {
-        cannot("voting", "asks nobody before it commits");
+        reject("voting", "commits without a vote");
     }
     if replication.linear && !algorithm.eager_model {
-        cannot("interaction", "sends the updates of a transaction together");
+        reject("interaction", "sends the updates of a transaction together");
     }
     if replication.forward != Forward::Components && !algorithm.stores {
-        cannot("forward", "is a model, which sends what was written");
+        reject("forward", "is a model, which sends what was written");
     }
     if replication.wait_for > 0 && !algorithm.waits {
-        cannot("wait_for", "does not wait for a number of copies");
+        reject("wait_for", "does not wait for a number of copies");
     }
     let placed = replication.placement.iter();
     let fewest = placed.map(|servers| servers.len() as u64).min();
     if replication.wait_for > 0 {
         match fewest {
             _ if replication.wait_for >= copies => {
-                table.wrong("wait_for", format!("expected less than copies = {copies}"));
+                table.error("wait_for", format!("expected less than copies = {copies}"));
             }
             Some(fewest) if replication.wait_for >= fewest => {
                 let why = format!("expected less than {fewest}, as `placement` has such a shard");
-                table.wrong("wait_for", why);
+                table.error("wait_for", why);
             }
             _ => {}
         }
     }
     if replication.lazy_between_sites && !algorithm.eager {
-        cannot("lazy_between_sites", "is lazy everywhere already");
+        reject("lazy_between_sites", "is lazy everywhere already");
     }
     if !replication.placement.is_empty() && !algorithm.copies {
-        cannot("placement", "copies nothing");
+        reject("placement", "copies nothing");
     }
 }

@@ -1,56 +1,57 @@
-//! Reads the tables of a scenario key by key, and notes everything that is wrong instead of ending with the first mistake.
+//! Reads the TOML tables of a scenario key by key, and collects all errors instead of stopping at the first.
 //!
-//! Whoever reads a key says what it may be and what it is when it is missing. So keys, bounds and defaults stand in one place, and
-//! what was never asked for is a key that does not exist.
+//! The caller passes each key's range and default when it reads the key, so all three are defined in one place. A key
+//! that no caller has read is reported as unknown.
 
-use super::mistake::{Mistake, nearest};
+use super::error::{ScenarioError, nearest};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// With more mistakes nobody is told what was meant, and no further combination is looked at: that would take long.
-const MISTAKES_MAX: usize = 500;
+/// Beyond this many errors, no spelling suggestions are computed and no further combinations are read, to save time.
+const ERRORS_MAX: usize = 500;
 
-/// The mistakes so far, each once, and what tells their lines.
+/// The distinct errors found so far, with the offsets needed to compute their line numbers.
 #[derive(Debug)]
-pub struct Notes {
-    /// Where each line ends, and the text without the empty lines behind it.
-    ends: Vec<usize>,
-    end: usize,
-    mistakes: RefCell<BTreeSet<Mistake>>,
+pub struct ErrorLog {
+    /// The offset of each line's end, and the length of the text without trailing whitespace.
+    line_ends: Vec<usize>,
+    text_end: usize,
+    errors: RefCell<BTreeSet<ScenarioError>>,
 }
 
-/// One table of the file, or one that is missing.
+/// One table of the file, which may be absent.
 #[derive(Debug)]
 pub struct Section<'n, 't> {
-    notes: &'n Notes,
+    errors: &'n ErrorLog,
     path: String,
-    /// Where it begins in the text.
+    /// The table's byte offset in the text.
     at: usize,
     table: Option<&'n DeTable<'t>>,
+    /// The keys that callers have read so far. `finish` reports all others as unknown.
     known: RefCell<Vec<&'static str>>,
 }
 
-/// What may stand for a word in the file, and what it means.
+/// The valid strings for a key, each with its parsed value.
 pub type Choices<T> = [(&'static str, T)];
 
-impl Notes {
-    pub fn new(text: &str) -> Notes {
-        Notes {
-            ends: text.match_indices('\n').map(|(at, _)| at).collect(),
-            end: text.trim_end().len(),
-            mistakes: RefCell::default(),
+impl ErrorLog {
+    pub fn new(text: &str) -> ErrorLog {
+        ErrorLog {
+            line_ends: text.match_indices('\n').map(|(at, _)| at).collect(),
+            text_end: text.trim_end().len(),
+            errors: RefCell::default(),
         }
     }
 
     pub fn add(&self, at: usize, key: &str, problem: String, nearest: Option<String>) {
-        // What is missing at the end of the text is missing in its last line.
-        let at = at.min(self.end);
-        let line = 1 + self.ends.partition_point(|end| *end < at);
+        // An error at the end of the text is reported on the last non-empty line.
+        let at = at.min(self.text_end);
+        let line = 1 + self.line_ends.partition_point(|end| *end < at);
         let key = key.to_string();
-        self.mistakes.borrow_mut().insert(Mistake {
+        self.errors.borrow_mut().insert(ScenarioError {
             line,
             key,
             problem,
@@ -58,33 +59,33 @@ impl Notes {
         });
     }
 
-    /// What may have been meant.
+    /// Returns a spelling suggestion, unless there are too many errors already.
     fn nearest<'w>(&self, written: &str, known: impl Iterator<Item = &'w str>) -> Option<String> {
-        match self.are_enough() {
+        match self.is_full() {
             true => None,
             false => nearest(written, known),
         }
     }
 
-    /// In the order of their lines.
-    pub fn into_mistakes(self) -> Vec<Mistake> {
-        self.mistakes.into_inner().into_iter().collect()
+    /// Returns the errors ordered by line.
+    pub fn into_errors(self) -> Vec<ScenarioError> {
+        self.errors.into_inner().into_iter().collect()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.mistakes.borrow().is_empty()
+        self.errors.borrow().is_empty()
     }
 
-    pub fn are_enough(&self) -> bool {
-        self.mistakes.borrow().len() >= MISTAKES_MAX
+    pub fn is_full(&self) -> bool {
+        self.errors.borrow().len() >= ERRORS_MAX
     }
 }
 
 impl<'n, 't> Section<'n, 't> {
-    /// The whole file.
-    pub fn root(notes: &'n Notes, table: &'n Spanned<DeTable<'t>>) -> Section<'n, 't> {
+    /// Returns the file's top-level table.
+    pub fn root(errors: &'n ErrorLog, table: &'n Spanned<DeTable<'t>>) -> Section<'n, 't> {
         Section {
-            notes,
+            errors,
             path: String::new(),
             at: 0,
             table: Some(table.get_ref()),
@@ -96,12 +97,12 @@ impl<'n, 't> Section<'n, 't> {
         self.table.is_some()
     }
 
-    /// Whether the key is there, right or wrong.
+    /// Returns whether the key is present, even if its value is invalid.
     pub fn has(&self, key: &str) -> bool {
         self.value(key).is_some()
     }
 
-    /// The path of one of its keys.
+    /// Returns the full path of a key in this table.
     pub fn path(&self, key: &str) -> String {
         match self.path.is_empty() {
             true => key.to_string(),
@@ -115,39 +116,39 @@ impl<'n, 't> Section<'n, 't> {
         found.map(|(_, value)| value)
     }
 
-    /// A key that may be there.
+    /// Registers `key` as known and returns its value, if present.
     fn take(&self, key: &'static str) -> Option<&'n Spanned<DeValue<'t>>> {
         self.known.borrow_mut().push(key);
         self.value(key)
     }
 
-    /// Notes a mistake at a key, or at the section when the key is missing.
-    pub fn wrong(&self, key: &str, problem: impl Into<String>) {
+    /// Records an error at a key, or at the table if the key is missing.
+    pub fn error(&self, key: &str, problem: impl Into<String>) {
         let at = self.value(key).map_or(self.at, |value| value.span().start);
-        self.notes.add(at, &self.path(key), problem.into(), None);
+        self.errors.add(at, &self.path(key), problem.into(), None);
     }
 
-    /// Notes a mistake of the table as a whole.
-    pub fn wrong_here(&self, problem: impl Into<String>) {
-        self.notes.add(self.at, &self.path, problem.into(), None);
+    /// Records an error about the table itself.
+    pub fn table_error(&self, problem: impl Into<String>) {
+        self.errors.add(self.at, &self.path, problem.into(), None);
     }
 
     fn unexpected(&self, key: &str, value: &Spanned<DeValue<'_>>, expected: &str) {
-        let problem = format!("expected {expected}, found {}", shown(value.get_ref()));
+        let problem = format!("expected {expected}, found {}", describe(value.get_ref()));
         let at = value.span().start;
-        self.notes.add(at, &self.path(key), problem, None);
+        self.errors.add(at, &self.path(key), problem, None);
     }
 
     // ---- values
 
     pub fn number(&self, key: &'static str, within: RangeInclusive<f64>, default: f64) -> f64 {
-        self.number_if_any(key, within).unwrap_or(default)
+        self.optional_number(key, within).unwrap_or(default)
     }
 
-    pub fn number_if_any(&self, key: &'static str, within: RangeInclusive<f64>) -> Option<f64> {
+    pub fn optional_number(&self, key: &'static str, within: RangeInclusive<f64>) -> Option<f64> {
         let value = self.take(key)?;
         let number = match value.get_ref() {
-            DeValue::Integer(number) => whole(number).map(|number| number as f64),
+            DeValue::Integer(number) => parse_integer(number).map(|number| number as f64),
             DeValue::Float(number) => number.as_str().parse().ok(),
             _ => None,
         };
@@ -160,10 +161,10 @@ impl<'n, 't> Section<'n, 't> {
     }
 
     pub fn count(&self, key: &'static str, within: RangeInclusive<u64>, default: u64) -> u64 {
-        self.count_if_any(key, within).unwrap_or(default)
+        self.optional_count(key, within).unwrap_or(default)
     }
 
-    pub fn count_if_any(&self, key: &'static str, within: RangeInclusive<u64>) -> Option<u64> {
+    pub fn optional_count(&self, key: &'static str, within: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
         self.count_of(key, value, within)
     }
@@ -175,7 +176,7 @@ impl<'n, 't> Section<'n, 't> {
         within: RangeInclusive<u64>,
     ) -> Option<u64> {
         let number = match value.get_ref() {
-            DeValue::Integer(number) => whole(number),
+            DeValue::Integer(number) => parse_integer(number),
             _ => None,
         };
         let number = number.and_then(|number| u64::try_from(number).ok());
@@ -187,7 +188,7 @@ impl<'n, 't> Section<'n, 't> {
         number
     }
 
-    /// One count for all, or a list with one for each.
+    /// Reads `of` counts, given either as one number for all or as a list.
     pub fn counts(
         &self,
         key: &'static str,
@@ -223,7 +224,7 @@ impl<'n, 't> Section<'n, 't> {
         default
     }
 
-    /// Any text.
+    /// Reads a string.
     pub fn text(&self, key: &'static str) -> Option<String> {
         let value = self.take(key)?;
         if let DeValue::String(text) = value.get_ref() {
@@ -233,7 +234,7 @@ impl<'n, 't> Section<'n, 't> {
         None
     }
 
-    /// A list of texts. `None`: there is none, or it is wrong.
+    /// Reads a list of strings. Returns `None` if the key is missing or invalid.
     pub fn texts(&self, key: &'static str) -> Option<Vec<String>> {
         let value = self.take(key)?;
         let text = |each: &Spanned<DeValue<'_>>| match each.get_ref() {
@@ -250,44 +251,44 @@ impl<'n, 't> Section<'n, 't> {
         texts
     }
 
-    /// One of some words.
-    pub fn word<T: Copy>(&self, key: &'static str, choices: &[(&str, T)], default: T) -> T {
+    /// Reads a string that must be one of `choices`.
+    pub fn choice<T: Copy>(&self, key: &'static str, choices: &[(&str, T)], default: T) -> T {
         let Some(text) = self.text(key) else {
             return default;
         };
-        match choices.iter().find(|(word, _)| *word == text) {
+        match choices.iter().find(|(name, _)| *name == text) {
             Some((_, chosen)) => *chosen,
             None => {
-                self.wrong_word(key, &text, choices.iter().map(|(word, _)| *word));
+                self.invalid_choice(key, &text, choices.iter().map(|(name, _)| *name));
                 default
             }
         }
     }
 
-    /// The text of that key is none of the words that it may be.
-    pub fn wrong_word<'w>(
+    /// Records that the key's value is not one of the valid strings.
+    pub fn invalid_choice<'w>(
         &self,
         key: &str,
         text: &str,
-        words: impl Iterator<Item = &'w str> + Clone,
+        choices: impl Iterator<Item = &'w str> + Clone,
     ) {
-        let listed: Vec<&str> = words.clone().take(12).collect();
+        let listed: Vec<&str> = choices.clone().take(12).collect();
         let problem = format!("expected {}, found {text:?}", listed.join(", "));
         let at = self.value(key).map_or(self.at, |value| value.span().start);
-        let nearest = self.notes.nearest(text, words);
-        self.notes.add(at, &self.path(key), problem, nearest);
+        let nearest = self.errors.nearest(text, choices);
+        self.errors.add(at, &self.path(key), problem, nearest);
     }
 
-    /// A table in it has a name that means nothing.
-    pub fn wrong_name<'w>(&self, name: &str, known: impl Iterator<Item = &'w str> + Clone) {
+    /// Records that a nested table has an unknown name.
+    pub fn unknown_table<'w>(&self, name: &str, known: impl Iterator<Item = &'w str> + Clone) {
         let listed: Vec<&str> = known.clone().take(12).collect();
         let problem = format!("there is no such thing; expected {}", listed.join(", "));
         let at = self.value(name).map_or(self.at, |value| value.span().start);
-        let nearest = self.notes.nearest(name, known);
-        self.notes.add(at, &self.path(name), problem, nearest);
+        let nearest = self.errors.nearest(name, known);
+        self.errors.add(at, &self.path(name), problem, nearest);
     }
 
-    // ---- tables in it
+    // ---- nested tables
 
     pub fn section(&self, key: &'static str) -> Section<'n, 't> {
         let value = self.take(key);
@@ -303,7 +304,7 @@ impl<'n, 't> Section<'n, 't> {
             }
         });
         Section {
-            notes: self.notes,
+            errors: self.errors,
             path: self.path(key),
             at: value.map_or(self.at, |value| value.span().start),
             table,
@@ -311,7 +312,7 @@ impl<'n, 't> Section<'n, 't> {
         }
     }
 
-    /// All tables in it, whatever their names, in the order in which they stand in the file.
+    /// Returns all nested tables with their names, in file order.
     pub fn sections(&self) -> Vec<(String, Section<'n, 't>)> {
         let entries = self.table.into_iter().flat_map(|table| table.iter());
         let mut entries: Vec<_> = entries.collect();
@@ -324,7 +325,7 @@ impl<'n, 't> Section<'n, 't> {
         inner.collect()
     }
 
-    /// The tables of a list of them.
+    /// Returns the elements of an array of tables.
     pub fn list(&self, key: &'static str) -> Vec<Section<'n, 't>> {
         let Some(value) = self.take(key) else {
             return Vec::new();
@@ -338,7 +339,7 @@ impl<'n, 't> Section<'n, 't> {
             .collect()
     }
 
-    /// Notes every key that nobody asked for.
+    /// Records an error for every key that was not read.
     pub fn finish(self) {
         let known = self.known.borrow();
         let entries = self.table.into_iter().flat_map(|table| table.iter());
@@ -347,23 +348,23 @@ impl<'n, 't> Section<'n, 't> {
             if known.contains(&written) {
                 continue;
             }
-            let nearest = self.notes.nearest(written, known.iter().copied());
+            let nearest = self.errors.nearest(written, known.iter().copied());
             let problem = match nearest {
                 Some(_) => "there is no such key".to_string(),
                 None => format!("there is no such key; expected {}", known.join(", ")),
             };
             let at = name.span().start;
-            self.notes.add(at, &self.path(written), problem, nearest);
+            self.errors.add(at, &self.path(written), problem, nearest);
         }
     }
 }
 
-fn whole(number: &toml::de::DeInteger<'_>) -> Option<i64> {
+fn parse_integer(number: &toml::de::DeInteger<'_>) -> Option<i64> {
     i64::from_str_radix(number.as_str(), number.radix()).ok()
 }
 
-/// A value in an error, not too long.
-fn shown(value: &DeValue<'_>) -> String {
+/// Formats a value for an error message, truncated if long.
+fn describe(value: &DeValue<'_>) -> String {
     let text = match value {
         DeValue::String(text) => format!("{text:?}"),
         DeValue::Integer(number) => number.to_string(),

@@ -1,18 +1,19 @@
-//! What a world asks of an algorithm.
+//! The interface between the simulated world and a replication algorithm.
 
-use super::{Placement, Server, Shard, Turn};
+use super::{Placement, Server, Shard, StepContext};
 use crate::scenario::{ReadsAt, Scenario};
 use crate::transaction::Transaction;
 use std::rc::Rc;
 
-/// How the servers of an algorithm act. One value acts for all of them: what server is meant is said by the [`Turn`].
+/// The behaviour of an algorithm's servers. One value acts for all servers, and the [`StepContext`] names the current
+/// one.
 ///
 /// ```
 /// use std::{collections::BTreeMap, rc::Rc};
 /// use understudy_forecast::algorithm::Algorithm;
-/// use understudy_forecast::{Scenario, Server, Transaction, Turn, simulate};
+/// use understudy_forecast::{Scenario, Server, StepContext, Transaction, simulate};
 ///
-/// /// The primary answers when its disk has the update, and tells nobody.
+/// /// The primary responds once the update is on its disk, and replicates nothing.
 /// #[derive(Default)]
 /// struct Alone {
 ///     written: BTreeMap<u64, Rc<Transaction>>,
@@ -26,21 +27,21 @@ use std::rc::Rc;
 ///         Alone::default()
 ///     }
 ///
-///     fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, ()>) {
-///         turn.execute(&transaction);
+///     fn on_request(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, ()>) {
+///         ctx.execute(&transaction);
 ///         if !transaction.is_update() {
-///             return turn.answer(&transaction);
+///             return ctx.answer(&transaction);
 ///         }
 ///         self.newest += 1;
-///         turn.write(self.newest, turn.volume(&transaction));
+///         ctx.write(self.newest, ctx.volume(&transaction));
 ///         self.written.insert(self.newest, transaction);
 ///     }
 ///
-///     fn on_message(&mut self, _: Server, (): (), _: &mut Turn<'_, ()>) {}
+///     fn on_message(&mut self, _: Server, (): (), _: &mut StepContext<'_, ()>) {}
 ///
-///     fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, ()>) {
+///     fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, ()>) {
 ///         for transaction in numbers.iter().filter_map(|number| self.written.remove(number)) {
-///             turn.answer(&transaction);
+///             ctx.answer(&transaction);
 ///         }
 ///     }
 /// }
@@ -49,21 +50,21 @@ use std::rc::Rc;
 /// assert!(simulate::<Alone>(&scenarios[0], 1).answered > 0);
 /// ```
 pub trait Algorithm: Sized {
-    /// What the servers tell each other.
+    /// The messages that servers send to each other.
     type Message;
 
-    /// So often each server is told that time passes. `None`: it need not know.
+    /// The interval between calls of `on_tick` on each server. `None` disables ticks.
     const TICK_MS: Option<u64> = None;
 
     fn new(scenario: &Scenario) -> Self;
 
-    /// So long the servers need among themselves before clients come.
+    /// Returns how long the servers need to settle before the load starts.
     fn settles_ms(&self) -> f64 {
         0.0
     }
 
-    /// Which server runs a transaction whose client is connected to that one. By default updates run at the primary, and what
-    /// only reads where the scenario wants it.
+    /// Returns the server that executes a transaction whose client is connected to `at`. By default, updates run at the
+    /// primary, and reads run where the scenario's `reads_at` says.
     fn runs_at(&self, at: Server, transaction: &Transaction, placement: &Placement) -> Server {
         match transaction.is_update() || placement.reads_at() == ReadsAt::Primary {
             true => placement.primary(transaction.shard),
@@ -71,34 +72,38 @@ pub trait Algorithm: Sized {
         }
     }
 
-    /// A transaction that is to run here.
-    fn on_request(&mut self, transaction: Rc<Transaction>, turn: &mut Turn<'_, Self::Message>);
+    /// Handles a transaction that this server is to execute.
+    fn on_request(
+        &mut self,
+        transaction: Rc<Transaction>,
+        ctx: &mut StepContext<'_, Self::Message>,
+    );
 
     fn on_message(
         &mut self,
         from: Server,
         message: Self::Message,
-        turn: &mut Turn<'_, Self::Message>,
+        ctx: &mut StepContext<'_, Self::Message>,
     );
 
-    /// What was written under these numbers is on the disk, in this order.
-    fn on_durable(&mut self, numbers: &[u64], turn: &mut Turn<'_, Self::Message>);
+    /// Called when the writes with these numbers have become durable, in this order.
+    fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Self::Message>);
 
-    fn on_tick(&mut self, turn: &mut Turn<'_, Self::Message>) {
-        let _ = turn;
+    fn on_tick(&mut self, ctx: &mut StepContext<'_, Self::Message>) {
+        let _ = ctx;
     }
 
-    /// The shard has other copies than before, or another primary.
-    fn on_row(&mut self, shard: Shard, turn: &mut Turn<'_, Self::Message>) {
-        let _ = (shard, turn);
+    /// Called when the shard's replicas or its primary have changed.
+    fn on_row(&mut self, shard: Shard, ctx: &mut StepContext<'_, Self::Message>) {
+        let _ = (shard, ctx);
     }
 
-    /// The server stopped. What it had not on its disk is gone.
+    /// Called when a server crashes and loses everything that was not durable.
     fn on_down(&mut self, server: Server) {
         let _ = server;
     }
 
-    /// Which of these copies takes over a shard.
+    /// Picks the shard's new primary from `candidates`.
     fn successor(&self, shard: Shard, candidates: &[Server]) -> Server {
         let _ = shard;
         candidates[0]

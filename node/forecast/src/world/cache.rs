@@ -1,15 +1,15 @@
-//! A server's memory for objects: as many as fit, and of those the ones that were used last.
+//! A server's LRU cache of objects.
 
 use std::collections::BTreeMap;
 
-/// No neighbour.
+/// Marks the end of the linked list.
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug)]
 pub struct Cache {
-    room: usize,
-    /// Where each object stands.
-    places: BTreeMap<u32, u32>,
+    capacity: usize,
+    /// The index in `entries` of each cached object.
+    indexes: BTreeMap<u32, u32>,
     entries: Vec<Entry>,
     newest: u32,
     oldest: u32,
@@ -23,27 +23,27 @@ struct Entry {
 }
 
 impl Cache {
-    pub fn new(room: usize) -> Cache {
+    pub fn new(capacity: usize) -> Cache {
         Cache {
-            room,
-            places: BTreeMap::new(),
+            capacity,
+            indexes: BTreeMap::new(),
             entries: Vec::new(),
             newest: NONE,
             oldest: NONE,
         }
     }
 
-    /// Uses an object. False: it had to be read from the store.
+    /// Records an access. Returns false on a cache miss.
     pub fn touch(&mut self, object: u32) -> bool {
-        if let Some(place) = self.places.get(&object).copied() {
-            self.take_out(place);
-            self.put_first(place);
+        if let Some(index) = self.indexes.get(&object).copied() {
+            self.unlink(index);
+            self.push_front(index);
             return true;
         }
-        if self.room == 0 {
+        if self.capacity == 0 {
             return false;
         }
-        let place = if self.entries.len() < self.room {
+        let index = if self.entries.len() < self.capacity {
             let entry = Entry {
                 object,
                 newer: NONE,
@@ -52,19 +52,19 @@ impl Cache {
             self.entries.push(entry);
             self.entries.len() as u32 - 1
         } else {
-            let place = self.oldest;
-            self.take_out(place);
-            self.places.remove(&self.entries[place as usize].object);
-            self.entries[place as usize].object = object;
-            place
+            let index = self.oldest;
+            self.unlink(index);
+            self.indexes.remove(&self.entries[index as usize].object);
+            self.entries[index as usize].object = object;
+            index
         };
-        self.places.insert(object, place);
-        self.put_first(place);
+        self.indexes.insert(object, index);
+        self.push_front(index);
         false
     }
 
-    fn take_out(&mut self, place: u32) {
-        let Entry { newer, older, .. } = self.entries[place as usize];
+    fn unlink(&mut self, index: u32) {
+        let Entry { newer, older, .. } = self.entries[index as usize];
         match newer {
             NONE => self.newest = older,
             newer => self.entries[newer as usize].older = older,
@@ -75,13 +75,13 @@ impl Cache {
         }
     }
 
-    fn put_first(&mut self, place: u32) {
-        let before = std::mem::replace(&mut self.newest, place);
-        let entry = &mut self.entries[place as usize];
-        (entry.newer, entry.older) = (NONE, before);
-        match before {
-            NONE => self.oldest = place,
-            before => self.entries[before as usize].newer = place,
+    fn push_front(&mut self, index: u32) {
+        let previous = std::mem::replace(&mut self.newest, index);
+        let entry = &mut self.entries[index as usize];
+        (entry.newer, entry.older) = (NONE, previous);
+        match previous {
+            NONE => self.oldest = index,
+            previous => self.entries[previous as usize].newer = index,
         }
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_used_for_longest_goes() {
+    fn the_least_recently_used_object_is_evicted() {
         let mut cache = Cache::new(2);
         let found: Vec<bool> = [1, 2, 1, 3, 1, 2, 2]
             .map(|object| cache.touch(object))

@@ -1,8 +1,9 @@
-//! What clients ask for, and when. Each has its own dice, so that it asks for the same whatever the servers do.
+//! Generates the clients' transactions and their timing. Each client has its own random stream, so its transactions do
+//! not depend on the servers' behaviour.
 
 use super::placement::homes;
 use super::{Purpose, ms};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::ids::{Server, Shard};
 use crate::scenario::{Arrivals, Load, Scenario};
 use crate::transaction::{Operation, Transaction};
@@ -19,17 +20,17 @@ pub struct Clients {
 
 #[derive(Debug)]
 struct Client {
-    dice: Dice,
+    rng: SeededRng,
     server: Server,
     site: usize,
     sequence: u64,
 }
 
-/// Which objects are asked for how often.
+/// The distribution of accesses over the objects.
 #[derive(Debug)]
 enum Popularity {
     Even,
-    /// For each object the sum of the weights up to and with it. The one of rank r weighs 1 / r^skew.
+    /// The cumulative weights of a Zipf distribution: the object of rank r has the weight 1 / r^skew.
     Skewed(Vec<f64>),
 }
 
@@ -42,7 +43,7 @@ impl Clients {
             .zip(counts)
             .flat_map(|((server, site), count)| (0..*count).map(move |_| (Server(server), site)));
         let client = |(number, (server, site)): (usize, (Server, usize))| Client {
-            dice: Dice::new(seed, Purpose::Clients, number as u64),
+            rng: SeededRng::new(seed, Purpose::Clients, number as u64),
             server,
             site,
             sequence: 0,
@@ -72,21 +73,21 @@ impl Clients {
         self.list[client].site
     }
 
-    /// Until the client's first transaction.
-    pub fn first(&mut self, client: usize) -> u64 {
-        let dice = &mut self.list[client].dice;
+    /// Returns the delay before the client's first transaction.
+    pub fn first_delay(&mut self, client: usize) -> u64 {
+        let rng = &mut self.list[client].rng;
         match self.load.arrivals {
-            Arrivals::Closed | Arrivals::Open => ms(dice.exponential(self.load.every_ms)),
-            // Else all would come at once, every time.
-            Arrivals::Steady => ms(dice.fraction() * self.load.every_ms),
+            Arrivals::Closed | Arrivals::Open => ms(rng.exponential(self.load.every_ms)),
+            // A random phase keeps the clients from always sending at the same moment.
+            Arrivals::Steady => ms(rng.fraction() * self.load.every_ms),
         }
     }
 
-    /// Until the client's next transaction: from the answer to the one before, or from when that was sent.
+    /// Returns the delay before the client's next transaction, counted from the last response (closed loop) or request.
     pub fn pause(&mut self, client: usize) -> u64 {
-        let dice = &mut self.list[client].dice;
+        let rng = &mut self.list[client].rng;
         match self.load.arrivals {
-            Arrivals::Closed | Arrivals::Open => ms(dice.exponential(self.load.every_ms)),
+            Arrivals::Closed | Arrivals::Open => ms(rng.exponential(self.load.every_ms)),
             Arrivals::Steady => ms(self.load.every_ms),
         }
     }
@@ -94,7 +95,7 @@ impl Clients {
     pub fn next(&mut self, client: usize, now: u64) -> Transaction {
         let load = &self.load;
         let Client {
-            dice,
+            rng,
             server,
             site,
             sequence,
@@ -102,28 +103,28 @@ impl Clients {
         *sequence += 1;
         let (objects, shards) = (load.objects as usize, load.shards as usize);
         let own = &self.home_shards[*site];
-        let is_local = load.local > 0.0 && dice.fraction() < load.local && !own.is_empty();
-        let first = self.popularity.draw(dice, objects);
+        let is_local = load.local > 0.0 && rng.fraction() < load.local && !own.is_empty();
+        let first = self.popularity.draw(rng, objects);
         let shard = match is_local {
             true => own[first % own.len()],
             false => first % shards,
         };
-        // One of the same rank, more or less, in the shard.
+        // Maps an object to one of similar rank in the chosen shard.
         let in_shard = |object: usize| match object - object % shards + shard {
             fits if fits < objects => fits as u32,
             _ => shard as u32,
         };
         let count = load.operations as usize;
-        let writes_of_all = load.writes_of_all();
+        let fixed_writes = load.fixed_writes();
         let mut operations = Vec::with_capacity(count);
         for index in 0..count {
             let object = match index {
                 0 => first,
-                _ => self.popularity.draw(dice, objects),
+                _ => self.popularity.draw(rng, objects),
             };
             let writes = match load.same_mix {
-                true => index < writes_of_all,
-                false => dice.fraction() >= load.reads,
+                true => index < fixed_writes,
+                false => rng.fraction() >= load.reads,
             };
             let object = in_shard(object);
             operations.push(Operation { object, writes });
@@ -135,7 +136,7 @@ impl Clients {
             writes: operations.iter().filter(|each| each.writes).count() as u64,
             operations,
             sent: now,
-            came_to: Cell::new(*server),
+            entry_server: Cell::new(*server),
             progress: Cell::default(),
         }
     }
@@ -155,11 +156,11 @@ impl Popularity {
         Popularity::Skewed(sums.collect())
     }
 
-    fn draw(&self, dice: &mut Dice, objects: usize) -> usize {
+    fn draw(&self, rng: &mut SeededRng, objects: usize) -> usize {
         match self {
-            Popularity::Even => dice.index(objects),
+            Popularity::Even => rng.index(objects),
             Popularity::Skewed(sums) => {
-                let at = dice.fraction() * sums.last().expect("there is an object");
+                let at = rng.fraction() * sums.last().expect("there is an object");
                 sums.partition_point(|sum| *sum <= at).min(objects - 1)
             }
         }

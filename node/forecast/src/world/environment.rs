@@ -1,4 +1,4 @@
-//! What all servers stand on: the placement, the costs, the caches, and the counts of what algorithms report.
+//! The state that all servers share: placement, costs, caches, and counters of events that algorithms report.
 
 use super::cache::Cache;
 use super::placement::Placement;
@@ -7,7 +7,7 @@ use super::{ms, us};
 use crate::scenario::{Costs, Scenario};
 use crate::transaction::Transaction;
 
-/// About as many bytes as a message has beside its contents, and an operation beside its value.
+/// The approximate overhead of a message and of an operation.
 const MESSAGE_BYTES: u64 = 60;
 const OPERATION_BYTES: u64 = 30;
 
@@ -27,6 +27,7 @@ pub struct Environment {
 /// The costs in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct CostTable {
+    /// The CPU time of one iteration of a thread's loop.
     turn: u64,
     pub wake: u64,
     pub message: u64,
@@ -40,7 +41,7 @@ pub struct CostTable {
     disk_byte: f64,
 }
 
-/// What is sent and written.
+/// Computes the sizes of messages and disk writes.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     value: u64,
@@ -86,39 +87,39 @@ impl CostTable {
         }
     }
 
-    /// Processor time for waking a thread. On a core that works already it takes half: at a node under load, threads hand over to each
-    /// other half as often for the same messages.
-    pub fn of_turn(&self, core_rested: bool) -> u64 {
-        match core_rested {
+    /// Returns the CPU time for waking a thread. The cost is halved on a busy core, because a loaded node switches
+    /// threads half as often for the same messages.
+    pub fn of_wakeup(&self, core_was_idle: bool) -> u64 {
+        match core_was_idle {
             true => self.turn,
             false => self.turn / 2,
         }
     }
 
-    /// Processor time for handling so many bytes once.
+    /// Returns the CPU time for handling `bytes` once.
     pub fn of_bytes(&self, bytes: u64) -> u64 {
         (bytes as f64 * self.byte) as u64
     }
 
-    /// How long the disk takes for one sync with so many bytes.
+    /// Returns the disk time for one sync of `bytes`.
     pub fn of_sync(&self, bytes: u64) -> u64 {
         self.sync + (bytes as f64 * self.disk_byte) as u64
     }
 }
 
 impl Sizes {
-    /// Of the updates of a transaction.
+    /// Returns the size of a transaction's updates.
     pub fn updates(&self, transaction: &Transaction) -> u64 {
         MESSAGE_BYTES + transaction.writes * (OPERATION_BYTES + self.value)
     }
 
-    /// Of a client's request.
+    /// Returns the size of a client's request.
     pub fn request(&self, transaction: &Transaction) -> u64 {
         let reads = transaction.operations.len() as u64 - transaction.writes;
         self.updates(transaction) + reads * OPERATION_BYTES
     }
 
-    /// Of its answer, with what was read.
+    /// Returns the size of the response, including the values read.
     pub fn answer(&self, transaction: &Transaction) -> u64 {
         let reads = transaction.operations.len() as u64 - transaction.writes;
         MESSAGE_BYTES + reads * (OPERATION_BYTES + self.value)

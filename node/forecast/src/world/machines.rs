@@ -1,19 +1,19 @@
-//! Processors and the threads that need them.
+//! Models CPU cores and the scheduling of threads on them.
 //!
-//! A server has shard threads, which take all that waits for them and are done with it when their turn is over, workers, which put
-//! messages together and take them apart one by one, and the writer of its disk. Whoever has something to do takes a core that rests,
-//! which needs a while to begin. If none does, he waits for one of them, and as with the scheduler of Linux for that one even if another
-//! is free earlier, and before workers that have more to do.
+//! A server has shard threads, which handle their whole mailbox in one step, workers, which encode and decode messages
+//! one by one, and a disk writer. A runnable thread takes an idle core, which needs some time to wake. If no core is
+//! idle, the thread queues on one core and, as under Linux, stays there even if another core is free earlier. Newly
+//! woken shard threads and writers run before queued workers.
 
 use super::Input;
 use super::disk::Disk;
+use super::step_context::StepOutput;
 use super::transport::Job;
-use super::turn::TurnOutput;
 use crate::ids::{Server, Shard};
-use crate::scenario::{Scenario, Shares};
+use crate::scenario::{MachineSharing, Scenario};
 use std::collections::VecDeque;
 
-/// So long a thread keeps a core at most while others wait for one.
+/// The time slice: how long a thread may keep a core while other threads wait for it.
 const SLICE: u64 = 3_000_000;
 
 #[derive(Debug)]
@@ -21,13 +21,13 @@ pub(super) struct Machines<M> {
     pub threads: Vec<Thread<M>>,
     pub disks: Vec<Disk>,
     machines: Vec<Machine>,
-    /// Of each server.
+    /// The number of shard threads per server.
     threads_each: usize,
     cores: u64,
     /// The workers of each server, and then those of the clients, if they share the machine.
     workers: Vec<Workers<M>>,
-    /// What has a core from now on.
-    ready: VecDeque<(Work, Tenure)>,
+    /// Work that has been given a core and has not started yet.
+    ready: VecDeque<(Work, CoreSlot)>,
 }
 
 #[derive(Debug)]
@@ -35,36 +35,36 @@ pub(super) struct Thread<M> {
     pub server: Server,
     machine: usize,
     pub mailbox: Vec<Input<M>>,
-    /// Of the turn that it has.
-    pub done: TurnOutput<M>,
-    /// It neither has a core nor waits for one.
-    sleeps: bool,
-    /// The core that it has.
-    tenure: Tenure,
-    /// Counts its process's starts: what an earlier one did is lost.
-    pub start: u32,
+    /// The output of the current step.
+    pub output: StepOutput<M>,
+    /// True if the thread neither runs nor waits for a core.
+    is_asleep: bool,
+    /// The core on which the thread runs.
+    slot: CoreSlot,
+    /// The process's restart count. The output of an earlier process is discarded.
+    pub restarts: u32,
     pub busy: u64,
 }
 
-/// The threads of a process that deal with messages, as many as there are cores.
+/// The threads of a process that encode and decode messages, one per core.
 #[derive(Debug)]
 struct Workers<M> {
     machine: usize,
     waiting: VecDeque<Job<M>>,
-    /// So many have a core or wait for one.
+    /// The number of workers that run or wait for a core.
     awake: u64,
-    /// One of them was woken and has not begun. Before it has, no other one is woken.
-    called: bool,
+    /// True while a woken worker has not started yet. No other worker is woken until it has.
+    is_waking: bool,
 }
 
-/// Who needs a core.
+/// Work that needs a core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Work {
-    /// A thread that takes all that waits for it.
-    Turn(usize),
-    /// A worker of that process.
+    /// A step of the shard thread with this index.
+    Step(usize),
+    /// A worker of the process with this index.
     Messages(usize),
-    /// A server's writer, before a sync and after it, if it is still the same process.
+    /// A server's disk writer before and after a sync. `start` detects a restart in between.
     Round {
         server: Server,
         start: u32,
@@ -75,51 +75,51 @@ pub(super) enum Work {
     },
 }
 
-/// The core that somebody has.
+/// A thread's occupancy of a core.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Tenure {
+pub(super) struct CoreSlot {
     core: usize,
     since: u64,
-    /// It had nothing to do before.
-    pub rested: bool,
+    /// True if the core was idle before.
+    pub was_idle: bool,
 }
 
 #[derive(Debug)]
 struct Machine {
     cores: Vec<Core>,
-    /// On which one the next thread waits, if none is free.
+    /// The round-robin index of the core on which the next thread queues if none is idle.
     next: usize,
     busy: u64,
 }
 
-/// Who waits for a core waits for that one, even if another one is free earlier.
+/// A core with its run queues. A queued thread does not move to a core that is free earlier.
 #[derive(Default, Debug)]
 struct Core {
     has_work: bool,
-    /// Threads that slept go before workers, which have more to do.
+    /// Newly woken threads, which run before the workers and preempted threads in `waiting`.
     woken: VecDeque<Work>,
     waiting: VecDeque<Work>,
 }
 
 impl<M> Machines<M> {
     pub fn new(scenario: &Scenario) -> Machines<M> {
-        let (cores, shares) = (scenario.server.cores, scenario.server.shares_machine);
-        // As a node does by default: the rest of the cores is for messages.
+        let (cores, sharing) = (scenario.server.cores, scenario.server.shares_machine);
+        // As on a node by default, half of the cores run shard threads and the others handle messages.
         let threads_each = cores.div_ceil(2).min(scenario.load.shards) as usize;
         let sites = scenario.site_of_servers();
-        let machine_of = |server: usize| match shares {
-            Shares::None => server,
-            Shares::Site => sites[server],
-            Shares::All => 0,
+        let machine_of = |server: usize| match sharing {
+            MachineSharing::None => server,
+            MachineSharing::Site => sites[server],
+            MachineSharing::All => 0,
         };
         let thread = |server: usize| Thread {
             server: Server(server),
             machine: machine_of(server),
             mailbox: Vec::new(),
-            done: TurnOutput::default(),
-            sleeps: true,
-            tenure: Tenure::default(),
-            start: 0,
+            output: StepOutput::default(),
+            is_asleep: true,
+            slot: CoreSlot::default(),
+            restarts: 0,
             busy: 0,
         };
         let threads = (0..sites.len()).flat_map(|server| (0..threads_each).map(move |_| server));
@@ -133,9 +133,9 @@ impl<M> Machines<M> {
             machine,
             waiting: VecDeque::new(),
             awake: 0,
-            called: false,
+            is_waking: false,
         };
-        let clients = (shares == Shares::All).then_some(0);
+        let clients = (sharing == MachineSharing::All).then_some(0);
         let processes = (0..sites.len()).map(machine_of).chain(clients);
         Machines {
             threads: threads.map(thread).collect(),
@@ -148,7 +148,7 @@ impl<M> Machines<M> {
         }
     }
 
-    /// The thread of a server that has that shard.
+    /// Returns the thread that serves the shard on this server.
     pub fn thread_of(&self, server: Server, shard: Shard) -> usize {
         server.0 * self.threads_each + shard.0 % self.threads_each
     }
@@ -158,8 +158,8 @@ impl<M> Machines<M> {
         server.0 * self.threads_each + thread % self.threads_each
     }
 
-    /// Which of its server's threads it is, and how many there are.
-    pub fn place_of(&self, thread: usize) -> (usize, usize) {
+    /// Returns the thread's index within its server, and the server's thread count.
+    pub fn local_index(&self, thread: usize) -> (usize, usize) {
         (thread % self.threads_each, self.threads_each)
     }
 
@@ -168,89 +168,89 @@ impl<M> Machines<M> {
         first..first + self.threads_each
     }
 
-    /// The process of a server, or of the clients. `None`: they have machines of their own.
+    /// Returns the process of a server or, for `None`, of the clients. Clients on their own machines have no process.
     pub fn process_of(&self, server: Option<Server>) -> Option<usize> {
         let process = server.map_or(self.disks.len(), |server| server.0);
         (process < self.workers.len()).then_some(process)
     }
 
-    /// Something waits for the thread.
+    /// Adds an input to a thread's mailbox and wakes the thread.
     pub fn deliver(&mut self, number: usize, input: Input<M>) {
         let thread = &mut self.threads[number];
         thread.mailbox.push(input);
-        if std::mem::take(&mut thread.sleeps) {
+        if std::mem::take(&mut thread.is_asleep) {
             let machine = thread.machine;
-            self.queue(machine, Work::Turn(number));
+            self.queue(machine, Work::Step(number));
         }
     }
 
-    /// Something waits for the workers of a process.
-    pub fn hand(&mut self, process: usize, job: Job<M>) {
+    /// Queues a job for the workers of a process.
+    pub fn submit(&mut self, process: usize, job: Job<M>) {
         self.workers[process].waiting.push_back(job);
-        self.call_worker(process);
+        self.wake_worker(process);
     }
 
-    fn call_worker(&mut self, process: usize) {
+    fn wake_worker(&mut self, process: usize) {
         let workers = &mut self.workers[process];
-        if !workers.called && workers.awake < self.cores && !workers.waiting.is_empty() {
-            workers.called = true;
+        if !workers.is_waking && workers.awake < self.cores && !workers.waiting.is_empty() {
+            workers.is_waking = true;
             workers.awake += 1;
             let machine = workers.machine;
             self.queue(machine, Work::Messages(process));
         }
     }
 
-    /// What a worker that has a core does first. `None`: others did it already.
-    pub fn first_job(&mut self, process: usize, tenure: Tenure) -> Option<Job<M>> {
-        self.workers[process].called = false;
+    /// Returns the first job of a worker that just got a core, or `None` if other workers have emptied the queue.
+    pub fn first_job(&mut self, process: usize, slot: CoreSlot) -> Option<Job<M>> {
+        self.workers[process].is_waking = false;
         let job = self.workers[process].waiting.pop_front();
         match job {
-            Some(_) => self.call_worker(process),
-            None => self.worker_sleeps(process, tenure),
+            Some(_) => self.wake_worker(process),
+            None => self.park_worker(process, slot),
         }
         job
     }
 
-    /// What it does next on the core that it has. `None`: nothing is left, or it is the turn of others.
-    pub fn next_job(&mut self, process: usize, tenure: Tenure, now: u64) -> Option<Job<M>> {
+    /// Returns the worker's next job, or `None` if the queue is empty or the worker must yield its core.
+    pub fn next_job(&mut self, process: usize, slot: CoreSlot, now: u64) -> Option<Job<M>> {
         let workers = &mut self.workers[process];
-        let core = &mut self.machines[workers.machine].cores[tenure.core];
+        let core = &mut self.machines[workers.machine].cores[slot.core];
         if workers.waiting.is_empty() {
-            self.worker_sleeps(process, tenure);
+            self.park_worker(process, slot);
             return None;
         }
-        let is_others_turn = now - tenure.since >= SLICE && !core.waiting.is_empty();
-        if is_others_turn || !core.woken.is_empty() {
-            match is_others_turn {
+        let must_yield = now - slot.since >= SLICE && !core.waiting.is_empty();
+        if must_yield || !core.woken.is_empty() {
+            match must_yield {
                 true => core.waiting.push_back(Work::Messages(process)),
                 false => core.waiting.push_front(Work::Messages(process)),
             }
             let machine = workers.machine;
-            self.release(machine, tenure);
+            self.release(machine, slot);
             return None;
         }
         workers.waiting.pop_front()
     }
 
-    fn worker_sleeps(&mut self, process: usize, tenure: Tenure) {
+    fn park_worker(&mut self, process: usize, slot: CoreSlot) {
         let workers = &mut self.workers[process];
         workers.awake -= 1;
         let machine = workers.machine;
-        self.release(machine, tenure);
+        self.release(machine, slot);
     }
 
-    /// It is done as soon as a core of the machine is free.
+    /// Gives the work an idle core, or queues it on a busy one.
     fn queue(&mut self, machine: usize, work: Work) {
         let machine = &mut self.machines[machine];
         let free = machine.cores.iter().position(|core| !core.has_work);
         if let Some(core) = free {
             machine.cores[core].has_work = true;
-            let tenure = Tenure {
+            let slot = CoreSlot {
                 core,
                 since: 0,
-                rested: true,
+                was_idle: true,
             };
-            self.ready.push_back((work, tenure));
+            self.ready.push_back((work, slot));
             return;
         }
         machine.next = (machine.next + 1) % machine.cores.len();
@@ -261,86 +261,83 @@ impl<M> Machines<M> {
         }
     }
 
-    /// Whoever takes it tells when it is over.
-    pub fn take_ready(&mut self, now: u64) -> Option<(Work, Tenure)> {
-        let (work, tenure) = self.ready.pop_front()?;
-        let tenure = Tenure {
-            since: now,
-            ..tenure
-        };
-        Some((work, tenure))
+    /// Returns work that has been given a core. The caller must release the core afterwards.
+    pub fn take_ready(&mut self, now: u64) -> Option<(Work, CoreSlot)> {
+        let (work, slot) = self.ready.pop_front()?;
+        let slot = CoreSlot { since: now, ..slot };
+        Some((work, slot))
     }
 
-    pub fn runs(&mut self, thread: usize, cpu: u64, takes: u64) {
+    pub fn charge_thread(&mut self, thread: usize, cpu: u64, duration: u64) {
         let thread = &mut self.threads[thread];
-        thread.busy += takes;
+        thread.busy += duration;
         self.machines[thread.machine].busy += cpu;
     }
 
-    pub fn works(&mut self, process: usize, cpu: u64) {
+    pub fn charge_process(&mut self, process: usize, cpu: u64) {
         self.machines[self.workers[process].machine].busy += cpu;
     }
 
-    /// A core is free for the next one.
-    fn release(&mut self, machine: usize, tenure: Tenure) {
-        let core = &mut self.machines[machine].cores[tenure.core];
+    /// Hands the core to the next queued work, or marks it idle.
+    fn release(&mut self, machine: usize, slot: CoreSlot) {
+        let core = &mut self.machines[machine].cores[slot.core];
         let next = core.woken.pop_front();
         match next.or_else(|| core.waiting.pop_front()) {
             Some(work) => {
-                let tenure = Tenure {
-                    rested: false,
-                    ..tenure
+                let slot = CoreSlot {
+                    was_idle: false,
+                    ..slot
                 };
-                self.ready.push_back((work, tenure));
+                self.ready.push_back((work, slot));
             }
             None => core.has_work = false,
         }
     }
 
-    /// The thread has a core from now on.
-    pub fn turn_begins(&mut self, number: usize, tenure: Tenure) {
-        self.threads[number].tenure = tenure;
+    /// Records the core on which the thread now runs.
+    pub fn start_thread(&mut self, number: usize, slot: CoreSlot) {
+        self.threads[number].slot = slot;
     }
 
-    /// True: the thread goes on with what came meanwhile. Else it sleeps, or it is the turn of others.
-    pub fn turn_over(&mut self, number: usize, now: u64) -> bool {
+    /// Ends a step. Returns true if the thread keeps its core for new inputs, false if it sleeps or yields.
+    pub fn end_step(&mut self, number: usize, now: u64) -> bool {
         let thread = &mut self.threads[number];
-        let core = &mut self.machines[thread.machine].cores[thread.tenure.core];
-        thread.sleeps = thread.mailbox.is_empty();
-        if !thread.sleeps {
-            if now - thread.tenure.since < SLICE || core.waiting.is_empty() {
+        let core = &mut self.machines[thread.machine].cores[thread.slot.core];
+        thread.is_asleep = thread.mailbox.is_empty();
+        if !thread.is_asleep {
+            if now - thread.slot.since < SLICE || core.waiting.is_empty() {
                 return true;
             }
-            core.waiting.push_back(Work::Turn(number));
+            core.waiting.push_back(Work::Step(number));
         }
-        let (machine, tenure) = (thread.machine, thread.tenure);
-        self.release(machine, tenure);
+        let (machine, slot) = (thread.machine, thread.slot);
+        self.release(machine, slot);
         false
     }
 
-    pub fn writer_needs_core(&mut self, server: Server, work: Work) {
+    pub fn wake_writer(&mut self, server: Server, work: Work) {
         let machine = self.workers[server.0].machine;
         self.queue(machine, work);
     }
 
-    pub fn writer_sleeps(&mut self, server: Server, tenure: Tenure) {
+    pub fn park_writer(&mut self, server: Server, slot: CoreSlot) {
         let machine = self.workers[server.0].machine;
-        self.release(machine, tenure);
+        self.release(machine, slot);
     }
 
-    /// The server's process ended, with all that was under way.
-    pub fn goes_down(&mut self, server: Server) {
+    /// Discards all work in progress of a crashed server.
+    pub fn on_crash(&mut self, server: Server) {
         for thread in self.threads_of(server) {
-            self.threads[thread].start += 1;
+            self.threads[thread].restarts += 1;
             self.threads[thread].mailbox.clear();
         }
         self.workers[server.0].waiting.clear();
-        self.disks[server.0].goes_down();
+        self.disks[server.0].on_crash();
     }
 
-    // ---- how busy they were
+    // ---- utilization
 
-    pub fn count_anew(&mut self) {
+    pub fn reset_stats(&mut self) {
         self.threads.iter_mut().for_each(|thread| thread.busy = 0);
         self.machines
             .iter_mut()
@@ -348,14 +345,14 @@ impl<M> Machines<M> {
         self.disks.iter_mut().for_each(|disk| disk.busy = 0);
     }
 
-    /// The machine whose processors were busiest, by the name of a server on it, and how long each of its cores was.
+    /// Returns a server on the busiest machine, and that machine's busy time per core.
     pub fn busiest_machine(&self) -> (Server, u64) {
         let machines = self.machines.iter().enumerate();
         let busiest = machines.max_by_key(|(_, machine)| machine.busy);
         let (number, machine) = busiest.expect("there is a machine");
         let mut threads = self.threads.iter();
-        let on_it = threads.find(|thread| thread.machine == number);
-        let server = on_it.expect("a machine has a server").server;
+        let thread = threads.find(|thread| thread.machine == number);
+        let server = thread.expect("a machine has a server").server;
         (server, machine.busy / self.cores)
     }
 

@@ -1,7 +1,9 @@
-//! The world of a forecast: clients that ask, servers with threads and disks, and the lines between them.
+//! The discrete-event simulation behind a forecast: clients, servers with threads and disks, and the network between
+//! them.
 //!
-//! It carries out what an algorithm decides, lets it take its time, and measures. All that happens is an event of one queue, in
-//! nanoseconds; the same scenario and seed give the same run.
+//! The world executes the decisions of an algorithm, charges time for them, and measures. All events go through one
+//! queue, timed in nanoseconds, so the same scenario and seed give the same run. A *step* is one iteration of a shard
+//! thread, in which the thread handles its whole mailbox.
 
 mod algorithm;
 mod cache;
@@ -15,37 +17,37 @@ mod outbox;
 mod placement;
 mod propagation;
 mod requests;
+mod step_context;
 mod tally;
 mod transport;
-mod turn;
 
 pub use crate::ids::{Server, Shard};
 pub use algorithm::Algorithm;
 pub use placement::Placement;
-pub use turn::{Turn, Volume};
+pub use step_context::{StepContext, Volume};
 
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::queue::Queue;
 use crate::result::{Component, Measured};
 use crate::scenario::{Scenario, Updates};
 use crate::transaction::Transaction;
 use clients::Clients;
 use environment::Environment;
-use machines::{Machines, Tenure, Work};
+use machines::{CoreSlot, Machines, Work};
 use network::Network;
 use outages::Outages;
 use outbox::Outboxes;
 use std::rc::Rc;
+use step_context::{Outcome, ServerMessage};
 use tally::Tally;
-use transport::{Job, Parcel};
-use turn::{Outcome, ServerMessage};
+use transport::{Frame, Job};
 
-/// What the streams of random numbers are for.
+/// The purposes of the random number streams.
 #[derive(Clone, Copy, Debug)]
 #[repr(u64)]
 enum Purpose {
     Network = 1,
-    /// The first client; the next ones follow.
+    /// The stream of the first client. The other clients use the following streams.
     Clients = 1 << 32,
 }
 
@@ -55,6 +57,7 @@ impl From<Purpose> for u64 {
     }
 }
 
+/// Converts milliseconds to simulated nanoseconds. `us` does the same for microseconds.
 fn ms(time: f64) -> u64 {
     (time * 1e6) as u64
 }
@@ -65,31 +68,33 @@ fn us(time: f64) -> u64 {
 
 #[derive(Debug)]
 enum Event<M> {
-    /// The servers know each other: clients come.
+    /// The servers have settled, and the load starts.
     Begin,
-    /// It is time for the client's next transaction.
+    /// The client with this index sends its next transaction.
     Next(usize),
-    /// The client sends it once more.
-    Again(Rc<Transaction>),
-    /// The client waits no longer. Only where an outage may have lost what it waits for.
-    GiveUp(Rc<Transaction>),
-    Arrive(Parcel<M>),
-    /// A core that rested runs, for that thread.
-    Awake(usize, Tenure),
-    /// A worker of a process is done with a message. It has its core since then.
+    /// The client resends the transaction.
+    Retry(Rc<Transaction>),
+    /// The client's deadline expires. Scheduled only if an outage could lose the transaction.
+    Timeout(Rc<Transaction>),
+    Arrive(Frame<M>),
+    /// An idle core has woken up to run this thread.
+    Awake(usize, CoreSlot),
+    /// A worker of a process has handled a message. The worker still holds its core.
     Handled {
         process: usize,
-        tenure: Tenure,
+        slot: CoreSlot,
         job: Job<M>,
     },
-    /// A server's writer has done what it needs a core for.
-    Done(Work, Tenure),
-    TurnOver {
+    /// A server's disk writer has finished its CPU work.
+    Done(Work, CoreSlot),
+    /// A shard thread has finished a step. `start` is its server's restart count when the step began, which reveals a
+    /// crash since.
+    StepDone {
         thread: usize,
         start: u32,
     },
-    /// A disk has waited for others.
-    Waited {
+    /// A disk's wait for further writes has ended.
+    DiskWaitOver {
         server: Server,
         wait: u64,
     },
@@ -97,16 +102,16 @@ enum Event<M> {
         server: Server,
         start: u32,
     },
-    /// Messages from one server to another have waited for others.
-    Collect {
-        way: (Server, Server),
+    /// The messages from one server to another have waited long enough to be batched.
+    FlushOutbox {
+        route: (Server, Server),
         number: u64,
     },
     Tick,
     Outage(outages::Step),
 }
 
-/// What waits for a thread.
+/// An entry in a shard thread's mailbox.
 #[derive(Debug)]
 enum Input<M> {
     Request(Rc<Transaction>),
@@ -115,7 +120,7 @@ enum Input<M> {
         messages: Vec<ServerMessage<M>>,
     },
     Durable(Vec<u64>),
-    Row(Shard),
+    Assignment(Shard),
     Tick,
 }
 
@@ -123,7 +128,7 @@ struct World<'s, A: Algorithm> {
     scenario: &'s Scenario,
     algorithm: A,
     queue: Queue<Event<A::Message>>,
-    /// Events in the queue without which the world is at rest.
+    /// The number of queued events that must be handled before the world is idle.
     pending: u64,
     environment: Environment,
     machines: Machines<A::Message>,
@@ -134,7 +139,7 @@ struct World<'s, A: Algorithm> {
     tally: Tally,
 }
 
-/// One run of a scenario.
+/// Simulates one run of a scenario.
 pub fn simulate<A: Algorithm>(scenario: &Scenario, seed: u64) -> Measured {
     let mut world = World::<A>::new(scenario, seed);
     world.begin();
@@ -144,17 +149,17 @@ pub fn simulate<A: Algorithm>(scenario: &Scenario, seed: u64) -> Measured {
         world.tally.events += 1;
         world.handle(event);
         world.run_ready();
-        if measured.is_none() && world.tally.is_over(world.environment.now) {
+        if measured.is_none() && world.tally.check_finished(world.environment.now) {
             measured = Some(world.measure());
         }
-        // What is still under way counts as traffic of what was answered.
+        // Messages still in flight are drained, because they count as traffic of the measured transactions.
         if let Some(measured) = &measured
             && (world.pending == 0 || measured.overloaded)
         {
             break;
         }
     }
-    let mut measured = measured.expect("clients ask until it is over");
+    let mut measured = measured.expect("clients send until the run ends");
     if !measured.overloaded {
         measured.between_servers = world.network.between_servers;
         measured.with_clients = world.network.with_clients;
@@ -174,7 +179,7 @@ impl<'s, A: Algorithm> World<'s, A> {
             environment: Environment::new(scenario),
             machines: Machines::new(scenario),
             outboxes: Outboxes::new(),
-            network: Network::new(scenario, Dice::new(seed, Purpose::Network, 0)),
+            network: Network::new(scenario, SeededRng::new(seed, Purpose::Network, 0)),
             outages: Outages::new(scenario),
             tally: Tally::new(scenario, clients.len() as u64),
             clients,
@@ -184,7 +189,7 @@ impl<'s, A: Algorithm> World<'s, A> {
 
     fn begin(&mut self) {
         for shard in self.environment.placement.shards() {
-            self.tell_row(shard);
+            self.send_assignment(shard);
         }
         self.run_ready();
         if let Some(tick) = A::TICK_MS {
@@ -199,7 +204,7 @@ impl<'s, A: Algorithm> World<'s, A> {
             Event::Begin => self.on_begin(),
             Event::Next(client) => self.on_next(client),
             Event::Tick => self.on_tick(),
-            Event::GiveUp(transaction) => self.on_reply(transaction, Outcome::Retry),
+            Event::Timeout(transaction) => self.on_reply(transaction, Outcome::Retry),
             Event::Outage(step) => self.on_outage(step),
             event => {
                 self.pending -= 1;
@@ -210,25 +215,21 @@ impl<'s, A: Algorithm> World<'s, A> {
 
     fn handle_pending(&mut self, event: Event<A::Message>) {
         match event {
-            Event::Again(transaction) if transaction.progress.get().answered => {}
-            Event::Again(transaction) => self.send_request(transaction, None),
-            Event::Arrive(parcel) => self.on_arrive(parcel),
-            Event::Awake(thread, tenure) => self.begin_turn(thread, tenure),
-            Event::Handled {
-                process,
-                tenure,
-                job,
-            } => self.on_handled(process, tenure, job),
-            Event::TurnOver { thread, start } => self.on_turn_over(thread, start),
-            Event::Done(work, tenure) => self.on_done(work, tenure),
-            Event::Waited { server, wait } => self.on_waited(server, wait),
+            Event::Retry(transaction) if transaction.progress.get().answered => {}
+            Event::Retry(transaction) => self.send_request(transaction, None),
+            Event::Arrive(frame) => self.on_arrive(frame),
+            Event::Awake(thread, slot) => self.begin_step(thread, slot),
+            Event::Handled { process, slot, job } => self.on_handled(process, slot, job),
+            Event::StepDone { thread, start } => self.on_step_done(thread, start),
+            Event::Done(work, slot) => self.on_done(work, slot),
+            Event::DiskWaitOver { server, wait } => self.on_waited(server, wait),
             Event::Synced { server, start } => self.on_synced(server, start),
-            Event::Collect { way, number } => self.on_collect(way, number),
-            _ => unreachable!("the others are not counted"),
+            Event::FlushOutbox { route, number } => self.on_flush_outbox(route, number),
+            _ => unreachable!("other events are not counted as pending"),
         }
     }
 
-    /// Something that has to happen before the world is at rest.
+    /// Schedules an event that must be handled before the world is idle.
     fn after(&mut self, delay: u64, event: Event<A::Message>) {
         self.pending += 1;
         self.queue.after(delay, event);
@@ -238,7 +239,7 @@ impl<'s, A: Algorithm> World<'s, A> {
         self.network.begin(self.environment.now);
         self.tally.begin(self.environment.now);
         for client in 0..self.clients.len() {
-            let first = self.clients.first(client);
+            let first = self.clients.first_delay(client);
             self.queue.after(first, Event::Next(client));
         }
         for (delay, step) in self.outages.steps() {
@@ -247,7 +248,7 @@ impl<'s, A: Algorithm> World<'s, A> {
     }
 
     fn on_tick(&mut self) {
-        if self.tally.is_closed() {
+        if self.tally.is_finished() {
             return;
         }
         for server in (0..self.environment.placement.servers()).map(Server) {
@@ -256,55 +257,55 @@ impl<'s, A: Algorithm> World<'s, A> {
                 threads.for_each(|thread| self.machines.deliver(thread, Input::Tick));
             }
         }
-        let tick = A::TICK_MS.expect("it wants to know");
+        let tick = A::TICK_MS.expect("the algorithm uses ticks");
         self.queue.after(ms(tick as f64), Event::Tick);
     }
 
-    /// All copies learn how the shard is placed.
-    fn tell_row(&mut self, shard: Shard) {
+    /// Notifies all running replicas of the shard's current placement.
+    fn send_assignment(&mut self, shard: Shard) {
         for copy in self.environment.placement.copies(shard) {
             if self.environment.placement.is_up(*copy) {
                 let thread = self.machines.thread_of(*copy, shard);
-                self.machines.deliver(thread, Input::Row(shard));
+                self.machines.deliver(thread, Input::Assignment(shard));
             }
         }
     }
 
-    /// The warm-up is over.
-    fn count_anew(&mut self) {
-        self.network.count_anew();
-        self.machines.count_anew();
+    /// Resets the statistics at the end of the warm-up.
+    fn reset_stats(&mut self) {
+        self.network.reset_stats();
+        self.machines.reset_stats();
         self.environment
             .propagation
-            .count_anew(self.environment.now);
+            .reset_stats(self.environment.now);
         (self.environment.conflicts, self.environment.misses) = (0, 0);
     }
 
-    // ---- what takes a core
+    // ---- CPU work
 
     fn run_ready(&mut self) {
-        while let Some((work, tenure)) = self.machines.take_ready(self.environment.now) {
-            let rested = tenure.rested;
-            let wakes = u64::from(rested) * self.environment.costs.wake;
+        while let Some((work, slot)) = self.machines.take_ready(self.environment.now) {
+            let was_idle = slot.was_idle;
+            let wake_time = u64::from(was_idle) * self.environment.costs.wake;
             match work {
-                Work::Turn(thread) if rested => self.after(wakes, Event::Awake(thread, tenure)),
-                Work::Turn(thread) => self.begin_turn(thread, tenure),
-                Work::Messages(process) => self.begin_messages(process, wakes, tenure),
+                Work::Step(thread) if was_idle => self.after(wake_time, Event::Awake(thread, slot)),
+                Work::Step(thread) => self.begin_step(thread, slot),
+                Work::Messages(process) => self.begin_messages(process, wake_time, slot),
                 Work::Round { server, .. } | Work::Written { server, .. } => {
-                    let cpu = self.environment.costs.of_turn(rested);
-                    self.works(server.0, Component::Threads, cpu);
-                    self.after(wakes + cpu, Event::Done(work, tenure));
+                    let cpu = self.environment.costs.of_wakeup(was_idle);
+                    self.charge_cpu(server.0, Component::Threads, cpu);
+                    self.after(wake_time + cpu, Event::Done(work, slot));
                 }
             }
         }
     }
 
-    fn works(&mut self, process: usize, part: Component, cpu: u64) {
-        self.machines.works(process, cpu);
+    fn charge_cpu(&mut self, process: usize, part: Component, cpu: u64) {
+        self.machines.charge_process(process, cpu);
         self.tally.on_work(part, cpu);
     }
 
-    fn on_done(&mut self, work: Work, tenure: Tenure) {
+    fn on_done(&mut self, work: Work, slot: CoreSlot) {
         let server = match work {
             Work::Round { server, start } => {
                 self.sync(server, start);
@@ -314,121 +315,129 @@ impl<'s, A: Algorithm> World<'s, A> {
                 self.on_written(server, start);
                 server
             }
-            Work::Turn(_) | Work::Messages(_) => unreachable!("they tell it themselves"),
+            Work::Step(_) | Work::Messages(_) => {
+                unreachable!("steps and workers have their own completion events")
+            }
         };
-        self.machines.writer_sleeps(server, tenure);
+        self.machines.park_writer(server, slot);
     }
 
-    fn begin_turn(&mut self, thread: usize, tenure: Tenure) {
-        self.machines.turn_begins(thread, tenure);
-        self.run_turn(thread, tenure.rested);
+    fn begin_step(&mut self, thread: usize, slot: CoreSlot) {
+        self.machines.start_thread(thread, slot);
+        self.run_step(thread, slot.was_idle);
     }
 
-    /// The thread takes all that waits for it.
-    fn run_turn(&mut self, number: usize, core_rested: bool) {
+    /// Runs one step, in which the thread handles its whole mailbox.
+    fn run_step(&mut self, number: usize, core_was_idle: bool) {
         let thread = &mut self.machines.threads[number];
-        let (at, start) = (thread.server, thread.start);
+        let (at, start) = (thread.server, thread.restarts);
         let mut inputs = std::mem::take(&mut thread.mailbox);
-        let mut done = std::mem::take(&mut thread.done);
-        done.cpu[Component::Threads as usize] += self.environment.costs.of_turn(core_rested);
+        let mut output = std::mem::take(&mut thread.output);
+        output.cpu[Component::Threads as usize] += self.environment.costs.of_wakeup(core_was_idle);
         for input in inputs.drain(..) {
-            let mut turn = Turn {
+            let mut ctx = StepContext {
                 environment: &mut self.environment,
-                done: &mut done,
+                output: &mut output,
                 at,
-                thread: self.machines.place_of(number),
-                refreshes: false,
+                thread: self.machines.local_index(number),
+                is_replicating: false,
             };
             let updates = self.scenario.replication.updates;
-            take(&mut self.algorithm, input, updates, &mut turn);
+            handle_input(&mut self.algorithm, input, updates, &mut ctx);
         }
-        let takes = done.takes();
-        self.machines.runs(number, takes - done.waits, takes);
-        self.tally.on_turn(&done.cpu);
+        let duration = output.duration();
+        self.machines
+            .charge_thread(number, duration - output.io_wait, duration);
+        self.tally.on_step(&output.cpu);
         let thread = &mut self.machines.threads[number];
-        (thread.mailbox, thread.done) = (inputs, done);
+        (thread.mailbox, thread.output) = (inputs, output);
         let thread = number;
-        self.after(takes, Event::TurnOver { thread, start });
+        self.after(duration, Event::StepDone { thread, start });
     }
 
-    /// What the turn came to leaves.
-    fn on_turn_over(&mut self, number: usize, start: u32) {
+    /// Releases the step's writes and messages, unless the server has crashed since the step began.
+    fn on_step_done(&mut self, number: usize, start: u32) {
         let thread = &mut self.machines.threads[number];
-        let mut done = std::mem::take(&mut thread.done);
-        let (server, lost) = (thread.server, thread.start != start);
+        let mut output = std::mem::take(&mut thread.output);
+        let (server, lost) = (thread.server, thread.restarts != start);
         if !lost {
-            self.release(number, server, &mut done);
+            self.release(number, server, &mut output);
         }
-        done.clear();
-        self.machines.threads[number].done = done;
-        if self.machines.turn_over(number, self.environment.now) {
-            self.run_turn(number, false);
+        output.clear();
+        self.machines.threads[number].output = output;
+        if self.machines.end_step(number, self.environment.now) {
+            self.run_step(number, false);
         }
     }
 
-    fn release(&mut self, thread: usize, at: Server, done: &mut turn::TurnOutput<A::Message>) {
-        if !done.writes.is_empty() {
-            let writes = done.writes.drain(..).map(|number| (thread, number));
-            self.write(at, writes, done.written_bytes, done.awaited);
+    fn release(
+        &mut self,
+        thread: usize,
+        at: Server,
+        output: &mut step_context::StepOutput<A::Message>,
+    ) {
+        if !output.writes.is_empty() {
+            let writes = output.writes.drain(..).map(|number| (thread, number));
+            self.write(at, writes, output.written_bytes, output.awaited);
         }
-        for (transaction, outcome) in done.answers.drain(..) {
-            self.send(Parcel::Answer(at, transaction, outcome));
+        for (transaction, outcome) in output.answers.drain(..) {
+            self.send(Frame::Answer(at, transaction, outcome));
         }
-        // One letter to each server. Their order is that of the servers, and inside of each as they were sent.
-        done.sends.sort_by_key(|sent| sent.to);
-        let mut sends = done.sends.drain(..).peekable();
+        // Each server gets one envelope. The sort is stable, so messages to one server keep their order.
+        output.sends.sort_by_key(|sent| sent.to);
+        let mut sends = output.sends.drain(..).peekable();
         while let Some(first) = sends.next() {
             let to = first.to;
-            let mut together = vec![first];
-            together.extend(std::iter::from_fn(|| sends.next_if(|next| next.to == to)));
-            self.post(at, thread, together);
+            let mut batch = vec![first];
+            batch.extend(std::iter::from_fn(|| sends.next_if(|next| next.to == to)));
+            self.post(at, thread, batch);
         }
     }
 }
 
-/// One input of a server's turn.
-fn take<A: Algorithm>(
+/// Passes one input of a step to the algorithm.
+fn handle_input<A: Algorithm>(
     algorithm: &mut A,
     input: Input<A::Message>,
     updates: Updates,
-    turn: &mut Turn<'_, A::Message>,
+    ctx: &mut StepContext<'_, A::Message>,
 ) {
     match input {
         Input::Request(transaction) => {
-            let runs_at = algorithm.runs_at(turn.at, &transaction, &turn.environment.placement);
-            if runs_at == turn.at {
-                algorithm.on_request(transaction, turn);
+            let runs_at = algorithm.runs_at(ctx.at, &transaction, &ctx.environment.placement);
+            if runs_at == ctx.at {
+                algorithm.on_request(transaction, ctx);
             } else if updates == Updates::Forward {
-                let bytes = turn.environment.sizes.request(&transaction);
+                let bytes = ctx.environment.sizes.request(&transaction);
                 let forwarded = ServerMessage::Forwarded(transaction);
-                turn.push(runs_at, bytes, forwarded, true);
+                ctx.push(runs_at, bytes, forwarded, true);
             } else {
-                turn.reply(&transaction, Outcome::Redirect(runs_at));
+                ctx.reply(&transaction, Outcome::Redirect(runs_at));
             }
         }
         Input::Messages { from, messages } => {
             for message in messages {
                 match message {
                     ServerMessage::Message(message) => {
-                        turn.refreshes = true;
-                        algorithm.on_message(from, message, turn);
-                        turn.refreshes = false;
+                        ctx.is_replicating = true;
+                        algorithm.on_message(from, message, ctx);
+                        ctx.is_replicating = false;
                     }
                     ServerMessage::Forwarded(transaction) => {
-                        let placement = &turn.environment.placement;
-                        match algorithm.runs_at(turn.at, &transaction, placement) == turn.at {
-                            true => algorithm.on_request(transaction, turn),
-                            false => turn.refuse(&transaction),
+                        let placement = &ctx.environment.placement;
+                        match algorithm.runs_at(ctx.at, &transaction, placement) == ctx.at {
+                            true => algorithm.on_request(transaction, ctx),
+                            false => ctx.refuse(&transaction),
                         }
                     }
                     ServerMessage::Answered(transaction, outcome) => {
-                        turn.done.answers.push((transaction, outcome));
+                        ctx.output.answers.push((transaction, outcome));
                     }
                 }
             }
         }
-        Input::Durable(numbers) => algorithm.on_durable(&numbers, turn),
-        Input::Row(shard) => algorithm.on_row(shard, turn),
-        Input::Tick => algorithm.on_tick(turn),
+        Input::Durable(numbers) => algorithm.on_durable(&numbers, ctx),
+        Input::Assignment(shard) => algorithm.on_row(shard, ctx),
+        Input::Tick => algorithm.on_tick(ctx),
     }
 }

@@ -1,10 +1,10 @@
-//! Lines between servers, sites and clients: how long a message takes, and what it comes to in packets.
+//! Models the links between servers, sites and clients: the delay of a message and its size in packets.
 //!
-//! A line sends one message after the other. Its packets are computed and no events. Messages between the same two servers stay
-//! in their order, as on one connection, however the jitter falls.
+//! A link transmits one message at a time. Packets are only counted, and are not events. Messages between two servers
+//! stay in order despite jitter, as on one TCP connection.
 
 use super::{Server, ms};
-use crate::dice::Dice;
+use crate::dice::SeededRng;
 use crate::result::{Series, Traffic};
 use crate::scenario::{Link, Scenario};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// TCP and IP without options.
 pub const HEADER_BYTES: u64 = 40;
 
-/// One end of a way.
+/// The sender or receiver of a message.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint {
     pub site: usize,
@@ -27,32 +27,32 @@ pub struct Network {
     clients: Link,
     wan: Vec<Option<Link>>,
     /// From each site to each other one.
-    wan_lines: Vec<LinkDirection>,
+    wan_links: Vec<LinkDirection>,
     /// From each server to the others of its site, and to its clients.
-    ports: Vec<LinkDirection>,
-    doors: Vec<LinkDirection>,
-    dice: Dice,
-    /// When the newest message between two servers arrives; kept where there is jitter.
+    lan_links: Vec<LinkDirection>,
+    client_links: Vec<LinkDirection>,
+    rng: SeededRng,
+    /// The arrival time of the latest message between two servers. Tracked only on links with jitter.
     arrivals: BTreeMap<(Server, Server), u64>,
     pub between_servers: Traffic,
     pub with_clients: Traffic,
-    /// Between servers, from when the load began.
+    /// Time series of the traffic between servers since the load began.
     pub packets: Series,
     pub bytes: Series,
     began: u64,
 }
 
-/// One direction.
+/// One direction of a link.
 #[derive(Clone, Copy, Default, Debug)]
 struct LinkDirection {
-    /// What was given to it is sent by then.
+    /// The time at which all queued messages will have been transmitted.
     free_at: u64,
-    /// How long it sent.
+    /// The total transmission time.
     busy: u64,
 }
 
 impl Network {
-    pub fn new(scenario: &Scenario, dice: Dice) -> Network {
+    pub fn new(scenario: &Scenario, rng: SeededRng) -> Network {
         let sites = scenario.sites.len();
         let servers = scenario.servers();
         let between = |a: usize, b: usize| (a != b).then(|| *scenario.between(a, b));
@@ -62,10 +62,10 @@ impl Network {
             lan: scenario.lan,
             clients: scenario.clients,
             wan: pairs.map(|(a, b)| between(a, b)).collect(),
-            wan_lines: vec![LinkDirection::default(); sites * sites],
-            ports: vec![LinkDirection::default(); servers],
-            doors: vec![LinkDirection::default(); servers],
-            dice,
+            wan_links: vec![LinkDirection::default(); sites * sites],
+            lan_links: vec![LinkDirection::default(); servers],
+            client_links: vec![LinkDirection::default(); servers],
+            rng,
             arrivals: BTreeMap::new(),
             between_servers: Traffic::default(),
             with_clients: Traffic::default(),
@@ -75,22 +75,24 @@ impl Network {
         }
     }
 
-    /// What was sent up to now does not count.
+    /// Marks the start of the load. Earlier traffic is not counted.
     pub fn begin(&mut self, now: u64) {
         self.began = now;
-        self.count_anew();
+        self.reset_stats();
     }
 
-    /// The warm-up is over.
-    pub fn count_anew(&mut self) {
+    /// Resets the statistics at the end of the warm-up.
+    pub fn reset_stats(&mut self) {
         self.between_servers = Traffic::default();
         self.with_clients = Traffic::default();
-        let lines = self.wan_lines.iter_mut();
-        let lines = lines.chain(&mut self.ports).chain(&mut self.doors);
+        let lines = self.wan_links.iter_mut();
+        let lines = lines
+            .chain(&mut self.lan_links)
+            .chain(&mut self.client_links);
         lines.for_each(|line| line.busy = 0);
     }
 
-    /// Sends a message; it arrives so much later.
+    /// Sends a message and returns the delay until it arrives.
     pub fn send(&mut self, from: Endpoint, to: Endpoint, bytes: u64, now: u64) -> u64 {
         let with_client = from.server.is_none() || to.server.is_none();
         let same_site = from.site == to.site;
@@ -98,30 +100,32 @@ impl Network {
         let (link, line) = match (same_site, from.server) {
             (false, _) => {
                 let link = self.wan[wan].expect("different sites have a link");
-                (link, Some(&mut self.wan_lines[wan]))
+                (link, Some(&mut self.wan_links[wan]))
             }
-            (true, Some(server)) if with_client => (self.clients, Some(&mut self.doors[server.0])),
-            (true, Some(server)) => (self.lan, Some(&mut self.ports[server.0])),
-            // Each client has a line of its own, which has nothing else to send.
+            (true, Some(server)) if with_client => {
+                (self.clients, Some(&mut self.client_links[server.0]))
+            }
+            (true, Some(server)) => (self.lan, Some(&mut self.lan_links[server.0])),
+            // Each client has its own link, which is otherwise idle.
             (true, None) => (self.clients, None),
         };
         let packets = packets(&link, bytes);
         let wire_bytes = bytes + packets * HEADER_BYTES;
-        let takes = transmission(&link, wire_bytes);
+        let duration = transmission(&link, wire_bytes);
         let sent_at = match line {
             Some(line) => {
-                line.busy += takes;
-                line.free_at = line.free_at.max(now) + takes;
+                line.busy += duration;
+                line.free_at = line.free_at.max(now) + duration;
                 line.free_at
             }
-            None => now + takes,
+            None => now + duration,
         };
         let mut arrives = sent_at + ms(link.latency_ms);
         if !same_site && with_client {
             arrives += ms(self.clients.latency_ms);
         }
         if link.jitter_ms > 0.0 {
-            arrives += ms(link.jitter_ms * self.dice.fraction());
+            arrives += ms(link.jitter_ms * self.rng.fraction());
             if let (Some(from), Some(to)) = (from.server, to.server) {
                 let newest = self.arrivals.entry((from, to)).or_default();
                 arrives = arrives.max(*newest);
@@ -145,32 +149,32 @@ impl Network {
         arrives - now
     }
 
-    /// The line that sent most, with how long it did.
+    /// Returns the name and busy time of the busiest link.
     pub fn busiest(&self, scenario: &Scenario) -> (String, u64) {
-        let wan = self.wan_lines.iter().enumerate().map(|(index, line)| {
+        let wan = self.wan_links.iter().enumerate().map(|(index, line)| {
             let (from, to) = (index / self.sites, index % self.sites);
             (line.busy, 0, from, to)
         });
-        let ports = self.ports.iter().chain(&self.doors).enumerate();
-        let ports = ports.map(|(index, line)| (line.busy, 1, index % self.ports.len(), 0));
-        let most = wan.chain(ports).max_by_key(|(busy, ..)| *busy);
-        let (busy, kind, a, b) = most.expect("there is a server");
+        let ports = self.lan_links.iter().chain(&self.client_links).enumerate();
+        let ports = ports.map(|(index, line)| (line.busy, 1, index % self.lan_links.len(), 0));
+        let busiest = wan.chain(ports).max_by_key(|(busy, ..)| *busy);
+        let (busy, kind, a, b) = busiest.expect("there is a server");
         let name = |site: usize| &scenario.sites[site].name;
-        let what = match kind {
+        let label = match kind {
             0 => format!("network from {} to {}", name(a), name(b)),
             _ => format!("network of {}", scenario.server_name(a)),
         };
-        (what, busy)
+        (label, busy)
     }
 }
 
-/// Each with as much as fits. A message without contents is a packet too.
+/// Returns the number of packets for a message. An empty message takes one packet.
 pub fn packets(link: &Link, bytes: u64) -> u64 {
-    let fits = link.packet_bytes.min(link.mss_bytes);
-    bytes.div_ceil(fits).max(1)
+    let payload = link.packet_bytes.min(link.mss_bytes);
+    bytes.div_ceil(payload).max(1)
 }
 
-/// How long the line needs for so many bytes.
+/// Returns the time that the link needs to transmit `bytes`.
 fn transmission(link: &Link, bytes: u64) -> u64 {
     (bytes as f64 * 8_000.0 / link.mbit) as u64
 }
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_cut_into_packets_that_fit() {
+    fn a_message_is_split_into_packets_that_fit() {
         assert_eq!(packets(&link(100), 15_000), 150);
         assert_eq!(packets(&link(1_000), 15_000), 15);
         assert_eq!(packets(&link(9_000), 15_000), 11, "the MSS is less");

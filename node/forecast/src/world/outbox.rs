@@ -1,12 +1,12 @@
-//! What servers have to tell each other, until it leaves: at once if somebody waits for it, else a moment later with others, as at a
-//! node (`node/server/src/peers.rs`).
+//! Batches the messages between servers as a node does (`node/server/src/peers.rs`). An awaited message, which a client
+//! waits for, is sent at once. A background message is delayed briefly, so that it can travel with others.
 
-use super::turn::ServerMessage;
+use super::step_context::ServerMessage;
 use crate::ids::Server;
 use std::collections::BTreeMap;
 
-/// So long a message waits for others for which nobody waits either.
-const GATHER: u64 = 5_000_000;
+/// The longest delay of a background message.
+const DELAY_MAX: u64 = 5_000_000;
 
 #[derive(Debug)]
 pub(super) struct Outboxes<M> {
@@ -14,35 +14,35 @@ pub(super) struct Outboxes<M> {
     all: BTreeMap<(Server, Server), Outbox<M>>,
 }
 
-/// Messages that go together.
+/// Messages that are sent together.
 #[derive(Debug)]
-pub(super) struct Letter<M> {
+pub(super) struct Envelope<M> {
     pub from: Server,
     pub to: Server,
     pub bytes: u64,
-    /// For each of the receiver's threads that gets some of them.
+    /// The messages, grouped by the receiver's thread.
     pub parts: Vec<(usize, Vec<ServerMessage<M>>)>,
 }
 
 #[derive(Debug)]
 struct Outbox<M> {
-    waiting: Option<Letter<M>>,
-    /// When the last letter left, and how many did.
-    left_at: Option<u64>,
-    left: u64,
+    waiting: Option<Envelope<M>>,
+    /// The time at which the last envelope was sent, and the number sent so far.
+    last_sent: Option<u64>,
+    sent: u64,
 }
 
-/// What becomes of a message.
+/// The result of posting a message.
 #[derive(Debug)]
 pub(super) enum Posted<M> {
-    Leaves(Letter<M>),
-    /// It is the first that waits, and is to be [collected](Outboxes::collect) after so long, by that number.
-    Waits {
+    SendNow(Envelope<M>),
+    /// The message is the first to be delayed. The caller must [flush](Outboxes::flush) with `number` after `length`.
+    Delayed {
         length: u64,
         number: u64,
     },
-    /// Others do already.
-    WaitsToo,
+    /// The message joined others that are already delayed.
+    Appended,
 }
 
 impl<M> Outboxes<M> {
@@ -52,49 +52,51 @@ impl<M> Outboxes<M> {
         }
     }
 
-    /// `awaited`: somebody waits for it.
-    pub fn post(&mut self, letter: Letter<M>, awaited: bool, now: u64) -> Posted<M> {
-        let outbox = self.all.entry((letter.from, letter.to)).or_default();
-        // What comes alone waits for no others.
-        let rested = outbox.left_at.is_none_or(|left| now - left >= GATHER);
+    /// Posts messages. `awaited` means that a client waits for them.
+    pub fn post(&mut self, envelope: Envelope<M>, awaited: bool, now: u64) -> Posted<M> {
+        let outbox = self.all.entry((envelope.from, envelope.to)).or_default();
+        // A message after an idle period is not delayed.
+        let was_idle = outbox
+            .last_sent
+            .is_none_or(|sent_at| now - sent_at >= DELAY_MAX);
         let is_first = outbox.waiting.is_none();
-        let together = match outbox.waiting.take() {
+        let merged = match outbox.waiting.take() {
             Some(mut earlier) => {
-                earlier.bytes += letter.bytes;
-                earlier.parts.extend(letter.parts);
+                earlier.bytes += envelope.bytes;
+                earlier.parts.extend(envelope.parts);
                 earlier
             }
-            None => letter,
+            None => envelope,
         };
-        if awaited || rested {
-            outbox.leaves(now);
-            return Posted::Leaves(together);
+        if awaited || was_idle {
+            outbox.on_sent(now);
+            return Posted::SendNow(merged);
         }
-        outbox.waiting = Some(together);
+        outbox.waiting = Some(merged);
         match is_first {
-            true => Posted::Waits {
-                length: GATHER,
-                number: outbox.left,
+            true => Posted::Delayed {
+                length: DELAY_MAX,
+                number: outbox.sent,
             },
-            false => Posted::WaitsToo,
+            false => Posted::Appended,
         }
     }
 
-    /// They waited for long enough, unless they left before.
-    pub fn collect(
+    /// Returns the delayed messages, unless they were sent before their timer expired.
+    pub fn flush(
         &mut self,
         (from, to): (Server, Server),
         number: u64,
         now: u64,
-    ) -> Option<Letter<M>> {
+    ) -> Option<Envelope<M>> {
         let outbox = self.all.get_mut(&(from, to))?;
-        let letter = outbox.waiting.take_if(|_| outbox.left == number)?;
-        outbox.leaves(now);
-        Some(letter)
+        let envelope = outbox.waiting.take_if(|_| outbox.sent == number)?;
+        outbox.on_sent(now);
+        Some(envelope)
     }
 
-    /// What its process had not sent is gone.
-    pub fn goes_down(&mut self, server: Server) {
+    /// Discards the unsent messages of a crashed server.
+    pub fn on_crash(&mut self, server: Server) {
         let outboxes = self.all.iter_mut();
         let own = outboxes.filter(|((from, _), _)| *from == server);
         own.for_each(|(_, outbox)| outbox.waiting = None);
@@ -102,9 +104,9 @@ impl<M> Outboxes<M> {
 }
 
 impl<M> Outbox<M> {
-    fn leaves(&mut self, now: u64) {
-        self.left_at = Some(now);
-        self.left += 1;
+    fn on_sent(&mut self, now: u64) {
+        self.last_sent = Some(now);
+        self.sent += 1;
     }
 }
 
@@ -112,8 +114,8 @@ impl<M> Default for Outbox<M> {
     fn default() -> Outbox<M> {
         Outbox {
             waiting: None,
-            left_at: None,
-            left: 0,
+            last_sent: None,
+            sent: 0,
         }
     }
 }
@@ -123,33 +125,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_waits_for_goes_with_others() {
+    fn background_messages_are_batched() {
         let mut outboxes = Outboxes::new();
         let (a, b) = (Server(0), Server(1));
         let mut post = |bytes: u64, awaited: bool, now: u64| {
-            let letter = Letter {
+            let envelope = Envelope {
                 from: a,
                 to: b,
                 bytes,
                 parts: vec![(0, vec![ServerMessage::Message(bytes)])],
             };
-            outboxes.post(letter, awaited, now)
+            outboxes.post(envelope, awaited, now)
         };
-        assert!(matches!(post(1, false, 0), Posted::Leaves(_)), "alone");
-        let Posted::Waits { length, number } = post(2, false, 10) else {
+        assert!(matches!(post(1, false, 0), Posted::SendNow(_)), "alone");
+        let Posted::Delayed { length, number } = post(2, false, 10) else {
             panic!("one left just now");
         };
-        assert!(matches!(post(4, false, 20), Posted::WaitsToo));
-        let Posted::Leaves(letter) = post(8, true, 30) else {
-            panic!("somebody waits for it");
+        assert!(matches!(post(4, false, 20), Posted::Appended));
+        let Posted::SendNow(envelope) = post(8, true, 30) else {
+            panic!("an awaited message is sent at once");
         };
-        assert_eq!((letter.bytes, letter.parts.len()), (14, 3));
-        let Posted::Waits { number: next, .. } = post(16, false, 40) else {
+        assert_eq!((envelope.bytes, envelope.parts.len()), (14, 3));
+        let Posted::Delayed { number: next, .. } = post(16, false, 40) else {
             panic!("one left just now");
         };
-        let ended = outboxes.collect((a, b), number, 10 + length);
+        let ended = outboxes.flush((a, b), number, 10 + length);
         assert!(ended.is_none(), "they left before");
-        let letter = outboxes.collect((a, b), next, 40 + length);
-        assert_eq!(letter.map(|letter| letter.bytes), Some(16));
+        let envelope = outboxes.flush((a, b), next, 40 + length);
+        assert_eq!(envelope.map(|envelope| envelope.bytes), Some(16));
     }
 }

@@ -1,13 +1,14 @@
-//! Which servers have copies of which shard, which copy is the primary, and what an outage changes in it.
+//! The placement of each shard's replicas and primary on servers, and its changes during an outage.
 
 use crate::ids::{Server, Shard};
 use crate::scenario::{Primaries, ReadsAt, Scenario};
 
 #[derive(Debug)]
 pub struct Placement {
+    /// The site of each server.
     site_of: Vec<usize>,
     up: Vec<bool>,
-    /// Between sites, one way.
+    /// The one-way latency between each two sites.
     latency_ms: Vec<Vec<f64>>,
     shards: Vec<ShardPlacement>,
     reads_at: ReadsAt,
@@ -18,11 +19,11 @@ pub struct Placement {
 struct ShardPlacement {
     /// The primary first.
     copies: Vec<Server>,
-    /// A copy that its server's outage took out.
-    left: Option<Server>,
-    /// Counts the primaries.
+    /// The replica that was removed because its server is down.
+    removed: Option<Server>,
+    /// Incremented for each new primary.
     epoch: u64,
-    /// Counts the changes.
+    /// Incremented for each change.
     revision: u64,
 }
 
@@ -36,10 +37,10 @@ impl Placement {
         let sites = scenario.sites.len();
         let latencies = |a: usize| (0..sites).map(|b| latency(a, b)).collect();
         let mut placer = Placer::new(scenario, &site_of);
-        let given = &scenario.replication.placement;
-        let mut place = |shard: usize| match given.is_empty() {
+        let configured = &scenario.replication.placement;
+        let mut place = |shard: usize| match configured.is_empty() {
             true => placer.place(Shard(shard)),
-            false => given[shard % given.len()]
+            false => configured[shard % configured.len()]
                 .iter()
                 .copied()
                 .map(Server)
@@ -47,7 +48,7 @@ impl Placement {
         };
         let shards = (0..scenario.load.shards as usize).map(|shard| ShardPlacement {
             copies: place(shard),
-            left: None,
+            removed: None,
             epoch: 1,
             revision: 1,
         });
@@ -65,12 +66,13 @@ impl Placement {
         self.shards[shard.0].copies[0]
     }
 
-    /// All copies, the primary first.
+    /// Returns all replicas, the primary first.
     pub fn copies(&self, shard: Shard) -> &[Server] {
         &self.shards[shard.0].copies
     }
 
-    /// Whether that copy has to have an update before an eager algorithm answers it at this one.
+    /// Returns whether an eager (synchronously replicating) algorithm at server `at` must wait for the replica on
+    /// `copy` before it responds.
     pub fn is_eager(&self, at: Server, copy: Server) -> bool {
         !self.lazy_between_sites || self.site(at) == self.site(copy)
     }
@@ -103,7 +105,7 @@ impl Placement {
         (0..self.shards.len()).map(Shard)
     }
 
-    /// The copy that a client of that server reads: one that is up, if any is.
+    /// Returns the replica that clients of server `at` read from, preferring replicas that are up.
     pub fn nearest_copy(&self, at: Server, shard: Shard) -> Server {
         let copies = self.copies(shard);
         if copies.contains(&at) && self.is_up(at) {
@@ -113,8 +115,8 @@ impl Placement {
         *nearest.expect("a shard has a copy")
     }
 
-    /// Where the clients of that server go: another one while it is down.
-    pub fn door(&self, server: Server) -> Server {
+    /// Returns the server that the clients of `server` connect to: the nearest other one while it is down.
+    pub fn entry_server(&self, server: Server) -> Server {
         if self.is_up(server) {
             return server;
         }
@@ -123,7 +125,7 @@ impl Placement {
         nearest.expect("there is a server")
     }
 
-    /// What is down is far away.
+    /// Orders servers by their distance from `from`. Servers that are down come last.
     fn compare(&self, from: Server, a: Server, b: Server) -> std::cmp::Ordering {
         let latency = |to: Server| self.latency_ms[self.site(from)][self.site(to)];
         let down = |to: Server| !self.is_up(to);
@@ -133,12 +135,12 @@ impl Placement {
 
     // ---- outages
 
-    pub fn goes_down(&mut self, server: Server) {
+    pub fn mark_down(&mut self, server: Server) {
         self.up[server.0] = false;
     }
 
-    /// The others take over what the server had. Comes back with the shards whose row changed.
-    pub fn is_left_out(
+    /// Removes the server's replicas and promotes successors. Returns the shards whose assignment changed.
+    pub fn fail_over(
         &mut self,
         server: Server,
         successor: impl Fn(Shard, &[Server]) -> Server,
@@ -151,7 +153,7 @@ impl Placement {
             }
             let was_primary = placed.copies[0] == server;
             placed.copies.retain(|copy| *copy != server);
-            placed.left = Some(server);
+            placed.removed = Some(server);
             if was_primary {
                 let next = successor(shard, &placed.copies);
                 placed.copies.retain(|copy| *copy != next);
@@ -164,17 +166,18 @@ impl Placement {
         changed
     }
 
-    /// It has its copies again, as a secondary where another one took over. Comes back with the shards whose row changed.
-    pub fn comes_back(&mut self, server: Server) -> Vec<Shard> {
+    /// Restores the server's replicas, as secondaries where another replica took over. Returns the shards whose
+    /// assignment changed.
+    pub fn mark_up(&mut self, server: Server) -> Vec<Shard> {
         self.up[server.0] = true;
         let mut changed = Vec::new();
         for shard in self.shards() {
             let placed = &mut self.shards[shard.0];
-            if placed.left == Some(server) {
-                placed.left = None;
+            if placed.removed == Some(server) {
+                placed.removed = None;
                 placed.copies.push(server);
             } else if placed.copies[0] == server {
-                // Nobody took over: its new process begins anew.
+                // No replica took over, so the restarted primary begins a new epoch.
                 placed.epoch += 1;
             } else if !placed.copies.contains(&server) {
                 continue;
@@ -186,26 +189,26 @@ impl Placement {
     }
 }
 
-/// Spreads primaries and copies, as the managers do: over sites first, then over servers.
+/// Spreads primaries and replicas as the managers do: over sites first, then over servers.
 struct Placer<'s> {
     site_of: &'s [usize],
-    /// That may have copies.
+    /// The servers that may host replicas.
     servers: Vec<usize>,
     sites: usize,
     copies: usize,
     primaries: Primaries,
     /// For each shard the site whose clients write it most.
     homes: Vec<usize>,
-    has_primaries: Vec<usize>,
-    has_copies: Vec<usize>,
+    primary_count: Vec<usize>,
+    copy_count: Vec<usize>,
 }
 
 impl<'s> Placer<'s> {
     fn new(scenario: &Scenario, site_of: &'s [usize]) -> Placer<'s> {
         let sites = &scenario.replication.sites;
-        let may_have = |site: usize| sites.is_empty() || sites.contains(&site);
+        let may_host = |site: usize| sites.is_empty() || sites.contains(&site);
         let servers = site_of.iter().enumerate();
-        let servers = servers.filter(|(_, site)| may_have(**site));
+        let servers = servers.filter(|(_, site)| may_host(**site));
         Placer {
             site_of,
             servers: servers.map(|(server, _)| server).collect(),
@@ -214,10 +217,10 @@ impl<'s> Placer<'s> {
             primaries: scenario.replication.primaries,
             homes: match scenario.load.local > 0.0 {
                 true => homes(scenario),
-                false => vec![busiest(scenario); scenario.load.shards as usize],
+                false => vec![busiest_site(scenario); scenario.load.shards as usize],
             },
-            has_primaries: vec![0; site_of.len()],
-            has_copies: vec![0; site_of.len()],
+            primary_count: vec![0; site_of.len()],
+            copy_count: vec![0; site_of.len()],
         }
     }
 
@@ -227,24 +230,24 @@ impl<'s> Placer<'s> {
             Primaries::NearWriters => Some(self.homes[shard.0]),
             Primaries::Site(site) => Some(site),
         };
-        let fits = |server: &usize| site.is_none_or(|site| self.site_of[*server] == site);
-        let load = |server: &usize| (self.has_primaries[*server], self.has_copies[*server]);
+        let is_at_site = |server: &usize| site.is_none_or(|site| self.site_of[*server] == site);
+        let load = |server: &usize| (self.primary_count[*server], self.copy_count[*server]);
         let servers = || self.servers.iter().copied();
-        // The writers' site may have no copies.
-        let primary = servers().filter(fits).min_by_key(load);
+        // The writers' site may be excluded from hosting replicas.
+        let primary = servers().filter(is_at_site).min_by_key(load);
         let primary = primary.or_else(|| servers().min_by_key(load));
         let primary = primary.expect("each site has a server");
-        self.has_primaries[primary] += 1;
-        self.has_copies[primary] += 1;
+        self.primary_count[primary] += 1;
+        self.copy_count[primary] += 1;
         let mut at_site = vec![0; self.sites];
         at_site[self.site_of[primary]] += 1;
         let mut copies = vec![Server(primary)];
         while copies.len() < self.copies {
-            let free = self.servers.iter().copied();
-            let free = free.filter(|each| !copies.contains(&Server(*each)));
-            let order = |each: &usize| (at_site[self.site_of[*each]], self.has_copies[*each]);
-            let next = free.min_by_key(order).expect("there are enough servers");
-            self.has_copies[next] += 1;
+            let unused = self.servers.iter().copied();
+            let unused = unused.filter(|each| !copies.contains(&Server(*each)));
+            let order = |each: &usize| (at_site[self.site_of[*each]], self.copy_count[*each]);
+            let next = unused.min_by_key(order).expect("there are enough servers");
+            self.copy_count[next] += 1;
             at_site[self.site_of[next]] += 1;
             copies.push(Server(next));
         }
@@ -252,30 +255,31 @@ impl<'s> Placer<'s> {
     }
 }
 
-fn clients_of(scenario: &Scenario) -> Vec<u64> {
+fn clients_per_site(scenario: &Scenario) -> Vec<u64> {
     let sites = scenario.sites.iter();
     sites.map(|site| site.clients.iter().sum()).collect()
 }
 
-fn busiest(scenario: &Scenario) -> usize {
-    let clients = clients_of(scenario);
+fn busiest_site(scenario: &Scenario) -> usize {
+    let clients = clients_per_site(scenario);
     let sites = 0..clients.len();
     let busiest = sites.max_by_key(|site| (clients[*site], std::cmp::Reverse(*site)));
     busiest.unwrap_or_default()
 }
 
-/// The site to which each shard's objects belong: as many shards for a site as it has clients of all.
+/// Returns each shard's home site. Sites get shards in proportion to their clients.
 pub fn homes(scenario: &Scenario) -> Vec<usize> {
-    let clients = clients_of(scenario);
-    let all: u64 = clients.iter().sum();
-    let mut given = vec![0_u64; clients.len()];
+    let clients = clients_per_site(scenario);
+    let total: u64 = clients.iter().sum();
+    let mut assigned = vec![0_u64; clients.len()];
     let shards = 1..=scenario.load.shards;
     let home = |so_far: u64| {
-        // Who has the least of what is due to it.
-        let due = |site: &usize| (clients[*site] * so_far) as i128 - (given[*site] * all) as i128;
-        let site = (0..clients.len()).max_by_key(|site| (due(site), std::cmp::Reverse(*site)));
+        // The next shard goes to the site that is furthest below its share.
+        let deficit =
+            |site: &usize| (clients[*site] * so_far) as i128 - (assigned[*site] * total) as i128;
+        let site = (0..clients.len()).max_by_key(|site| (deficit(site), std::cmp::Reverse(*site)));
         let site = site.unwrap_or_default();
-        given[site] += 1;
+        assigned[site] += 1;
         site
     };
     shards.map(home).collect()

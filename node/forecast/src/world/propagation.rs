@@ -1,6 +1,6 @@
-//! How far updates have come: how long copies lack what was acknowledged, and what only one disk has.
+//! Measures replication lag, and the number of acknowledged updates that only one disk has.
 //!
-//! It follows each update by itself, so it does not matter in which order copies take them.
+//! Each update is tracked separately, so replicas may apply updates in any order.
 
 use super::Placement;
 use crate::result::{Gauge, Times};
@@ -8,13 +8,13 @@ use crate::transaction::Transaction;
 
 #[derive(Debug)]
 pub struct Propagation {
-    /// For each shard: its copies beside the one that runs an update.
-    others: Vec<u32>,
-    /// For each update and copy: from the acknowledgement until the copy showed it.
+    /// The number of replicas of each shard, not counting the one that executes an update.
+    other_copies: Vec<u32>,
+    /// For each update and replica, the time from the acknowledgement until the replica applied the update.
     pub lag: Times,
-    /// Acknowledged updates that a copy lacks, summed over the copies.
+    /// The acknowledged updates that a replica lacks, summed over all replicas.
     pub missing: Gauge,
-    /// Acknowledged updates that only the disk has on which they ran first.
+    /// The acknowledged updates that are only on the disk of the server that executed them.
     pub on_one_disk: Gauge,
 }
 
@@ -24,28 +24,32 @@ impl Propagation {
             .shards()
             .map(|shard| placement.copies(shard).len());
         Propagation {
-            others: copies.map(|copies| copies as u32 - 1).collect(),
+            other_copies: copies.map(|copies| copies as u32 - 1).collect(),
             lag: Times::new(),
             missing: Gauge::default(),
             on_one_disk: Gauge::default(),
         }
     }
 
-    /// Of the shards that have other copies: how many each has, on average. At least 1.
-    pub fn others(&self) -> f64 {
-        let shards = self.others.iter().filter(|others| **others > 0).count();
-        let copies: u32 = self.others.iter().sum();
+    /// Returns the mean number of other replicas, over the shards that have any. The result is at least 1.
+    pub fn mean_others(&self) -> f64 {
+        let shards = self
+            .other_copies
+            .iter()
+            .filter(|others| **others > 0)
+            .count();
+        let copies: u32 = self.other_copies.iter().sum();
         f64::from(copies.max(1)) / shards.max(1) as f64
     }
 
-    /// The warm-up is over.
-    pub fn count_anew(&mut self, now: u64) {
+    /// Resets the statistics at the end of the warm-up.
+    pub fn reset_stats(&mut self, now: u64) {
         self.lag = Times::new();
-        self.missing.count_anew(now);
-        self.on_one_disk.count_anew(now);
+        self.missing.reset(now);
+        self.on_one_disk.reset(now);
     }
 
-    pub fn acknowledged(&mut self, update: &Transaction, now: u64) {
+    pub fn on_acknowledged(&mut self, update: &Transaction, now: u64) {
         let mut progress = update.progress.get();
         if progress.acknowledged.is_some() {
             return;
@@ -53,15 +57,15 @@ impl Propagation {
         progress.acknowledged = Some(now);
         update.progress.set(progress);
         (0..progress.copies).for_each(|_| self.lag.add(0));
-        let lack = self.others[update.shard.0].saturating_sub(progress.copies);
-        self.missing.change(i64::from(lack), now);
+        let lacking = self.other_copies[update.shard.0].saturating_sub(progress.copies);
+        self.missing.change(i64::from(lacking), now);
         if !progress.stored {
             self.on_one_disk.change(1, now);
         }
     }
 
-    /// A second disk has it.
-    pub fn stored(&mut self, update: &Transaction, now: u64) {
+    /// Records that a second disk has the update.
+    pub fn on_stored(&mut self, update: &Transaction, now: u64) {
         let mut progress = update.progress.get();
         if !progress.stored {
             progress.stored = true;
@@ -72,11 +76,11 @@ impl Propagation {
         }
     }
 
-    /// One more copy shows it.
-    pub fn applied(&mut self, update: &Transaction, now: u64) {
-        self.stored(update, now);
+    /// Records that one more replica has applied the update.
+    pub fn on_applied(&mut self, update: &Transaction, now: u64) {
+        self.on_stored(update, now);
         let mut progress = update.progress.get();
-        if progress.copies >= self.others[update.shard.0] {
+        if progress.copies >= self.other_copies[update.shard.0] {
             return;
         }
         progress.copies += 1;

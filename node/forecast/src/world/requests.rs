@@ -1,21 +1,22 @@
-//! A client's transaction on its way: to which server it goes, when it is sent again, and when the client gives it up.
+//! The client side of a transaction: choosing a server, retrying, and timing out.
 
 use super::Algorithm;
-use super::transport::Parcel;
-use super::turn::Outcome;
+use super::step_context::Outcome;
+use super::transport::Frame;
 use super::{Event, Server, World, ms};
 use crate::scenario::{Arrivals, Updates};
 use crate::transaction::Transaction;
 use std::rc::Rc;
 
-/// So long a client waits before it tries again what could not be done.
+/// The delay before a client retries.
 const RETRY_MS: f64 = 100.0;
-/// So long it tries.
+/// The time after which a client stops retrying.
 const DEADLINE_MS: f64 = 10_000.0;
 
 impl<A: Algorithm> World<'_, A> {
+    /// Starts the client's next transaction.
     pub(super) fn on_next(&mut self, client: usize) {
-        if self.tally.is_closed() {
+        if self.tally.is_finished() {
             return;
         }
         let transaction = Rc::new(self.clients.next(client, self.environment.now));
@@ -25,25 +26,25 @@ impl<A: Algorithm> World<'_, A> {
         }
         self.tally.on_sent(self.environment.now);
         if self.outages.on_sent(&transaction) {
-            let given_up = Event::GiveUp(transaction.clone());
-            self.queue.after(ms(DEADLINE_MS), given_up);
+            let timeout = Event::Timeout(transaction.clone());
+            self.queue.after(ms(DEADLINE_MS), timeout);
         }
         self.send_request(transaction, None);
     }
 
-    /// `to`: a server named it.
+    /// Sends the request. `to` is the target of a redirect, if there was one.
     pub(super) fn send_request(&mut self, transaction: Rc<Transaction>, to: Option<Server>) {
         let placement = &self.environment.placement;
-        let door = placement.door(self.clients.server(transaction.client));
+        let entry = placement.entry_server(self.clients.server(transaction.client));
         let to = to.unwrap_or_else(|| match self.scenario.replication.updates {
-            Updates::Direct => self.algorithm.runs_at(door, &transaction, placement),
-            Updates::Forward | Updates::Reject => door,
+            Updates::Direct => self.algorithm.runs_at(entry, &transaction, placement),
+            Updates::Forward | Updates::Reject => entry,
         });
         if !placement.is_up(to) {
             return self.on_reply(transaction, Outcome::Retry);
         }
-        transaction.came_to.set(to);
-        self.send(Parcel::Request(to, transaction));
+        transaction.entry_server.set(to);
+        self.send(Frame::Request(to, transaction));
     }
 
     pub(super) fn on_reply(&mut self, transaction: Rc<Transaction>, outcome: Outcome) {
@@ -52,11 +53,11 @@ impl<A: Algorithm> World<'_, A> {
             return;
         }
         let now = self.environment.now;
-        let given_up = now - transaction.sent >= ms(DEADLINE_MS);
+        let timed_out = now - transaction.sent >= ms(DEADLINE_MS);
         match outcome {
-            Outcome::Redirect(to) if !given_up => return self.send_request(transaction, Some(to)),
-            Outcome::Retry if !given_up => {
-                return self.after(ms(RETRY_MS), Event::Again(transaction));
+            Outcome::Redirect(to) if !timed_out => return self.send_request(transaction, Some(to)),
+            Outcome::Retry if !timed_out => {
+                return self.after(ms(RETRY_MS), Event::Retry(transaction));
             }
             _ => {}
         }
@@ -64,10 +65,10 @@ impl<A: Algorithm> World<'_, A> {
         transaction.progress.set(progress);
         let site = self.clients.site(transaction.client);
         if self.tally.on_reply(&transaction, site, outcome, now) {
-            self.count_anew();
+            self.reset_stats();
         }
         self.outages.on_reply(&transaction, outcome, now);
-        if self.scenario.load.arrivals == Arrivals::Closed && !self.tally.is_closed() {
+        if self.scenario.load.arrivals == Arrivals::Closed && !self.tally.is_finished() {
             let pause = self.clients.pause(transaction.client);
             self.queue.after(pause, Event::Next(transaction.client));
         }

@@ -1,97 +1,102 @@
-//! Counts what the world does, and says when a run is over.
+//! Collects the statistics of a run and decides when the run ends.
 
 use super::Algorithm;
-use super::turn::Outcome;
+use super::step_context::Outcome;
 use super::{Server, World};
 use crate::result::{Component, Gauge, Measured, Resource, Series, SiteTimes};
 use crate::scenario::{Arrivals, Scenario};
 use crate::transaction::Transaction;
 
-/// With more transactions under way the servers are overloaded for certain.
-const UNDER_WAY_MAX: i64 = 200_000;
-/// So are they when a load lasts longer: no scenario asks for so much time, which is about three years.
-const LASTS_MAX: u64 = 100_000_000 * 1_000_000_000;
+/// With more transactions in flight, the servers are certainly overloaded.
+const IN_FLIGHT_MAX: i64 = 200_000;
+/// A load that lasts longer (about three years) also means overload, because no scenario may ask for that much time.
+const DURATION_MAX: u64 = 100_000_000 * 1_000_000_000;
 
 #[derive(Debug)]
 pub struct Tally {
-    /// So many answers end the run, and so many of them end the warm-up.
-    wanted: u64,
+    /// The numbers of completed transactions that end the run and the warm-up.
+    target: u64,
     warm_up: u64,
-    /// All that were answered, whatever with.
-    over: u64,
-    /// More came than could be answered.
+    /// The number of completed transactions, whatever their outcome.
+    completed: u64,
+    /// True if the run was stopped because the load exceeded the capacity.
     flooded: bool,
     pub events: u64,
+    /// The time at which the load started.
     began: u64,
+    /// The time at which the statistics were last reset.
     counted_since: u64,
-    every: SiteTimes,
+    all_sites: SiteTimes,
     sites: Vec<SiteTimes>,
     answered: u64,
     aborted: u64,
     failed: u64,
-    under_way: Gauge,
-    /// When the warm-up ended.
-    under_way_before: i64,
+    in_flight: Gauge,
+    /// The number of transactions in flight when the warm-up ended.
+    in_flight_at_start: i64,
+    /// The completed transactions over time.
     answers: Series,
     cpu: [u64; Component::COUNT],
-    /// Over the whole run, for Little's law: transactions under way, and the time that those which are over took.
-    all: Gauge,
-    took: u128,
-    /// When those were sent that are under way, summed.
-    sent: u128,
+    /// For checking Little's law over the whole run: the transactions in flight, and the total latency of completed
+    /// ones.
+    in_flight_total: Gauge,
+    latency_sum: u128,
+    /// The sum of the send times of the transactions in flight.
+    sent_sum: u128,
 }
 
 impl Tally {
     pub fn new(scenario: &Scenario, clients: u64) -> Tally {
-        let wanted = clients * scenario.run.transactions;
+        let target = clients * scenario.run.transactions;
         Tally {
-            wanted,
-            warm_up: (wanted as f64 * scenario.run.warm_up) as u64,
-            over: 0,
+            target,
+            warm_up: (target as f64 * scenario.run.warm_up) as u64,
+            completed: 0,
             flooded: false,
             events: 0,
             began: 0,
             counted_since: 0,
-            every: SiteTimes::default(),
+            all_sites: SiteTimes::default(),
             sites: vec![SiteTimes::default(); scenario.sites.len()],
             answered: 0,
             aborted: 0,
             failed: 0,
-            under_way: Gauge::default(),
-            under_way_before: 0,
+            in_flight: Gauge::default(),
+            in_flight_at_start: 0,
             answers: Series::default(),
             cpu: [0; Component::COUNT],
-            all: Gauge::default(),
-            took: 0,
-            sent: 0,
+            in_flight_total: Gauge::default(),
+            latency_sum: 0,
+            sent_sum: 0,
         }
     }
 
-    /// The load begins.
+    /// Marks the start of the load.
     pub fn begin(&mut self, now: u64) {
         (self.began, self.counted_since) = (now, now);
-        self.under_way.count_anew(now);
-        self.all.count_anew(now);
+        self.in_flight.reset(now);
+        self.in_flight_total.reset(now);
     }
 
-    /// No more is asked.
-    pub fn is_closed(&self) -> bool {
-        self.over >= self.wanted || self.flooded
+    /// Returns whether clients have stopped sending.
+    pub fn is_finished(&self) -> bool {
+        self.completed >= self.target || self.flooded
     }
 
-    /// As before, and the run also ends when it gets nowhere.
-    pub fn is_over(&mut self, now: u64) -> bool {
-        self.flooded |= self.all.now() > UNDER_WAY_MAX || now - self.began > LASTS_MAX;
-        self.is_closed()
+    /// Like `is_finished`, but first stops a run that is overloaded or makes no progress.
+    pub fn check_finished(&mut self, now: u64) -> bool {
+        self.flooded |=
+            self.in_flight_total.value() > IN_FLIGHT_MAX || now - self.began > DURATION_MAX;
+        self.is_finished()
     }
 
     pub fn on_sent(&mut self, now: u64) {
-        self.under_way.change(1, now);
-        self.all.change(1, now);
-        self.sent += u128::from(now);
+        self.in_flight.change(1, now);
+        self.in_flight_total.change(1, now);
+        self.sent_sum += u128::from(now);
     }
 
-    /// True: the warm-up ended with it.
+    /// Records a response. Returns true if it ended the warm-up.
     pub fn on_reply(
         &mut self,
         transaction: &Transaction,
@@ -100,20 +105,20 @@ impl Tally {
         now: u64,
     ) -> bool {
         let took = now - transaction.sent;
-        self.under_way.change(-1, now);
-        self.all.change(-1, now);
-        self.took += u128::from(took);
-        self.sent -= u128::from(transaction.sent);
-        if self.over >= self.wanted {
-            // It was under way when the last one was answered that counts.
+        self.in_flight.change(-1, now);
+        self.in_flight_total.change(-1, now);
+        self.latency_sum += u128::from(took);
+        self.sent_sum -= u128::from(transaction.sent);
+        if self.completed >= self.target {
+            // This transaction was still in flight when the measurement ended.
             return false;
         }
-        self.over += 1;
+        self.completed += 1;
         self.answers.add(now - self.began, 1.0);
         match outcome {
             Outcome::Done => {
                 self.answered += 1;
-                for times in [&mut self.every, &mut self.sites[site]] {
+                for times in [&mut self.all_sites, &mut self.sites[site]] {
                     match transaction.is_update() {
                         true => times.updates.add(took),
                         false => times.reads.add(took),
@@ -123,24 +128,24 @@ impl Tally {
             Outcome::Aborted => self.aborted += 1,
             Outcome::Retry | Outcome::Redirect(_) => self.failed += 1,
         }
-        let warm = self.over == self.warm_up;
-        if warm {
-            self.count_anew(now);
+        let warmed_up = self.completed == self.warm_up;
+        if warmed_up {
+            self.reset_stats(now);
         }
-        warm
+        warmed_up
     }
 
-    fn count_anew(&mut self, now: u64) {
+    fn reset_stats(&mut self, now: u64) {
         self.counted_since = now;
-        self.every = SiteTimes::default();
+        self.all_sites = SiteTimes::default();
         self.sites.fill_with(SiteTimes::default);
         (self.answered, self.aborted, self.failed) = (0, 0, 0);
-        self.under_way.count_anew(now);
-        self.under_way_before = self.under_way.now();
+        self.in_flight.reset(now);
+        self.in_flight_at_start = self.in_flight.value();
         self.cpu = [0; Component::COUNT];
     }
 
-    pub fn on_turn(&mut self, cpu: &[u64; Component::COUNT]) {
+    pub fn on_step(&mut self, cpu: &[u64; Component::COUNT]) {
         for (sum, part) in self.cpu.iter_mut().zip(cpu) {
             *sum += part;
         }
@@ -150,50 +155,51 @@ impl Tally {
         self.cpu[part as usize] += cpu;
     }
 
-    /// Little's law: the transactions under way, summed over time, are the times that they took, summed. It holds for every run to
-    /// the nanosecond, or something was counted wrongly.
-    fn check(&self, now: u64) {
-        let still = self.all.now() as i128 * i128::from(now) - self.sent as i128;
+    /// Asserts Little's law: the integral of the transactions in flight equals the sum of their latencies. This holds
+    /// to the nanosecond in every run, unless the accounting has a bug.
+    fn check_littles_law(&self, now: u64) {
+        let unfinished =
+            self.in_flight_total.value() as i128 * i128::from(now) - self.sent_sum as i128;
         assert_eq!(
-            self.all.sum(now),
-            self.took as i128 + still,
+            self.in_flight_total.sum(now),
+            self.latency_sum as i128 + unfinished,
             "Little's law does not hold"
         );
     }
 
-    /// Whether more came than was answered, beyond what chance does.
+    /// Returns whether the backlog grew by more than chance explains.
     fn is_overloaded(&self, arrivals: Arrivals, busiest: f64) -> bool {
-        let grown = self.under_way.now() - self.under_way_before;
-        let much = self.over.saturating_sub(self.warm_up) / 20 + 50;
-        let open = arrivals != Arrivals::Closed;
-        self.flooded || open && busiest > 0.95 && grown > much as i64
+        let growth = self.in_flight.value() - self.in_flight_at_start;
+        let threshold = self.completed.saturating_sub(self.warm_up) / 20 + 50;
+        let is_open_loop = arrivals != Arrivals::Closed;
+        self.flooded || is_open_loop && busiest > 0.95 && growth > threshold as i64
     }
 }
 
 impl<A: Algorithm> World<'_, A> {
-    /// All that was measured since the warm-up.
+    /// Returns all measurements since the warm-up.
     pub(super) fn measure(&mut self) -> Measured {
         let (now, tally) = (self.environment.now, &self.tally);
-        tally.check(now);
+        tally.check_littles_law(now);
         let time = (now - tally.counted_since).max(1) as f64;
         let resources = self.resources(time);
         let busiest = resources[0].busy;
         let propagation = &self.environment.propagation;
         Measured {
             seconds: time / 1e9,
-            all: tally.every.clone(),
+            all: tally.all_sites.clone(),
             sites: tally.sites.clone(),
             answered: tally.answered,
             aborted: tally.aborted,
             failed: tally.failed,
-            under_way: tally.under_way.mean(now),
+            in_flight: tally.in_flight.mean(now),
             lag: propagation.lag.clone(),
-            missing: propagation.missing.mean(now) / propagation.others(),
+            missing: propagation.missing.mean(now) / propagation.mean_others(),
             on_one_disk: propagation.on_one_disk.mean(now),
-            on_one_disk_most: propagation.on_one_disk.most().max(0) as u64,
+            on_one_disk_most: propagation.on_one_disk.max().max(0) as u64,
             conflicts: self.environment.conflicts,
             cache_misses: self.environment.misses,
-            during_outages: self.outages.told(),
+            during_outages: self.outages.counts(),
             between_servers: self.network.between_servers,
             with_clients: self.network.with_clients,
             cpu: tally.cpu.map(|time| time as f64 / 1e9),
@@ -202,15 +208,15 @@ impl<A: Algorithm> World<'_, A> {
             packets: self.network.packets.clone(),
             bytes: self.network.bytes.clone(),
             answers: tally.answers.clone(),
-            lasted: now - tally.began,
+            duration: now - tally.began,
             events: tally.events,
         }
     }
 
-    /// The busiest of each kind, the busiest of all first.
+    /// Returns the busiest resource of each kind, in descending order of utilization.
     fn resources(&self, time: f64) -> Vec<Resource> {
         let name = |server: Server| self.scenario.server_name(server.0);
-        let (line, line_busy) = self.network.busiest(self.scenario);
+        let (link, link_busy) = self.network.busiest(self.scenario);
         let machine = self.machines.busiest_machine();
         let thread = self.machines.busiest_thread();
         let disk = self.machines.busiest_disk();
@@ -218,12 +224,12 @@ impl<A: Algorithm> World<'_, A> {
             (format!("processors of {}", name(machine.0)), machine.1),
             (format!("one thread of {}", name(thread.0)), thread.1),
             (format!("disk of {}", name(disk.0)), disk.1),
-            (line, line_busy),
+            (link, link_busy),
         ];
         resources.sort_by_key(|(_, busy)| std::cmp::Reverse(*busy));
         let resource = |(name, busy)| Resource {
             name,
-            // What began before the end counts whole.
+            // Work that began before the end is counted in full, so the ratio can exceed 1.
             busy: (busy as f64 / time).min(1.0),
         };
         resources.into_iter().map(resource).collect()

@@ -1,128 +1,124 @@
-//! A message's way: it is put together where it leaves, passes a line, and is taken apart where it arrives.
+//! A message's path: the sender encodes it, a link transmits it, and the receiver decodes it.
 //!
-//! Both ends take processor time: at a server half of `message_us`, and a turn if a worker has to wake for it. Clients that have machines
-//! of their own take none.
+//! Each end at a server costs half of `message_us` in CPU time, plus a wake-up if the worker was asleep. Clients on
+//! their own machines cost no CPU time.
 
 use super::Algorithm;
-use super::machines::Tenure;
+use super::machines::CoreSlot;
 use super::network::Endpoint;
-use super::outbox::{Letter, Posted};
-use super::turn::{Outcome, Sent};
+use super::outbox::{Envelope, Posted};
+use super::step_context::{Outcome, Outgoing};
 use super::{Event, Input, Server, World};
 use crate::result::Component;
 use crate::transaction::Transaction;
 use std::rc::Rc;
 
-/// What is on its way.
+/// A message in transit.
 #[derive(Debug)]
-pub(super) enum Parcel<M> {
+pub(super) enum Frame<M> {
     Request(Server, Rc<Transaction>),
     Answer(Server, Rc<Transaction>, Outcome),
-    Letter(Box<Letter<M>>),
+    Envelope(Box<Envelope<M>>),
 }
 
-/// What a worker does with it.
+/// A job for a message worker.
 #[derive(Debug)]
 pub(super) enum Job<M> {
-    Send(Parcel<M>),
-    Receive(Parcel<M>),
+    Send(Frame<M>),
+    Receive(Frame<M>),
 }
 
-impl<M> Parcel<M> {
-    /// `None`: a client.
+impl<M> Frame<M> {
+    /// Returns the sending server, or `None` if a client sends the message.
     fn sender(&self) -> Option<Server> {
         match self {
-            Parcel::Request(..) => None,
-            Parcel::Answer(from, ..) => Some(*from),
-            Parcel::Letter(letter) => Some(letter.from),
+            Frame::Request(..) => None,
+            Frame::Answer(from, ..) => Some(*from),
+            Frame::Envelope(envelope) => Some(envelope.from),
         }
     }
 
     fn receiver(&self) -> Option<Server> {
         match self {
-            Parcel::Request(to, _) => Some(*to),
-            Parcel::Answer(..) => None,
-            Parcel::Letter(letter) => Some(letter.to),
+            Frame::Request(to, _) => Some(*to),
+            Frame::Answer(..) => None,
+            Frame::Envelope(envelope) => Some(envelope.to),
         }
     }
 }
 
 impl<A: Algorithm> World<'_, A> {
-    /// Puts a message on the way.
-    pub(super) fn send(&mut self, parcel: Parcel<A::Message>) {
-        match self.machines.process_of(parcel.sender()) {
-            Some(process) => self.machines.hand(process, Job::Send(parcel)),
-            None => self.leaves(parcel),
+    /// Hands a message to the sender's workers, or directly to the network if the sender has none.
+    pub(super) fn send(&mut self, frame: Frame<A::Message>) {
+        match self.machines.process_of(frame.sender()) {
+            Some(process) => self.machines.submit(process, Job::Send(frame)),
+            None => self.transmit(frame),
         }
     }
 
-    /// What a server's thread has to tell another server.
-    pub(super) fn post(&mut self, from: Server, thread: usize, sent: Vec<Sent<A::Message>>) {
+    /// Posts one step's messages for one other server to the outbox.
+    pub(super) fn post(&mut self, from: Server, thread: usize, sent: Vec<Outgoing<A::Message>>) {
         let Some(to) = sent.first().map(|first| first.to) else {
             return;
         };
         let awaited = sent.iter().any(|each| each.awaited);
-        let letter = Letter {
+        let envelope = Envelope {
             from,
             to,
             bytes: sent.iter().map(|each| each.bytes).sum(),
             parts: vec![(
                 self.machines.counterpart(thread, to),
-                sent.into_iter().map(|each| each.what).collect(),
+                sent.into_iter().map(|each| each.message).collect(),
             )],
         };
-        match self.outboxes.post(letter, awaited, self.environment.now) {
-            Posted::Leaves(letter) => self.send(Parcel::Letter(Box::new(letter))),
-            Posted::Waits { length, number } => {
-                let way = (from, to);
-                self.after(length, Event::Collect { way, number });
+        match self.outboxes.post(envelope, awaited, self.environment.now) {
+            Posted::SendNow(envelope) => self.send(Frame::Envelope(Box::new(envelope))),
+            Posted::Delayed { length, number } => {
+                let route = (from, to);
+                self.after(length, Event::FlushOutbox { route, number });
             }
-            Posted::WaitsToo => {}
+            Posted::Appended => {}
         }
     }
 
-    pub(super) fn on_collect(&mut self, way: (Server, Server), number: u64) {
+    pub(super) fn on_flush_outbox(&mut self, route: (Server, Server), number: u64) {
         let now = self.environment.now;
-        if let Some(letter) = self.outboxes.collect(way, number, now) {
-            self.send(Parcel::Letter(Box::new(letter)));
+        if let Some(envelope) = self.outboxes.flush(route, number, now) {
+            self.send(Frame::Envelope(Box::new(envelope)));
         }
     }
 
     // ---- workers
 
-    /// A worker of the process has a core. `wakes`: that takes so long before it begins.
-    pub(super) fn begin_messages(&mut self, process: usize, wakes: u64, tenure: Tenure) {
-        let Some(job) = self.machines.first_job(process, tenure) else {
+    /// Starts a worker that has been given a core. `wake_time` is the delay until the core runs.
+    pub(super) fn begin_messages(&mut self, process: usize, wake_time: u64, slot: CoreSlot) {
+        let Some(job) = self.machines.first_job(process, slot) else {
             return;
         };
-        let turn = self.environment.costs.of_turn(tenure.rested);
+        let wakeup = self.environment.costs.of_wakeup(slot.was_idle);
         let part = match self.machines.process_of(None) == Some(process) {
             true => Component::Clients,
             false => Component::Threads,
         };
-        self.works(process, part, turn);
-        self.handle_job(process, tenure, wakes + turn, job);
+        self.charge_cpu(process, part, wakeup);
+        self.handle_job(process, slot, wake_time + wakeup, job);
     }
 
-    fn handle_job(&mut self, process: usize, tenure: Tenure, after: u64, job: Job<A::Message>) {
+    fn handle_job(&mut self, process: usize, slot: CoreSlot, delay: u64, job: Job<A::Message>) {
         let (part, cpu) = self.cost(process, &job);
-        self.works(process, part, cpu);
-        let handled = Event::Handled {
-            process,
-            tenure,
-            job,
-        };
-        self.after(after + cpu, handled);
+        self.charge_cpu(process, part, cpu);
+        let handled = Event::Handled { process, slot, job };
+        self.after(delay + cpu, handled);
     }
 
-    pub(super) fn on_handled(&mut self, process: usize, tenure: Tenure, job: Job<A::Message>) {
+    pub(super) fn on_handled(&mut self, process: usize, slot: CoreSlot, job: Job<A::Message>) {
         match job {
-            Job::Send(parcel) => self.leaves(parcel),
-            Job::Receive(parcel) => self.arrives(parcel),
+            Job::Send(frame) => self.transmit(frame),
+            Job::Receive(frame) => self.deliver(frame),
         }
         let now = self.environment.now;
-        if let Some(next) = self.machines.next_job(process, tenure, now) {
-            self.handle_job(process, tenure, 0, next);
+        if let Some(next) = self.machines.next_job(process, slot, now) {
+            self.handle_job(process, slot, 0, next);
         }
     }
 
@@ -131,72 +127,72 @@ impl<A: Algorithm> World<'_, A> {
         if self.machines.process_of(None) == Some(process) {
             return (Component::Clients, costs.client / 2);
         }
-        let (Job::Send(parcel) | Job::Receive(parcel)) = job;
-        let bytes = costs.of_bytes(self.bytes(parcel));
+        let (Job::Send(frame) | Job::Receive(frame)) = job;
+        let bytes = costs.of_bytes(self.bytes(frame));
         (Component::Transport, costs.message / 2 + bytes)
     }
 
-    // ---- the way
+    // ---- transmission
 
-    /// It is put together.
-    fn leaves(&mut self, parcel: Parcel<A::Message>) {
-        let (from, to) = self.ends(&parcel);
-        let bytes = self.bytes(&parcel);
+    /// Transmits an encoded message.
+    fn transmit(&mut self, frame: Frame<A::Message>) {
+        let (from, to) = self.endpoints(&frame);
+        let bytes = self.bytes(&frame);
         let mut delay = self.network.send(from, to, bytes, self.environment.now);
         if self.machines.process_of(to.server).is_none() {
-            // A client that waits for its answer sleeps.
+            // A client sleeps while it waits, so the response has to wake it.
             delay += self.environment.costs.wake;
         }
-        self.after(delay, Event::Arrive(parcel));
+        self.after(delay, Event::Arrive(frame));
     }
 
-    pub(super) fn on_arrive(&mut self, parcel: Parcel<A::Message>) {
-        match self.machines.process_of(parcel.receiver()) {
-            Some(process) if self.is_up(&parcel) => {
-                self.machines.hand(process, Job::Receive(parcel));
+    pub(super) fn on_arrive(&mut self, frame: Frame<A::Message>) {
+        match self.machines.process_of(frame.receiver()) {
+            Some(process) if self.is_receiver_up(&frame) => {
+                self.machines.submit(process, Job::Receive(frame));
             }
-            _ => self.arrives(parcel),
+            _ => self.deliver(frame),
         }
     }
 
-    /// It is taken apart.
-    fn arrives(&mut self, parcel: Parcel<A::Message>) {
-        let is_up = self.is_up(&parcel);
-        match parcel {
-            Parcel::Answer(_, transaction, outcome) => self.on_reply(transaction, outcome),
+    /// Delivers a decoded message.
+    fn deliver(&mut self, frame: Frame<A::Message>) {
+        let is_up = self.is_receiver_up(&frame);
+        match frame {
+            Frame::Answer(_, transaction, outcome) => self.on_reply(transaction, outcome),
             // The connection is refused.
-            Parcel::Request(_, transaction) if !is_up => {
+            Frame::Request(_, transaction) if !is_up => {
                 self.on_reply(transaction, Outcome::Retry);
             }
-            Parcel::Request(to, transaction) => {
+            Frame::Request(to, transaction) => {
                 let thread = self.machines.thread_of(to, transaction.shard);
                 self.machines.deliver(thread, Input::Request(transaction));
             }
-            Parcel::Letter(letter) if is_up => {
-                let from = letter.from;
-                for (thread, messages) in letter.parts {
+            Frame::Envelope(envelope) if is_up => {
+                let from = envelope.from;
+                for (thread, messages) in envelope.parts {
                     let input = Input::Messages { from, messages };
                     self.machines.deliver(thread, input);
                 }
             }
-            Parcel::Letter(_) => {}
+            Frame::Envelope(_) => {}
         }
     }
 
-    fn is_up(&self, parcel: &Parcel<A::Message>) -> bool {
+    fn is_receiver_up(&self, frame: &Frame<A::Message>) -> bool {
         let placement = &self.environment.placement;
-        parcel.receiver().is_none_or(|to| placement.is_up(to))
+        frame.receiver().is_none_or(|to| placement.is_up(to))
     }
 
-    fn bytes(&self, parcel: &Parcel<A::Message>) -> u64 {
-        match parcel {
-            Parcel::Request(_, transaction) => self.environment.sizes.request(transaction),
-            Parcel::Answer(_, transaction, _) => self.environment.sizes.answer(transaction),
-            Parcel::Letter(letter) => letter.bytes,
+    fn bytes(&self, frame: &Frame<A::Message>) -> u64 {
+        match frame {
+            Frame::Request(_, transaction) => self.environment.sizes.request(transaction),
+            Frame::Answer(_, transaction, _) => self.environment.sizes.answer(transaction),
+            Frame::Envelope(envelope) => envelope.bytes,
         }
     }
 
-    fn ends(&self, parcel: &Parcel<A::Message>) -> (Endpoint, Endpoint) {
+    fn endpoints(&self, frame: &Frame<A::Message>) -> (Endpoint, Endpoint) {
         let placement = &self.environment.placement;
         let server = |server: Server| Endpoint {
             site: placement.site(server),
@@ -206,10 +202,10 @@ impl<A: Algorithm> World<'_, A> {
             site: self.clients.site(transaction.client),
             server: None,
         };
-        match parcel {
-            Parcel::Request(to, transaction) => (client(transaction), server(*to)),
-            Parcel::Answer(from, transaction, _) => (server(*from), client(transaction)),
-            Parcel::Letter(letter) => (server(letter.from), server(letter.to)),
+        match frame {
+            Frame::Request(to, transaction) => (client(transaction), server(*to)),
+            Frame::Answer(from, transaction, _) => (server(*from), client(transaction)),
+            Frame::Envelope(envelope) => (server(envelope.from), server(envelope.to)),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Tells a manager's ports who may do what, by its own tables.
+//! Keeps the access control of a manager's ports in step with the grants in the manager's local tables.
 //!
-//! Until they are what they were before the restart, and those of a founded cluster, only certificates count. In plain
-//! text nobody could prove who he is, and services refuse by themselves what they cannot know.
+//! The grants apply only once the tables have recovered their state from before the restart, and belong to a founded
+//! cluster. Until then, access depends on the caller's certificate alone. Without TLS no caller can prove an identity,
+//! and the services themselves refuse requests that they cannot decide.
 
 use crate::raft::Group;
-use understudy_ports::access::Access;
+use understudy_runtime::access::Access;
 
-/// For as long as the group runs.
+/// Applies each change of the grants to `access`, for as long as the group runs.
 pub(super) async fn follow(group: Group, access: Access) {
     let mut recovered = group.recovered();
     if recovered.wait_for(|recovered| *recovered).await.is_err() {
@@ -16,17 +17,17 @@ pub(super) async fn follow(group: Group, access: Access) {
         return;
     };
     let mut revisions = view.revisions();
-    let mut told = None;
+    let mut applied = None;
     loop {
         revisions.borrow_and_update();
-        let changed = view.look(|tables| {
-            let (table, is_there) = (tables.access(), tables.cluster().is_some());
-            let is_new = is_there && told != Some(table.revision());
+        let changed = view.with(|tables| {
+            let (table, is_founded) = (tables.access(), tables.cluster().is_some());
+            let is_new = is_founded && applied != Some(table.revision());
             is_new.then(|| table.clone())
         });
         if let Some(table) = changed {
             access.update(&table);
-            told = Some(table.revision());
+            applied = Some(table.revision());
         }
         if revisions.changed().await.is_err() {
             return;

@@ -1,6 +1,8 @@
-//! Degraded copies as operators see them: in the cluster's status, and in the leader's condition, metric and log.
+//! Reports degraded replicas to operators: in the cluster status, and in the leader's health condition, metric and log.
 //!
-//! The leader's controller decides which copies are degraded (`understudy_protocol::control`). This file only presents that.
+//! A replica is *degraded* if replication to it makes no progress. A *link* is the connection from its primary's node
+//! to its node. The leader's controller detects degraded replicas (`understudy_protocol::control`). This file only
+//! presents the result.
 
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
 use parking_lot::Mutex;
@@ -11,45 +13,45 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_ports::admin::Admin;
-use understudy_ports::process::Stop;
 use understudy_proto::v1::DegradedLink;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::control::{Degradation, DegradationCause};
 use understudy_protocol::tables::Tables;
+use understudy_runtime::admin::Admin;
+use understudy_runtime::process::Stop;
 
 const CONDITION: &str = "replication";
 const LINK_BROKEN: &str = "link_broken";
 const NO_PROGRESS: &str = "no_progress";
-/// Links in a status response, in the metric and in the log.
+/// The maximum number of links in a status response, in the metric and in the log.
 const LINKS_MAX: usize = 1_000;
-/// Links that get a sentence of their own in the status and the condition.
+/// The maximum number of links that get their own sentence in the status and the condition.
 const SENTENCES_MAX: usize = 8;
-/// Between two checks, and the timeout of one.
+/// The interval between checks, and the timeout of one check.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leader's response, indexed by shard.
 #[derive(Debug, Default)]
 pub struct Degraded {
-    found: Vec<Degradation>,
+    list: Vec<Degradation>,
     nodes: BTreeMap<ShardId, Vec<NodeId>>,
 }
 
 impl Degraded {
-    pub fn new(found: Vec<Degradation>) -> Degraded {
+    pub fn new(list: Vec<Degradation>) -> Degraded {
         let mut nodes: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
-        for (shard, node) in found.iter().flat_map(|degradation| &degradation.copies) {
+        for (shard, node) in list.iter().flat_map(|degradation| &degradation.copies) {
             nodes.entry(*shard).or_default().push(*node);
         }
-        Degraded { found, nodes }
+        Degraded { list, nodes }
     }
 
-    /// The nodes whose copies of the shard are degraded.
+    /// Returns the nodes whose replicas of the shard are degraded.
     pub fn of(&self, shard: ShardId) -> &[NodeId] {
         self.nodes.get(&shard).map_or(&[], Vec::as_slice)
     }
 
-    /// The number of shards with a degraded copy.
+    /// Returns the number of shards with a degraded replica.
     pub fn shards(&self) -> usize {
         self.nodes.len()
     }
@@ -70,11 +72,11 @@ impl Degraded {
                 copies: degradation.copies.len() as u64,
             })
         };
-        self.found.iter().filter_map(link).take(LINKS_MAX).collect()
+        self.list.iter().filter_map(link).take(LINKS_MAX).collect()
     }
 }
 
-/// A sentence for each of the first links, and one for the rest.
+/// Returns one sentence for each of the first links, and one for the rest.
 pub fn summary(tables: &Tables, links: &[DegradedLink]) -> Vec<String> {
     let first = links.iter().take(SENTENCES_MAX);
     let mut sentences: Vec<String> = first.map(|link| sentence(tables, link)).collect();
@@ -109,17 +111,17 @@ fn sentence(tables: &Tables, link: &DegradedLink) -> String {
 
 /// Keeps the condition, the metric and the log up to date until the manager stops. Only the leader reports anything.
 pub(super) async fn watch(group: Group, admin: Admin, stop: Stop) {
-    let shown = ShownLinks::default();
-    admin.register(|registry| registry.register_collector(Box::new(shown.clone())));
+    let reported = ReportedLinks::default();
+    admin.register(|registry| registry.register_collector(Box::new(reported.clone())));
     while !stop.is_stopping() {
         let (links, sentences) = current(&group).await;
         match sentences.is_empty() {
             true => admin.clear(CONDITION),
             false => admin.set_warning(CONDITION, sentences.join("; ")),
         }
-        let before = std::mem::replace(&mut *shown.0.lock(), links.clone());
+        let old = std::mem::replace(&mut *reported.0.lock(), links.clone());
         if group.leader().here {
-            log_changes(&before, &links);
+            log_changes(&old, &links);
         }
         tokio::select! {
             () = stop.wait() => {}
@@ -133,20 +135,19 @@ async fn current(group: &Group) -> (Vec<DegradedLink>, Vec<String>) {
         return Default::default();
     }
     let response = group.ask_leader(LeaderRequest::Degradations, INTERVAL);
-    let (Ok(LeaderResponse::Degradations(found)), Ok(view)) = (response.await, group.stale())
-    else {
+    let (Ok(LeaderResponse::Degradations(list)), Ok(view)) = (response.await, group.stale()) else {
         return Default::default();
     };
-    let degraded = Degraded::new(found);
-    view.look(|tables| {
+    let degraded = Degraded::new(list);
+    view.with(|tables| {
         let links = degraded.links(tables);
         let sentences = summary(tables, &links);
         (links, sentences)
     })
 }
 
-/// One line when a link appears, and one when it disappears.
-fn log_changes(before: &[DegradedLink], now: &[DegradedLink]) {
+/// Logs one line when a link becomes degraded, and one when it recovers.
+fn log_changes(old: &[DegradedLink], new: &[DegradedLink]) {
     fn keys(links: &[DegradedLink]) -> BTreeSet<(u64, u64, &str, &str)> {
         let links = links.iter();
         links
@@ -160,8 +161,8 @@ fn log_changes(before: &[DegradedLink], now: &[DegradedLink]) {
             })
             .collect()
     }
-    let (before, now) = (keys(before), keys(now));
-    for &(from, to, address, cause) in now.difference(&before) {
+    let (old, new) = (keys(old), keys(new));
+    for &(from, to, address, cause) in new.difference(&old) {
         tracing::warn!(
             from,
             to,
@@ -170,7 +171,7 @@ fn log_changes(before: &[DegradedLink], now: &[DegradedLink]) {
             "copies are degraded: replication between two nodes makes no progress"
         );
     }
-    for &(from, to, address, cause) in before.difference(&now) {
+    for &(from, to, address, cause) in old.difference(&new) {
         tracing::info!(
             from,
             to,
@@ -182,9 +183,9 @@ fn log_changes(before: &[DegradedLink], now: &[DegradedLink]) {
 }
 
 #[derive(Clone, Debug, Default)]
-struct ShownLinks(Arc<Mutex<Vec<DegradedLink>>>);
+struct ReportedLinks(Arc<Mutex<Vec<DegradedLink>>>);
 
-impl Collector for ShownLinks {
+impl Collector for ReportedLinks {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let help = "Copies to which replication makes no progress, by the labels from, to, address and cause. Only the leader has samples";
         let mut family =

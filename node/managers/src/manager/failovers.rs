@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
-use understudy_ports::channels::Channels;
-use understudy_ports::clock;
-use understudy_ports::identity::{MemberId, ServerId};
 use understudy_proto::limits::FAILOVERS_KEPT;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::{FailoverInfo, ListFailoversRequest, ListFailoversResponse};
 use understudy_proto::{Epoch, Incarnation, NodeId, ProcessId, Revision, ShardId};
-use understudy_protocol::tables::{Begun, Changed, NodeRow, NodeState, ShardRow, Tables};
+use understudy_protocol::tables::{Changed, NodeRow, NodeState, PendingFailover, ShardRow, Tables};
+use understudy_runtime::channels::Channels;
+use understudy_runtime::clock;
+use understudy_runtime::identity::{MemberId, ServerId};
 
 /// The number of attempts to fetch the earlier history from the other managers.
 const ATTEMPTS: u32 = 10;
@@ -37,11 +37,12 @@ pub struct Failovers {
 #[derive(Debug, Default)]
 struct History {
     /// The last revision of the tables that was processed, or `None` before the first update.
-    seen: Option<Revision>,
+    revision: Option<Revision>,
     shards: BTreeMap<ShardId, ObservedShard>,
     nodes: BTreeMap<NodeId, NodeRow>,
     /// The completed failovers, oldest first, with one entry for each shard and epoch.
     past: VecDeque<FailoverInfo>,
+    /// The time from which the history lacks no failover.
     complete_since_ms: u64,
     /// The events that were found in the tables and are not logged yet.
     events: Vec<Event>,
@@ -55,7 +56,7 @@ struct ObservedShard {
     epoch: Epoch,
     primary: Option<ProcessId>,
     /// The start time, if it was observed, and the reason of the failover in progress.
-    begun: Option<(Option<u64>, &'static str)>,
+    failover: Option<(Option<u64>, &'static str)>,
 }
 
 impl Failovers {
@@ -88,7 +89,7 @@ impl Failovers {
 
     fn update(&self, view: &TablesView) {
         let mut history = self.history.lock();
-        view.look(|tables| history.follow(tables, clock::unix_ms()));
+        view.with(|tables| history.follow(tables, clock::unix_ms()));
         // The tables are unlocked by now, so logging does not delay the state machine.
         history.log_events();
     }
@@ -97,14 +98,14 @@ impl Failovers {
     pub fn list(&self, view: &TablesView, request: &ListFailoversRequest) -> ListFailoversResponse {
         self.update(view);
         let history = self.history.lock();
-        let wanted = |info: &&FailoverInfo| {
+        let matches = |info: &&FailoverInfo| {
             request.namespace.is_empty() || info.namespace == request.namespace
         };
         let limit = match request.limit {
             0 => FAILOVERS_KEPT,
             limit => limit as usize,
         };
-        let latest = history.past.iter().rev().filter(wanted).take(limit);
+        let latest = history.past.iter().rev().filter(matches).take(limit);
         ListFailoversResponse {
             failovers: latest.cloned().collect(),
             complete_since_ms: history.complete_since_ms,
@@ -161,7 +162,7 @@ impl History {
             clock if clock > 0 && now_ms.saturating_sub(clock) > CLOCK_BEHIND_MS => clock,
             _ => now_ms,
         };
-        match self.seen.map(|seen| tables.changes_after(seen)) {
+        match self.revision.map(|seen| tables.changes_after(seen)) {
             Some(Ok(changes)) => {
                 for change in changes {
                     match &change.what {
@@ -173,8 +174,8 @@ impl History {
                 }
             }
             // On the first update, or if the changes were compacted, each row is compared with its last known state.
-            first_or_gone => {
-                if first_or_gone.is_none() {
+            other => {
+                if other.is_none() {
                     self.complete_since_ms = at_ms;
                 }
                 self.shards
@@ -185,7 +186,7 @@ impl History {
                 }
             }
         }
-        self.seen = Some(tables.revision());
+        self.revision = Some(tables.revision());
     }
 
     fn on_node(&mut self, row: &NodeRow) {
@@ -195,22 +196,22 @@ impl History {
     }
 
     fn on_shard(&mut self, tables: &Tables, shard: ShardId, row: &ShardRow, at_ms: u64) {
-        let before = self.shards.get(&shard);
-        let old = before.and_then(|known| known.primary);
-        let seen = before.and_then(|known| known.begun);
+        let previous = self.shards.get(&shard);
+        let old = previous.and_then(|it| it.primary);
+        let ongoing = previous.and_then(|it| it.failover);
         let begun = row.begun.zip(old.or(row.primary));
-        let now = ObservedShard {
+        let current = ObservedShard {
             epoch: row.epoch,
             primary: row.primary,
             // A failover that is restarted with a higher epoch keeps its first start time.
-            begun: begun.map(|(begun, old)| {
-                let since = before.map(|_| at_ms);
-                seen.unwrap_or((since, reason(tables, old, &begun)))
+            failover: begun.map(|(begun, old)| {
+                let since = previous.map(|_| at_ms);
+                ongoing.unwrap_or((since, reason(tables, old, &begun)))
             }),
         };
-        let moved = before.is_some_and(|known| known.epoch < row.epoch);
+        let is_new_epoch = previous.is_some_and(|it| it.epoch < row.epoch);
         // Until a restored shard has its first primary, its row names a process that never existed.
-        let was = old.filter(|old| old.incarnation > Incarnation::ZERO);
+        let real_old = old.filter(|old| old.incarnation > Incarnation::ZERO);
         let info = |from: ProcessId, to: u64, epoch: Epoch, reason: &str| FailoverInfo {
             namespace: namespace(tables, row),
             index: index(tables, shard, row),
@@ -220,18 +221,26 @@ impl History {
             to,
             reason: reason.to_string(),
             at_ms,
-            took_ms: seen.and_then(|(since, _)| Some(at_ms.saturating_sub(since?))),
+            took_ms: ongoing.and_then(|(since, _)| Some(at_ms.saturating_sub(since?))),
         };
-        if let (None, Some(old), Some(begun), Some((_, why))) = (seen, was, row.begun, now.begun) {
+        if let (None, Some(old), Some(begun), Some((_, why))) =
+            (ongoing, real_old, row.begun, current.failover)
+        {
             let target = begun.preferred.map_or(0, |copy| copy.node.0);
+            // A silent node's failovers are recorded just before the node is recorded as down.
+            let state = tables.node(old.node).map(|node| node.state);
+            let why = match (why, state) {
+                (GAVE_UP, Some(NodeState::Suspect)) => "node-silent",
+                _ => why,
+            };
             let info = info(old, target, begun.epoch, why);
             self.events.push(Event::Shard(Phase::Started, info));
         }
-        if let (true, Some(old), Some(new)) = (moved, was, row.primary) {
-            let why = match seen {
+        if let (true, Some(old), Some(new)) = (is_new_epoch, real_old, row.primary) {
+            let why = match ongoing {
                 Some((_, why)) if why != GAVE_UP => why,
                 // The tables may show a more specific reason by now.
-                _ => why_gone(tables, old),
+                _ => loss_reason(tables, old),
             };
             let info = info(old, new.node.0, row.epoch, why);
             self.events
@@ -239,7 +248,7 @@ impl History {
             self.past.push_back(info);
             self.forget_oldest();
         }
-        self.shards.insert(shard, now);
+        self.shards.insert(shard, current);
     }
 
     /// Merges another manager's history. Returns false if that history reaches no further back than this one.
@@ -265,18 +274,19 @@ impl History {
     }
 }
 
+/// The reason for a failover whose old primary still runs.
 const GAVE_UP: &str = "gave-up";
 
-fn reason(tables: &Tables, old: ProcessId, begun: &Begun) -> &'static str {
+fn reason(tables: &Tables, old: ProcessId, begun: &PendingFailover) -> &'static str {
     match (begun.forced, begun.preferred) {
         (Some(_), _) => FORCED,
         (None, Some(_)) => HAND_OVER,
-        (None, None) => why_gone(tables, old),
+        (None, None) => loss_reason(tables, old),
     }
 }
 
 /// Returns the reason why the primary `old` is replaced, according to the tables.
-fn why_gone(tables: &Tables, old: ProcessId) -> &'static str {
+fn loss_reason(tables: &Tables, old: ProcessId) -> &'static str {
     let Some(node) = tables.node(old.node) else {
         return "node-down";
     };
@@ -354,7 +364,7 @@ mod tests {
     }
 
     /// Returns the log of a manager while node 1, the primary of all shards, is killed and replaced by node 2.
-    fn log_of_a_killed_node(shards: u32) -> Vec<String> {
+    fn log_of_a_killed_node(shards: u32, state: NodeState) -> Vec<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         let format = tracing_subscriber::fmt().with_ansi(false).without_time();
         let format = format.with_target(false).with_level(false);
@@ -379,7 +389,7 @@ mod tests {
         fixture.run(Command::SetNodeState {
             node: old.node,
             revision: fixture.tables.node(old.node).unwrap().revision,
-            state: NodeState::Down,
+            state,
         });
         let (epoch, preferred) = (Epoch(2), None);
         fixture.change_all_shards(RowOp::BeginFailover { epoch, preferred });
@@ -396,7 +406,10 @@ mod tests {
 
     #[test]
     fn the_log_explains_a_failover_and_summarises_a_large_one() {
-        let log = log_of_a_killed_node(1);
+        let log = log_of_a_killed_node(1, NodeState::Suspect);
+        assert!(log[1].ends_with(r#"reason="node-silent""#), "{log:#?}");
+
+        let log = log_of_a_killed_node(1, NodeState::Down);
         assert_eq!(log.len(), 3, "{log:#?}");
         let down = r#"membership: node is down: its heartbeats have stopped node=1 name="n1""#;
         assert!(log[0].starts_with(down), "{log:#?}");
@@ -410,7 +423,7 @@ mod tests {
         );
 
         // The node's line, 32 shards with a line each, and a summary for each phase.
-        let log = log_of_a_killed_node(100);
+        let log = log_of_a_killed_node(100, NodeState::Down);
         assert_eq!(log.len(), 35, "{log:#?}");
         assert!(log[33].contains("count=68 old_primary=1"), "{log:#?}");
         let summary =

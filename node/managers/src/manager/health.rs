@@ -1,59 +1,59 @@
-//! Whether this manager can do its work, and what the cluster lacks, as conditions at the admin port.
+//! A manager's health checks, published as conditions on the admin port.
 //!
-//! A manager can work while it reaches a leader that has a majority. It asks for that each time, because one that is cut off
-//! still believes in its old leader. Only the leader reports what nodes and shards lack, and nobody what heals within an
-//! election.
+//! A manager can work while it reaches a leader that has a majority. Each check makes a linearizable read, because a
+//! partitioned manager still believes in its old leader. Only the leader reports problems of nodes and shards. An
+//! outage that heals within one election is not reported.
 
-use super::missing::{NAMES, missing};
+use super::missing::{NAMES, find_problems};
 use crate::raft::Group;
 use std::time::Duration;
 use tokio::time::Instant;
-use understudy_ports::admin::Admin;
-use understudy_ports::process::Stop;
+use understudy_runtime::admin::Admin;
+use understudy_runtime::process::Stop;
 
-/// Between two looks, and how long an answer may take.
-const LOOK: Duration = Duration::from_millis(500);
-const ANSWER_LIMIT: Duration = Duration::from_millis(750);
-/// How long no answer came; with the default settings that is one lease.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_millis(750);
+/// The time for which reads must fail before the manager reports it. With the default settings this is one lease.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 const MAJORITY: &str = "majority";
 const SLOW_DISK: &str = "slow_disk";
 
 pub(super) async fn run(group: Group, admin: Admin, stop: Stop) {
-    let mut answered_at = Instant::now();
+    let mut last_ok_at = Instant::now();
     while !stop.is_stopping() {
-        let asked_at = Instant::now();
-        match group.read(ANSWER_LIMIT).await {
+        let started_at = Instant::now();
+        match group.read(READ_TIMEOUT).await {
             Ok(_) => {
-                answered_at = asked_at;
+                last_ok_at = started_at;
                 admin.clear(MAJORITY);
             }
-            Err(_) if answered_at.elapsed() < PATIENCE => {}
+            Err(_) if last_ok_at.elapsed() < GRACE_PERIOD => {}
             Err(failure) => {
-                admin.set_blocking(MAJORITY, without_majority(&group, &failure.message))
+                admin.set_blocking(MAJORITY, no_majority_message(&group, &failure.message))
             }
         }
-        tell_missing(&group, &admin);
+        report_problems(&group, &admin);
         match group.slow_disk() {
             Some(why) => admin.set_warning(SLOW_DISK, why),
             None => admin.clear(SLOW_DISK),
         }
         tokio::select! {
             () = stop.wait() => {}
-            () = tokio::time::sleep_until(asked_at + LOOK) => {}
+            () = tokio::time::sleep_until(started_at + CHECK_INTERVAL) => {}
         }
     }
 }
 
-fn without_majority(group: &Group, why: &str) -> String {
+fn no_majority_message(group: &Group, why: &str) -> String {
     let silent = group.silent_managers();
     match group.leader().here {
         true => format!(
-            "it leads, and no majority of the managers answers it: {} silent; start them, or mend the network",
+            "this manager is the leader, but no majority of the managers answers it: {} unreachable; start them, or repair the network",
             list(&silent)
         ),
-        false => format!("no manager that leads a majority is reached from here: {why}"),
+        false => format!("cannot reach a manager that leads a majority: {why}"),
     }
 }
 
@@ -66,18 +66,18 @@ fn list(managers: &[u64]) -> String {
     }
 }
 
-/// Only the leader knows, and only one has to say it.
-fn tell_missing(group: &Group, admin: &Admin) {
+/// Publishes the cluster's problems. Only the leader knows them, and one report is enough.
+fn report_problems(group: &Group, admin: &Admin) {
     let found = match (group.leader().here, group.stale()) {
         (true, Ok(view)) => {
             let silent = group.silent_managers();
-            view.look(|tables| missing(tables, &silent))
+            view.with(|tables| find_problems(tables, &silent))
         }
         _ => Vec::new(),
     };
     for name in NAMES.iter().copied() {
-        match found.iter().find(|missing| missing.name == name) {
-            Some(missing) => admin.set_warning(name, &missing.why),
+        match found.iter().find(|problem| problem.name == name) {
+            Some(problem) => admin.set_warning(name, &problem.why),
             None => admin.clear(name),
         }
     }

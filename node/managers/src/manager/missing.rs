@@ -1,6 +1,7 @@
-//! What a cluster lacks at the moment, in words, each with what helps: managers and nodes that are away, and what that costs the shards.
+//! Describes the cluster's current problems, each with a remedy: absent managers and nodes, and the effect on the
+//! shards.
 //!
-//! The same words stand in `cluster status`, in the leader's log and on its status page.
+//! The same texts appear in `cluster status`, in the leader's log and on its status page.
 
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, NodeId, ShardId};
@@ -8,24 +9,25 @@ use understudy_protocol::tables::{NodeRow, NodeState, ShardRow, Tables};
 
 pub const NAMES: &[&str] = &["managers", "nodes", "choices", "primaries", "copies"];
 
-/// One thing that is not as it should be.
+/// One problem of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Missing {
+pub struct Problem {
     /// One of [`NAMES`].
     pub name: &'static str,
     pub why: String,
 }
 
-/// `silent`: managers that do not answer the leader.
-pub fn missing(tables: &Tables, silent: &[u64]) -> Vec<Missing> {
-    let mut found = Vec::new();
-    let mut lacks = |name, why| found.push(Missing { name, why });
+/// Lists the cluster's problems. `silent` holds the managers that do not respond to the leader. A node is `away` if it
+/// is suspect or down.
+pub fn find_problems(tables: &Tables, silent: &[u64]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut report = |name, why| problems.push(Problem { name, why });
     if !silent.is_empty() {
         let ids: Vec<String> = silent.iter().map(u64::to_string).collect();
-        lacks(
+        report(
             "managers",
             format!(
-                "no answer from manager {}: start it, or have another one take its place, `understudy cluster replace --manager {} --by ID@HOST:PORT`",
+                "no answer from manager {}: start it, or replace it with `understudy cluster replace --manager {} --by ID@HOST:PORT`",
                 ids.join(", "),
                 ids[0]
             ),
@@ -35,80 +37,82 @@ pub fn missing(tables: &Tables, silent: &[u64]) -> Vec<Missing> {
     let away_text = names(&away);
     let lost = tables
         .nodes()
-        .filter(|node| is_lost_and_lives(tables, node));
+        .filter(|node| runs_on_lost_store(tables, node));
     let lost: Vec<&NodeRow> = lost.collect();
     let lost_text = names(&lost);
-    let no_heartbeat = format!("no heartbeat from {away_text}{}", help_with_lost(&away));
+    let no_heartbeat = format!("no heartbeat from {away_text}{}", down_node_hint(&away));
     let no_copies = format!(
         "{lost_text} runs with a store that was declared lost, and gets no copies: `understudy cluster declare-lost` takes it back with \
-         --undo, or stop it and empty its folder"
+         --undo, or stop it and empty its directory"
     );
-    let whys = [
+    let reasons = [
         (!away.is_empty(), no_heartbeat),
         (!lost.is_empty(), no_copies),
     ];
-    let whys = whys
+    let reasons = reasons
         .into_iter()
-        .filter_map(|(holds, why)| holds.then_some(why));
-    let whys: Vec<String> = whys.collect();
-    if !whys.is_empty() {
-        lacks("nodes", whys.join("; "));
+        .filter_map(|(applies, why)| applies.then_some(why));
+    let reasons: Vec<String> = reasons.collect();
+    if !reasons.is_empty() {
+        report("nodes", reasons.join("; "));
     }
     let shards = tables.shards();
-    let undecided = shards.iter().filter(|(_, entry)| entry.awaits_a_person());
+    let undecided = shards.iter().filter(|(_, entry)| entry.awaits_operator());
     let undecided: Vec<(&ShardId, &ShardRow)> = undecided.collect();
     if let Some((shard, entry)) = undecided.first() {
-        let command = promotion(tables, **shard, entry);
-        lacks(
+        let command = promote_command(tables, **shard, entry);
+        report(
             "choices",
             format!(
-                "{} of {} shards wait for a person's choice, because copies that did not answer may have more than others: start their \
+                "{} of {} shards wait for the operator's choice, because copies that did not answer may have more than others: start their \
                  nodes; {command} then shows what that copy lacks",
                 undecided.len(),
                 shards.len()
             ),
         );
     }
-    let without = shards.values().filter(|entry| !is_led(tables, entry));
-    let without = without.count().saturating_sub(undecided.len());
-    if without > 0 {
+    let leaderless = shards
+        .values()
+        .filter(|entry| !has_live_primary(tables, entry));
+    let leaderless = leaderless.count().saturating_sub(undecided.len());
+    if leaderless > 0 {
         let why = match away.is_empty() {
             true => "they are being placed, or their failover waits".to_string(),
             false => format!(
                 "no heartbeat from {away_text}, and other copies take over where there are any"
             ),
         };
-        lacks(
+        report(
             "primaries",
             format!(
-                "{without} of {} shards have no primary: {why}; `understudy cluster shards --all` names them",
+                "{leaderless} of {} shards have no primary: {why}; `understudy cluster shards --all` names them",
                 shards.len()
             ),
         );
     }
-    // Degraded copies have a condition of their own (`degraded.rs`).
+    // Degraded replicas have their own condition (`degraded.rs`).
     let short = shards
         .values()
-        .filter(|entry| is_short(tables, entry, &[]))
+        .filter(|entry| is_under_replicated(tables, entry, &[]))
         .count();
     if short > 0 {
         let up = tables
             .nodes()
             .filter(|node| node.state == NodeState::Up)
             .count();
-        let wants_most = tables
+        let most_copies = tables
             .namespaces()
             .max_by_key(|row| row.settings.copies)
             .filter(|row| row.settings.copies as usize > up);
-        let why = match (away.is_empty(), wants_most) {
+        let why = match (away.is_empty(), most_copies) {
             (false, _) => format!("no heartbeat from {away_text}"),
             (true, Some(row)) => format!(
-                "only {up} nodes are up: start more, or want fewer copies, `understudy namespace alter {} --copies {up}`",
+                "only {up} nodes are up: start more, or lower the number of copies with `understudy namespace alter {} --copies {up}`",
                 row.name
             ),
-            (true, None) => "they are being made".to_string(),
+            (true, None) => "the missing copies are being created".to_string(),
         };
-        lacks(
+        report(
             "copies",
             format!(
                 "{short} of {} shards have fewer copies than their namespaces want: {why}",
@@ -116,34 +120,34 @@ pub fn missing(tables: &Tables, silent: &[u64]) -> Vec<Missing> {
             ),
         );
     }
-    found
+    problems
 }
 
-/// Of nodes that are down. One that is only suspect may be back in a moment.
-fn help_with_lost(away: &[&NodeRow]) -> String {
+/// Returns the remedy for the first node that is down. A node that is only suspect may be back in a moment.
+fn down_node_hint(away: &[&NodeRow]) -> String {
     let down = away.iter().find(|node| node.state == NodeState::Down);
     down.map_or_else(String::new, |node| {
         format!(
-            ": start it; if its disk is gone for good, `understudy cluster replace {}` shows what only that had",
+            ": start it; if its disk is gone for good, `understudy cluster replace {}` shows what only that disk had",
             node.id
         )
     })
 }
 
-/// The command that shows what would be lost if the first of the shard's copies took over.
-fn promotion(tables: &Tables, shard: ShardId, entry: &ShardRow) -> String {
+/// Returns the command that shows what would be lost if the shard's first promotable replica took over.
+fn promote_command(tables: &Tables, shard: ShardId, entry: &ShardRow) -> String {
     let namespace = tables.namespace(entry.namespace);
     let (name, first) = namespace.map_or(("", shard), |it| (it.name.as_str(), it.first_shard));
     let index = shard.0 - first.0;
-    // The row may name a store that its node no longer has.
-    let is_its_store = |copy: &CopyId| tables.process_of(*copy).is_some();
-    let to = entry.promotable().find(is_its_store);
+    // The shard's row may name a store that its node no longer has.
+    let is_current_store = |copy: &CopyId| tables.process_of(*copy).is_some();
+    let to = entry.promotable().find(is_current_store);
     let to = to.map_or("NODE".to_string(), |copy| copy.node.to_string());
     format!("`understudy cluster promote {index} --to {to} --force -n {name}`")
 }
 
-/// Whether the shard has a primary that can be expected to answer.
-pub fn is_led(tables: &Tables, entry: &ShardRow) -> bool {
+/// Returns whether the shard has a primary that can be expected to respond.
+pub fn has_live_primary(tables: &Tables, entry: &ShardRow) -> bool {
     let up = |node: NodeId| {
         tables
             .node(node)
@@ -152,24 +156,24 @@ pub fn is_led(tables: &Tables, entry: &ShardRow) -> bool {
     entry.begun.is_none() && entry.primary.is_some_and(|primary| up(primary.node))
 }
 
-/// Whether complete copies are missing. One on a node that is away, or of a store that its node no longer has, is none.
-/// Nor is one on the nodes `degraded`.
-pub fn is_short(tables: &Tables, entry: &ShardRow, degraded: &[NodeId]) -> bool {
-    let wanted = tables
+/// Returns whether the shard has fewer complete replicas than its namespace requires. A replica does not count if its
+/// node is away, is listed in `degraded`, or no longer has that store.
+pub fn is_under_replicated(tables: &Tables, entry: &ShardRow, degraded: &[NodeId]) -> bool {
+    let required = tables
         .namespace(entry.namespace)
         .map_or(0, |row| row.settings.copies as usize);
-    let there = |copy: &CopyId| {
+    let is_available = |copy: &CopyId| {
         let node = tables
             .process_of(*copy)
             .and_then(|process| tables.node(process.node));
         node.is_some_and(|node| !is_away(node.state) && !degraded.contains(&node.id))
     };
-    entry.full_copies().filter(there).count() < wanted
+    entry.complete_copies().filter(is_available).count() < required
 }
 
-fn is_lost_and_lives(tables: &Tables, node: &NodeRow) -> bool {
-    let lives = !is_away(node.state) && node.state != NodeState::Removed;
-    lives && tables.is_lost(node.copy())
+fn runs_on_lost_store(tables: &Tables, node: &NodeRow) -> bool {
+    let is_running = !is_away(node.state) && node.state != NodeState::Removed;
+    is_running && tables.is_lost(node.copy())
 }
 
 fn is_away(state: NodeState) -> bool {

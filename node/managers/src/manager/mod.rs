@@ -1,4 +1,7 @@
-//! The life of a manager process: start the group, serve it, and on the word to stop hand leadership over and end.
+//! The life cycle of a manager process: starts the Raft group and its services, and on shutdown transfers leadership
+//! and exits.
+//!
+//! The *tables* are the cluster metadata that the Raft group replicates.
 
 mod access;
 mod degraded;
@@ -21,17 +24,6 @@ use services::naming::NamingServer;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::service::{Routes, RoutesBuilder};
-use understudy_ports::admin::Readiness;
-use understudy_ports::channels::Channels;
-use understudy_ports::config::{InitialManager, ManagerConfig};
-use understudy_ports::data_folder::{DataFolder, Role};
-use understudy_ports::listening;
-use understudy_ports::ports::Ports;
-use understudy_ports::process::{Process, RoleError, advertised, stopper};
-use understudy_ports::reflection::add_standard_services;
-use understudy_ports::room_to_start::{Start, to_be_started_again};
-use understudy_ports::tls;
-use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX};
 use understudy_proto::v1::cluster_server::ClusterServer as ClusterService;
 use understudy_proto::v1::heartbeat_server::HeartbeatServer as HeartbeatService;
@@ -40,26 +32,37 @@ use understudy_proto::v1::raft_server::RaftServer as RaftService;
 use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::control::ControlSettings;
 use understudy_protocol::tables::{Command, Envelope, Refusal, SettingsChange};
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::admin::Readiness;
+use understudy_runtime::channels::Channels;
+use understudy_runtime::config::{InitialManager, ManagerConfig};
+use understudy_runtime::data_dir::{DataDir, Role};
+use understudy_runtime::free_space::{StorageOpener, restartable_if_transient};
+use understudy_runtime::listening;
+use understudy_runtime::ports::Ports;
+use understudy_runtime::process::{Process, RoleError, advertised, stopper};
+use understudy_runtime::reflection::add_standard_services;
+use understudy_runtime::tls;
+use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
-/// What a start may write before anything else: what was in the log's memory when it ended, and its next file.
-const ROOM_TO_START: u64 = 16 * 1024 * 1024;
-/// How long one that has failed tidies up: others wait for its successor.
-const FAILED_STOP: Duration = Duration::from_secs(2);
+/// The free disk space needed to start: enough to flush the Raft log's memtable and to create the log's next file.
+const FREE_BYTES_TO_START: u64 = 16 * 1024 * 1024;
+/// The shutdown timeout after a failure. The timeout is short because the cluster waits for the restarted process.
+const FAILED_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs a manager until it is told to stop, and has stopped.
+/// Runs a manager until it has shut down.
 ///
-/// Boxed, so that its code is compiled here and not by whoever waits for it.
+/// The future is boxed so that its code is compiled in this crate and not in the caller's.
 pub fn run(
     config: ManagerConfig,
     process: Process,
 ) -> LocalBoxFuture<'static, Result<(), RoleError>> {
-    Box::pin(live(config, process))
+    Box::pin(serve(config, process))
 }
 
-async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> {
-    process.transport.wait_for_tables(Duration::ZERO);
-    let Some((mut folder, group)) = open(&config, &process).await? else {
+async fn serve(config: ManagerConfig, process: Process) -> Result<(), RoleError> {
+    process.transport.expect_tables(Duration::ZERO);
+    let Some((mut dir, group)) = open(&config, &process).await? else {
         return Ok(());
     };
     tokio::spawn(access::follow(
@@ -79,19 +82,19 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
         admin,
         ..
     } = process;
-    let ports = Ports::of(
+    let ports = Ports::new(
         format!("manager {}", config.id),
         bound,
         &config.advertise.public,
         &config.advertise.internal,
     );
-    let (servers, ended) = stopper();
+    let (servers, stopped) = stopper();
     let internal = tokio::spawn(listening::serve(
         listening::server_with(&config.network),
         ports.internal(internal_routes(&group, control.clone())),
-        internal.identified(group.own_id()),
+        internal.with_own_id(group.own_id()),
         connections_max.internal,
-        ended.clone(),
+        stopped.clone(),
     ));
     let mut routes = RoutesBuilder::default();
     add_standard_services(&mut routes, &admin)
@@ -99,7 +102,7 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
         .map_err(RoleError::Failed)?;
     routes
         .add_service(
-            ClusterService::new(ClusterServer::new(group.clone()).telling(failovers))
+            ClusterService::new(ClusterServer::new(group.clone()).with_failovers(failovers))
                 .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX),
         )
         .add_service(
@@ -115,115 +118,116 @@ async fn live(config: ManagerConfig, process: Process) -> Result<(), RoleError> 
     let public = tokio::spawn(listening::serve(
         listening::server_with(&config.network),
         routes,
-        public.identified(group.own_id()),
+        public.with_own_id(group.own_id()),
         connections_max.public,
-        ended,
+        stopped,
     ));
-    let shown = group.clone();
-    admin.set_status(move || status(&shown));
+    let status_group = group.clone();
+    admin.set_status(move || status(&status_group));
     let round_trips = group.round_trips();
     admin.register(|registry| registry.register_collector(Box::new(round_trips)));
-    let lives = async {
+    let running = async {
         let mut recovered = group.recovered();
         let mut waiting = group.waiting();
-        // What was said before counts, too.
+        // Also report a waiting reason that was published before this loop started.
         waiting.mark_changed();
         loop {
             tokio::select! {
                 _ = recovered.wait_for(|recovered| *recovered) => break,
                 () = stop.wait() => return Ok(()),
                 Ok(()) = waiting.changed() => {
-                    let what = match waiting.borrow_and_update().as_str() {
+                    let reason = match waiting.borrow_and_update().as_str() {
                         "" => "starting".to_string(),
-                        what => format!("waiting: {what}"),
+                        reason => format!("waiting: {reason}"),
                     };
-                    admin.set_readiness(Readiness::NotReady(what));
+                    admin.set_readiness(Readiness::NotReady(reason));
                 }
             }
         }
         admin.set_readiness(Readiness::Ready);
-        let introduces_itself = async {
-            keep_identity(&group, &mut folder).await?;
+        let register = async {
+            persist_cluster_id(&group, &mut dir).await?;
             announce(&group, advertised(&config.advertise.public, bound.public)).await;
             std::future::pending().await
         };
         tokio::select! {
-            failed = introduces_itself => failed,
+            failed = register => failed,
             () = stop.wait() => Ok(()),
         }
     };
-    let lived = tokio::select! {
-        lived = lives => lived,
-        why = excluded(&group) => Err(why),
+    let result = tokio::select! {
+        result = running => result,
+        why = wait_for_exclusion(&group) => Err(why),
         why = group.failed() => Err(RoleError::Failed(format!(
-            "this manager's Raft has stopped: {why}; started again it goes on, and waits for room where the disk is full"
+            "this manager's Raft has stopped: {why}; restart the manager; if the disk is full, it then waits for free space"
         ))),
     };
-    let lived = lived.map_err(to_be_started_again);
-    let waits_for = match &lived {
+    let result = result.map_err(restartable_if_transient);
+    let reason = match &result {
         Ok(()) => "stopping".to_string(),
         Err(why) => why.to_string(),
     };
-    admin.set_readiness(Readiness::NotReady(waits_for));
-    let limit = Duration::from_millis(config.shutdown_timeout_ms);
-    match &lived {
-        Ok(()) => group.transfer_and_stop(limit).await,
-        // Nothing can be handed over.
-        Err(_) => group.stop(FAILED_STOP.min(limit)).await,
+    admin.set_readiness(Readiness::NotReady(reason));
+    let timeout = Duration::from_millis(config.shutdown_timeout_ms);
+    match &result {
+        Ok(()) => group.transfer_and_stop(timeout).await,
+        // A failed manager cannot transfer leadership.
+        Err(_) => group.stop(FAILED_STOP_TIMEOUT.min(timeout)).await,
     }
     servers.stop();
-    // Streams of followers do not end by themselves.
+    // Streams that follow the tables never end by themselves.
     let _ = tokio::time::timeout(Duration::from_millis(500), async {
         (public.await, internal.await)
     })
     .await;
-    lived
+    result
 }
 
-/// Ends with this manager's time in the group.
-async fn excluded(group: &Group) -> RoleError {
+/// Completes when this manager is excluded from the group: removed, replaced or rolled back.
+async fn wait_for_exclusion(group: &Group) -> RoleError {
     let mut exclusion = group.exclusion();
-    let known = exclusion.wait_for(Option::is_some).await;
-    let known = known.ok().and_then(|exclusion| exclusion.clone());
-    match known {
-        Some(exclusion) => removed_or_replaced(exclusion),
-        // The group has stopped, and who stopped it knows why.
+    let reason = exclusion.wait_for(Option::is_some).await;
+    let reason = reason.ok().and_then(|exclusion| exclusion.clone());
+    match reason {
+        Some(exclusion) => exclusion_error(exclusion),
+        // The group has stopped. The task that stopped it reports the reason.
         None => std::future::pending().await,
     }
 }
 
-fn removed_or_replaced(exclusion: Exclusion) -> RoleError {
+fn exclusion_error(exclusion: Exclusion) -> RoleError {
     match exclusion {
         Exclusion::Removed(why) => RoleError::Removed(why),
-        Exclusion::Replaced(why) | Exclusion::SetBack(why) => RoleError::FolderUnusable(why),
+        Exclusion::Replaced(why) | Exclusion::SetBack(why) => RoleError::DirUnusable(why),
     }
 }
 
-/// Opens the folder and starts the group, once the disk has room for it. `None`: told to stop meanwhile.
+/// Opens the data directory and starts the group, once the disk has enough free space. Returns `None` if a shutdown is
+/// requested meanwhile.
 async fn open(
     config: &ManagerConfig,
     process: &Process,
-) -> Result<Option<(DataFolder, Group)>, RoleError> {
-    let start = Start {
+) -> Result<Option<(DataDir, Group)>, RoleError> {
+    let start = StorageOpener {
         data: &config.data_dir,
-        needs: ROOM_TO_START,
+        bytes_needed: FREE_BYTES_TO_START,
         stage: "starting",
         admin: &process.admin,
         stop: &process.stop,
     };
     start
-        .when_there_is_room(async || try_open(config, process).await)
+        .open_when_space(async || try_open(config, process).await)
         .await
 }
 
 async fn try_open(
     config: &ManagerConfig,
     process: &Process,
-) -> Result<(DataFolder, Group), RoleError> {
-    let folder = DataFolder::open(&config.data_dir, Role::Manager)?;
-    tls::keep_revocations(process.transport.tls(), folder.path());
-    let has_cluster = folder.identity().cluster.is_some();
-    Ok((folder, start(config, process, has_cluster).await?))
+) -> Result<(DataDir, Group), RoleError> {
+    let dir = DataDir::open(&config.data_dir, Role::Manager)?;
+    tls::persist_revocations(process.transport.tls(), dir.path());
+    let has_cluster = dir.identity().cluster.is_some();
+    Ok((dir, start(config, process, has_cluster).await?))
 }
 
 async fn start(
@@ -231,16 +235,16 @@ async fn start(
     process: &Process,
     has_cluster: bool,
 ) -> Result<Group, RoleError> {
-    let initial = config.initial().map_err(RoleError::Config)?;
-    let node = |at: InitialManager| ManagerNode {
-        internal_address: at.internal,
-        public_address: at.public,
+    let initial = config.parse_initial().map_err(RoleError::Config)?;
+    let node = |manager: InitialManager| ManagerNode {
+        internal_address: manager.internal,
+        public_address: manager.public,
     };
     let initial_managers: BTreeMap<u64, ManagerNode> =
         initial.into_iter().map(|(id, at)| (id, node(at))).collect();
     let group = Group::start(GroupConfig {
         id: config.id,
-        folder: config.data_dir.clone(),
+        dir: config.data_dir.clone(),
         has_cluster,
         initial_managers,
         internal_address: advertised(&config.advertise.internal, process.bound.internal),
@@ -248,9 +252,9 @@ async fn start(
         connector: process.transport.connector().with_timeouts(&config.network),
     });
     group.await.map_err(|error| match error {
-        StartError::FolderUnusable(why) => RoleError::FolderUnusable(why),
+        StartError::DirUnusable(why) => RoleError::DirUnusable(why),
         StartError::Config(why) => RoleError::Config(why),
-        StartError::Excluded(exclusion) => removed_or_replaced(exclusion),
+        StartError::Excluded(exclusion) => exclusion_error(exclusion),
     })
 }
 
@@ -266,44 +270,49 @@ fn raft_settings(config: &ManagerConfig) -> RaftSettings {
     }
 }
 
-/// Only what differs from the defaults of the tables is written when the cluster is founded.
+/// Builds the controller's settings. When the cluster is founded, only values that differ from the defaults are written
+/// to the tables.
 fn control_settings(config: &ManagerConfig) -> ClusterControlSettings {
-    let ours = &config.founding;
-    let usual = understudy_ports::config::Founding::default();
-    let changed = |mine: u64, default: u64| (mine != default).then(|| Length::from_millis(mine));
+    let configured = &config.founding;
+    let defaults = understudy_runtime::config::Founding::default();
+    let changed =
+        |value: u64, default: u64| (value != default).then(|| CoreDuration::from_millis(value));
     ClusterControlSettings {
         control: ControlSettings {
-            balance_after: Length::from_millis(config.balance_after_ms),
+            balance_after: CoreDuration::from_millis(config.balance_after_ms),
             near_writers_share: config.near_writers.share_percent,
             near_writers_margin: config.near_writers.margin_percent,
-            near_writers_after: Length::from_millis(config.near_writers.after_ms),
-            near_writers_calm: Length::from_millis(config.near_writers.calm_ms),
+            near_writers_after: CoreDuration::from_millis(config.near_writers.after_ms),
+            near_writers_cooldown: CoreDuration::from_millis(config.near_writers.calm_ms),
             ..ControlSettings::default()
         },
         site: String::new(),
-        grants: config.tls.is_alone(),
+        grants: config.tls.is_required(),
         founding: SettingsChange {
-            heartbeat_interval: changed(ours.heartbeat_interval_ms, usual.heartbeat_interval_ms),
-            lease: changed(ours.lease_ms, usual.lease_ms),
-            slower_candidates_wait: changed(
-                ours.slower_candidates_wait_ms,
-                usual.slower_candidates_wait_ms,
+            heartbeat_interval: changed(
+                configured.heartbeat_interval_ms,
+                defaults.heartbeat_interval_ms,
             ),
-            replace_after: changed(ours.replace_after_ms, usual.replace_after_ms),
+            lease: changed(configured.lease_ms, defaults.lease_ms),
+            slower_candidates_wait: changed(
+                configured.slower_candidates_wait_ms,
+                defaults.slower_candidates_wait_ms,
+            ),
+            replace_after: changed(configured.replace_after_ms, defaults.replace_after_ms),
             ..SettingsChange::default()
         },
     }
 }
 
-/// Writes into the folder which cluster it is of, once the tables say it.
-async fn keep_identity(group: &Group, folder: &mut DataFolder) -> Result<(), RoleError> {
+/// Records the cluster id in the data directory, once the tables have one.
+async fn persist_cluster_id(group: &Group, dir: &mut DataDir) -> Result<(), RoleError> {
     let view = group
         .stale()
         .map_err(|failure| RoleError::Failed(failure.to_string()))?;
     let mut revisions = view.revisions();
     loop {
-        if let Some(cluster) = view.look(|tables| tables.cluster()) {
-            return folder.belongs_to(cluster, group.id());
+        if let Some(cluster) = view.with(|tables| tables.cluster()) {
+            return dir.bind_to(cluster, group.id());
         }
         if revisions.changed().await.is_err() {
             return Ok(());
@@ -311,9 +320,10 @@ async fn keep_identity(group: &Group, folder: &mut DataFolder) -> Result<(), Rol
     }
 }
 
-/// Binds this manager's public address to a name, so that nodes can tell their clients; tries until it is done.
+/// Binds this manager's public address to a name, so that nodes can pass it to their clients. Retries until the leader
+/// decides.
 async fn announce(group: &Group, address: String) {
-    let client = ClientId::from_parts(understudy_ports::clock::unix_ms(), rand::random());
+    let client = ClientId::from_parts(understudy_runtime::clock::unix_ms(), rand::random());
     let command = Command::Bind {
         name: format!("{MANAGER_BINDINGS}{}", group.id()),
         endpoints: vec![address],
@@ -321,9 +331,9 @@ async fn announce(group: &Group, address: String) {
         revision: None,
     };
     loop {
-        let own = |view: TablesView| view.look(|tables| tables.id_of_server(client));
+        let redate = |view: TablesView| view.with(|tables| tables.id_of_server(client));
         let id = RequestId {
-            client: group.stale().map_or(client, own),
+            client: group.stale().map_or(client, redate),
             sequence: Sequence(1),
         };
         let envelope = Envelope {
@@ -332,13 +342,14 @@ async fn announce(group: &Group, address: String) {
         };
         match group.propose(envelope, Duration::from_secs(2)).await {
             Ok(Ok(_)) => return,
-            // These tables were behind the leader's, and the id was dated by them.
+            // A client id contains a timestamp. This one came from local tables that were behind the leader's, and is
+            // too old. Retry with a new id.
             Ok(Err(Refusal::Expired)) => {}
             Ok(Err(refusal)) => {
-                return tracing::warn!(%refusal, "the address of this manager is not bound");
+                return tracing::warn!(%refusal, "manager: the leader refused to register this manager's public address");
             }
             Err(failure) => {
-                tracing::debug!(%failure, "the address of this manager is not bound yet")
+                tracing::debug!(%failure, "manager: cannot register its public address yet; retrying")
             }
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -348,7 +359,7 @@ async fn announce(group: &Group, address: String) {
 fn status(group: &Group) -> serde_json::Value {
     let leader = group.leader();
     let tables = group.stale().ok().map(|view| {
-        view.look(|tables| {
+        view.with(|tables| {
             let shards = tables.shards();
             json!({
                 "cluster": tables.cluster().map(|cluster| cluster.to_string()),

@@ -1,9 +1,13 @@
 //! Detects followers that lack log entries which they have acknowledged.
 //!
-//! Under one leader a follower's log only grows. So a follower that lacks entries which it acknowledged in this term was rolled back, with
-//! its machine or by itself. Like a wiped manager, it could form a majority that has lost entries (`admission`). So its responses no longer
-//! count, and each call notifies it, until the tables bind a later generation of its data directory (`set_back`). The new generation has
-//! acknowledged nothing yet, so openraft may find its log shorter than before.
+//! Under one leader a follower's log only grows. So a follower that lacks entries which it acknowledged in this term
+//! was *rolled back*: its data directory or its whole machine was restored to an earlier state. Like a wiped manager,
+//! it could help to form a majority that has lost entries (`admission`).
+//!
+//! The tables record (*bind*) an id for each manager's data directory. The id includes a *generation*, which rises with
+//! each rollback. The responses of a rolled-back follower do not count, and each call notifies it of the rollback,
+//! until the tables bind a later generation (`set_back`). The new generation has acknowledged nothing yet, so openraft
+//! may find its log shorter than before.
 
 use super::generation;
 use super::types::{LogId, TypeConfig, Vote};
@@ -21,7 +25,8 @@ pub(super) struct Acknowledged {
 /// All maps are keyed by manager id.
 #[derive(Default)]
 struct Inner {
-    upto: BTreeMap<u64, (Following, u64)>,
+    /// The highest index that the manager has acknowledged.
+    acked: BTreeMap<u64, (Scope, u64)>,
     /// The last generation that was found to be rolled back.
     rolled_back: BTreeMap<u64, u64>,
     /// The directory id under which the manager last requested readmission.
@@ -30,7 +35,7 @@ struct Inner {
 
 /// A follower's log only grows while both fields stay the same.
 #[derive(Clone, Copy, PartialEq)]
-struct Following {
+struct Scope {
     /// The vote under which this manager led.
     vote: Vote,
     /// The generation of the follower's data directory.
@@ -40,24 +45,25 @@ struct Following {
 /// An append request in flight.
 pub(super) struct Sent {
     manager: u64,
-    following: Following,
-    follows: Option<u64>,
+    following: Scope,
+    /// The index of the entry just before the request's entries.
+    prev_index: Option<u64>,
     last: Option<u64>,
     /// The index that the follower had acknowledged before the request was sent. Responses can overtake each other.
-    before: Option<u64>,
+    acked: Option<u64>,
 }
 
 impl Inner {
     /// A manager that is being removed has no binding any more, so the generation of its last response applies.
     fn generation(&self, manager: u64, bound: &str) -> u64 {
-        match self.upto.get(&manager) {
+        match self.acked.get(&manager) {
             Some((last, _)) if bound.is_empty() => last.generation,
             _ => generation::number(bound),
         }
     }
 
-    fn record(&mut self, manager: u64, following: Following, last: u64) {
-        let known = self.upto.entry(manager).or_insert((following, last));
+    fn record(&mut self, manager: u64, following: Scope, last: u64) {
+        let known = self.acked.entry(manager).or_insert((following, last));
         *known = match known.0 == following {
             true => (following, known.1.max(last)),
             false => (following, last),
@@ -75,19 +81,19 @@ impl Acknowledged {
         call: &AppendEntriesRequest<TypeConfig>,
     ) -> Sent {
         let index = |id: LogId| id.index;
-        let follows = call.prev_log_id.map(index);
+        let prev_index = call.prev_log_id.map(index);
         let last = call.entries.last().map(|entry| entry.log_id.index);
         let inner = self.inner.lock();
         let (vote, generation) = (call.vote, inner.generation(manager, bound));
-        let following = Following { vote, generation };
-        let known = inner.upto.get(&manager);
+        let following = Scope { vote, generation };
+        let known = inner.acked.get(&manager);
         let known = known.filter(|(known, _)| *known == following);
         Sent {
             manager,
             following,
-            follows,
-            last: last.or(follows),
-            before: known.map(|(_, index)| *index),
+            prev_index,
+            last: last.or(prev_index),
+            acked: known.map(|(_, index)| *index),
         }
     }
 
@@ -97,7 +103,7 @@ impl Acknowledged {
             (AppendEntriesResponse::Success, Some(last)) => {
                 inner.record(sent.manager, sent.following, last)
             }
-            (AppendEntriesResponse::Conflict, _) if sent.follows <= sent.before => {
+            (AppendEntriesResponse::Conflict, _) if sent.prev_index <= sent.acked => {
                 let generation = inner.rolled_back.entry(sent.manager).or_default();
                 *generation = sent.following.generation.max(*generation);
             }
@@ -108,7 +114,7 @@ impl Acknowledged {
     pub(super) fn on_snapshot(&self, manager: u64, bound: &str, vote: Vote, last: u64) {
         let mut inner = self.inner.lock();
         let generation = inner.generation(manager, bound);
-        inner.record(manager, Following { vote, generation }, last);
+        inner.record(manager, Scope { vote, generation }, last);
     }
 
     /// Returns whether the manager lacks entries that it acknowledged in this generation.
@@ -120,19 +126,19 @@ impl Acknowledged {
     /// Returns the directory id by which a call addresses the manager.
     pub(super) fn target_dir_id(&self, manager: u64, bound: &str) -> String {
         match !bound.is_empty() && self.is_rolled_back(manager, bound) {
-            true => generation::ended(bound),
+            true => generation::revoked_id(bound),
             false => bound.to_string(),
         }
     }
 
     /// Records a request for readmission under that directory id. Returns whether the request is new.
-    pub(super) fn on_readmission_request(&self, manager: u64, folder: &str) -> bool {
-        let before = self
+    pub(super) fn on_readmission_request(&self, manager: u64, dir: &str) -> bool {
+        let previous = self
             .inner
             .lock()
             .readmissions
-            .insert(manager, folder.to_string());
-        before.as_deref() != Some(folder)
+            .insert(manager, dir.to_string());
+        previous.as_deref() != Some(dir)
     }
 
     /// Returns all requests for readmission, including those that were granted.
@@ -179,7 +185,10 @@ mod tests {
         assert!(!known.is_rolled_back(2, "made") && !known.is_rolled_back(3, "made"));
 
         known.on_response(&on_send(2, 1, 7), &lacks);
-        assert_eq!(known.target_dir_id(2, "made"), generation::ended("made"));
+        assert_eq!(
+            known.target_dir_id(2, "made"),
+            generation::revoked_id("made")
+        );
         let next = generation::next_id("made");
         known.on_response(&known.on_send(2, &next, &call(1, 7)), &lacks);
         assert_eq!(

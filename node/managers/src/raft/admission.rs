@@ -22,16 +22,16 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use understudy_ports::wire::manager_calls::FOLDER_BINDINGS;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClusterId, StoreId};
+use understudy_wire::manager_calls::DIR_BINDINGS;
 
 /// The metadata key of a refusal that names the directory's new id.
-const NEW_FOLDER: &str = "new_folder";
+const NEW_DIR: &str = "new_folder";
 
 /// Returns the directory id under which a refusing manager requests readmission.
 pub(super) fn new_dir_id(refusal: &Failure) -> Option<&str> {
-    refusal.metadata.get(NEW_FOLDER).map(String::as_str)
+    refusal.metadata.get(NEW_DIR).map(String::as_str)
 }
 
 /// The metadata key of a refusal that names the committed entry which the leader lacks.
@@ -42,12 +42,14 @@ pub(super) fn reports_lost_entry(refusal: &Failure) -> bool {
     refusal.metadata.contains_key(LOST_ENTRY)
 }
 
-/// The maximum number of remembered greetings. Beyond it they are forgotten, which only causes an extra wakeup.
+/// The maximum number of remembered greetings (probes from other managers). Beyond it they are forgotten, which only
+/// causes an extra wakeup.
 const GREETED_MAX: usize = 64;
 
 /// The admission state, stored in the log's database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Stored {
+    /// The id of the data directory.
     folder: String,
     part: Participation,
     #[serde(default, rename = "verdict")]
@@ -57,12 +59,13 @@ struct Stored {
 }
 
 impl Stored {
-    /// Returns whether a call for `target` ends this generation, because the caller knows an id that the directory has lost.
-    fn is_ended_by(&self, target: &str) -> bool {
+    /// Returns whether a call that addresses the directory id `target` reveals a rollback, because the caller knows an
+    /// id that this directory has lost. A directory id includes a *generation*, which rises with each rollback.
+    fn reveals_rollback(&self, target: &str) -> bool {
         let same = generation::is_same_dir(target, &self.folder);
         match self.loss {
             Some(Loss::Log) => !target.is_empty(),
-            _ => same && target != self.folder && !generation::follows(&self.folder, target),
+            _ => same && target != self.folder && !generation::is_later(&self.folder, target),
         }
     }
 }
@@ -130,7 +133,7 @@ pub(crate) struct Admission {
     view: OnceLock<TablesView>,
     exclusion: watch::Sender<Option<Exclusion>>,
     /// The condition that this manager is waiting for before it can take part.
-    set_waiting: watch::Sender<String>,
+    waiting: watch::Sender<String>,
     opened: Instant,
     /// The time of the last call from a leader.
     leader_contact: Mutex<Option<Instant>>,
@@ -167,7 +170,7 @@ impl Admission {
             log: Mutex::new(Some(log)),
             view: OnceLock::new(),
             exclusion: watch::Sender::new(exclusion),
-            set_waiting: watch::Sender::new(String::new()),
+            waiting: watch::Sender::new(String::new()),
             opened: Instant::now(),
             leader_contact: Mutex::default(),
             greeted: Mutex::default(),
@@ -217,11 +220,11 @@ impl Admission {
 
     /// Returns the directory id that the local tables bind to the manager, or an empty string.
     pub(super) fn bound_dir_id(&self, manager: u64) -> String {
-        let name = format!("{FOLDER_BINDINGS}{manager}");
+        let name = format!("{DIR_BINDINGS}{manager}");
         let bound = self
             .view
             .get()
-            .and_then(|view| view.look(|tables| tables.binding(&name)?.endpoints.first().cloned()));
+            .and_then(|view| view.with(|tables| tables.binding(&name)?.endpoints.first().cloned()));
         bound.unwrap_or_default()
     }
 
@@ -229,21 +232,22 @@ impl Admission {
     pub(super) fn admit(&self, call: DirIds<'_>) -> Result<(), Failure> {
         self.detect_rollback(call.target)?;
         let stored = self.stored.lock().clone();
-        let known = call.target == stored.folder;
+        let is_own_id = call.target == stored.folder;
         // The caller's tables may be behind, and name an earlier generation.
-        let another =
+        let is_other_dir =
             !call.target.is_empty() && !generation::is_same_dir(call.target, &stored.folder);
-        match (known, stored.part.votes()) {
-            _ if another => Err(self.replaced()),
+        match (is_own_id, stored.part.votes()) {
+            _ if is_other_dir => Err(self.exclude_replaced()),
             (true, _) if stored.loss.is_some() => Ok(()),
             _ if stored.loss.is_some() => Err(self.not_readmitted()),
             (_, true) => Ok(()),
             // A version without directory ids calls only managers that are members.
-            _ if known || call.from.is_empty() => self.join(Participation::Member),
+            _ if is_own_id || call.from.is_empty() => self.join(Participation::Member),
             _ => {
                 let id = self.manager;
-                let why =
-                    format!("manager {id} has an empty folder, and no leader has admitted it yet");
+                let why = format!(
+                    "manager {id} has an empty directory, and no leader has admitted it yet"
+                );
                 Err(Failure::no(Reason::Starting, why))
             }
         }
@@ -251,14 +255,14 @@ impl Admission {
 
     /// Handles a call from a cluster with the same initial managers that addresses another directory. If the local tables are empty, this
     /// manager was wiped and founded its own cluster, because its configuration names no other manager.
-    pub(super) fn called_from_another_cluster(&self, call: DirIds<'_>) {
+    pub(super) fn on_foreign_call(&self, call: DirIds<'_>) {
         let holds_nothing = |view: &TablesView| {
             // Nodes do not count, because a wiped node may have joined.
-            view.look(|tables| tables.namespaces().next().is_none())
+            view.with(|tables| tables.namespaces().next().is_none())
         };
         let other = !call.target.is_empty() && call.target != self.dir_id();
         if other && self.view.get().is_some_and(holds_nothing) {
-            self.replaced();
+            self.exclude_replaced();
         }
     }
 
@@ -296,23 +300,23 @@ impl Admission {
 /// Exclusion, and the status that is reported to the operator.
 impl Admission {
     /// Excludes this manager, because the group knows its id with another directory.
-    pub(super) fn replaced(&self) -> Failure {
+    pub(super) fn exclude_replaced(&self) -> Failure {
         let id = self.manager;
         let why = format!(
-            "the group knows manager {id} with another data folder. This folder is new, was emptied, or was rolled back, so it lacks \
+            "the group knows manager {id} with another data directory. This directory is new, was emptied, or was rolled back, so it lacks \
              what the manager had acknowledged. Is a disk not mounted, or does another manager use the id {id}? Otherwise run \
-             `understudy cluster managers remove {id}`, and add a manager with a new id and an empty folder"
+             `understudy cluster managers remove {id}`, and add a manager with a new id and an empty directory"
         );
         self.exclude(Exclusion::Replaced(why.clone()));
         Failure::no(Reason::NotAllowed, why)
     }
 
     /// Excludes this manager, because the group has removed it. `managers` lists the current members.
-    pub(super) fn removed(&self, managers: &str) {
+    pub(super) fn exclude_removed(&self, managers: &str) {
         let id = self.manager;
         let why = format!(
-            "manager {id} was removed from its cluster, whose managers are {managers}. Its id and its data folder cannot be reused: to \
-             run a manager here, start one with a new id and an empty folder, and add it"
+            "manager {id} was removed from its cluster, whose managers are {managers}. Its id and its data directory cannot be reused: to \
+             run a manager here, start one with a new id and an empty directory, and add it"
         );
         self.exclude(Exclusion::Removed(why));
     }
@@ -321,8 +325,8 @@ impl Admission {
     pub(super) fn recovered_without(&self, who: &str) -> Failure {
         let id = self.manager;
         let why = format!(
-            "the managers of this cluster were recovered without manager {id}, as reported by {who}. Its id and its data folder cannot \
-             be reused: to run a manager here, start one with a new id and an empty folder, and add it"
+            "the managers of this cluster were recovered without manager {id}, as reported by {who}. Its id and its data directory cannot \
+             be reused: to run a manager here, start one with a new id and an empty directory, and add it"
         );
         self.exclude(Exclusion::Removed(why.clone()));
         Failure::no(Reason::Stopping, why)
@@ -332,8 +336,8 @@ impl Admission {
     pub(super) fn wrong_cluster(&self, cluster: ClusterId) {
         let id = self.manager;
         self.exclude(Exclusion::SetBack(format!(
-            "nodes report that manager {id} was in cluster {cluster}, but its data folder was empty: is a disk not mounted? If the \
-             folder is lost, replace this manager by one with a new id. It has founded an empty cluster of its own, which ends with it"
+            "nodes report that manager {id} was in cluster {cluster}, but its data directory was empty: is a disk not mounted? If the \
+             directory is lost, replace this manager by one with a new id. It has founded an empty cluster of its own, which ends with it"
         )));
     }
 
@@ -341,9 +345,9 @@ impl Admission {
     pub(super) fn exclude_rolled_back(&self, seen: &str) -> Failure {
         let id = self.manager;
         let why = format!(
-            "manager {id} leads, but has lost committed changes: {seen}. Its data folder was rolled back to an earlier state. If \
-             another manager has a newer folder, start that one. Otherwise run `understudy cluster managers recover`, which rebuilds \
-             the managers from this folder and the nodes' state"
+            "manager {id} leads, but has lost committed changes: {seen}. Its data directory was rolled back to an earlier state. If \
+             another manager has a newer directory, start that one. Otherwise run `understudy cluster managers recover`, which rebuilds \
+             the managers from this directory and the nodes' state"
         );
         self.exclude(Exclusion::SetBack(why.clone()));
         Failure::no(Reason::Stopping, why)
@@ -354,15 +358,15 @@ impl Admission {
         if self.exclusion.borrow().is_some() {
             return;
         }
-        let lasts = !matches!(exclusion, Exclusion::SetBack(_));
-        if lasts
+        let is_permanent = !matches!(exclusion, Exclusion::SetBack(_));
+        if is_permanent
             && let Err(error) = self.change(|stored| stored.exclusion = Some(exclusion.clone()))
         {
             tracing::error!(%error, "raft: cannot store this manager's exclusion");
         }
-        self.exclusion.send_if_modified(|known| {
-            let first = known.is_none();
-            known.get_or_insert(exclusion);
+        self.exclusion.send_if_modified(|current| {
+            let first = current.is_none();
+            current.get_or_insert(exclusion);
             first
         });
     }
@@ -372,19 +376,19 @@ impl Admission {
     }
 
     /// Publishes what this manager is waiting for, and logs each change once.
-    pub(super) fn set_waiting(&self, what: &str) {
-        let changed = self.set_waiting.send_if_modified(|known| {
-            let changed = known != what;
-            what.clone_into(known);
+    pub(super) fn set_waiting(&self, reason: &str) {
+        let changed = self.waiting.send_if_modified(|current| {
+            let changed = current != reason;
+            reason.clone_into(current);
             changed
         });
-        if changed && !what.is_empty() {
-            tracing::info!("raft: waiting: {what}");
+        if changed && !reason.is_empty() {
+            tracing::info!("raft: waiting: {reason}");
         }
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<String> {
-        self.set_waiting.subscribe()
+        self.waiting.subscribe()
     }
 
     /// `at` is the arrival time of the call, because the response may have waited for the disk.
@@ -405,13 +409,13 @@ impl Admission {
 
     /// Records a greeting. Only the first greeting of a manager causes a wakeup, because two waiting managers would otherwise keep waking
     /// each other.
-    pub(super) fn on_greeted_by(&self, manager: u64, folder: &str) {
+    pub(super) fn on_greeted_by(&self, manager: u64, dir: &str) {
         let mut greeted = self.greeted.lock();
         if greeted.len() >= GREETED_MAX {
             greeted.clear();
         }
-        let known = greeted.insert(manager, folder.to_string());
-        if known.as_deref() != Some(folder) {
+        let known = greeted.insert(manager, dir.to_string());
+        if known.as_deref() != Some(dir) {
             self.wakeup.notify_waiters();
         }
     }
@@ -422,20 +426,20 @@ impl Admission {
     }
 }
 
-/// The steps of `set_back` at the manager that was rolled back.
+/// The readmission of a rolled-back manager, on that manager's side. `set_back` describes all steps.
 impl Admission {
-    /// Performs step 1 if a call for the directory id `target` reveals a rollback.
+    /// Starts a new generation and stops voting, if a call for the directory id `target` reveals a rollback.
     pub(super) fn detect_rollback(&self, target: &str) -> Result<(), Failure> {
-        if !self.stored.lock().is_ended_by(target) {
+        if !self.stored.lock().reveals_rollback(target) {
             return Ok(());
         }
         if !self.is_rolled_back() && self.is_the_only_voter() {
-            return Err(self.replaced());
+            return Err(self.exclude_replaced());
         }
         let mut changed = false;
         let next_generation = |stored: &mut Stored| {
             // Another call may have come first.
-            changed = stored.is_ended_by(target);
+            changed = stored.reveals_rollback(target);
             if changed {
                 stored.folder = generation::next_id(target);
                 stored.part = Participation::Late;
@@ -446,7 +450,7 @@ impl Admission {
         if changed {
             tracing::warn!(
                 folder = self.dir_id(),
-                "raft: this manager's data folder was rolled back, and lacks acknowledged entries; it does not vote until it is \
+                "raft: this manager's data directory was rolled back, and lacks acknowledged entries; it does not vote until it is \
                  readmitted"
             );
         }
@@ -461,10 +465,11 @@ impl Admission {
     /// Returns the refusal that a rolled-back manager sends.
     pub(super) fn not_readmitted(&self) -> Failure {
         let why = "this manager was rolled back, and is not readmitted yet";
-        Failure::no(Reason::Starting, why).with(NEW_FOLDER, self.dir_id())
+        Failure::no(Reason::Starting, why).with(NEW_DIR, self.dir_id())
     }
 
-    /// Performs step 3. `bound` is this manager's directory id in its own tables.
+    /// Makes this manager a voter again, once its own tables bind its new directory id. `bound` is the id in those
+    /// tables.
     pub(super) fn finish_readmission(&self, bound: &str) -> Result<(), Failure> {
         if self.dir_id() != bound {
             return Ok(());

@@ -41,7 +41,7 @@ pub(super) async fn bootstrap(prober: Prober) {
         let greeted = admission.wakeup().notified();
         let founding = admission.part() == Participation::None && !initial.is_empty();
         if founding {
-            found(&prober, initial).await;
+            try_found(&prober, initial).await;
         } else if admission.part() == Participation::None {
             let id = member.id();
             admission.set_waiting(&format!(
@@ -56,12 +56,12 @@ pub(super) async fn bootstrap(prober: Prober) {
     }
 }
 
-async fn found(prober: &Prober, initial: &BTreeMap<u64, ManagerNode>) {
+async fn try_found(prober: &Prober, initial: &BTreeMap<u64, ManagerNode>) {
     let member = &prober.member;
     let admission = member.admission();
     let mut without_log = 1;
-    for found in probe_all(prober, initial).await {
-        match found {
+    for result in probe_all(prober, initial).await {
+        match result {
             ProbeResult::OlderManager => without_log += 1,
             ProbeResult::Manager(greeting)
                 if member.identity.check(&greeting.cluster_id).is_err() =>
@@ -80,7 +80,7 @@ async fn found(prober: &Prober, initial: &BTreeMap<u64, ManagerNode>) {
             }
             ProbeResult::Manager(greeting) => {
                 admission.set_waiting(&format!(
-                    "this folder is empty, and manager {} has a log: the leader has to admit this manager",
+                    "this directory is empty, and manager {} has a log: the leader has to admit this manager",
                     greeting.manager
                 ));
                 // This is stored, because otherwise the empty managers could found the group again while the one with a log is down.
@@ -131,8 +131,8 @@ fn known_managers(member: &Member) -> BTreeMap<u64, ManagerNode> {
 /// Asks the other managers whether this one was removed or replaced.
 pub(super) async fn check_still_member(prober: &Prober) {
     let member = &prober.member;
-    for found in probe_all(prober, &known_managers(member)).await {
-        if let ProbeResult::Manager(greeting) = found
+    for result in probe_all(prober, &known_managers(member)).await {
+        if let ProbeResult::Manager(greeting) = result
             && is_excluded(member, &greeting)
         {
             return;
@@ -148,19 +148,19 @@ fn is_excluded(member: &Member, greeting: &GreetResponse) -> bool {
         // An earlier version mistakes each new generation of a directory for another directory.
         Standing::OtherFolder if generation::number(&admission.dir_id()) > 0 => false,
         Standing::OtherFolder => {
-            admission.replaced();
+            admission.exclude_replaced();
             true
         }
         Standing::Removed => {
             let members = member.membership();
-            let knows = members
+            let is_current = members
                 .log_id()
                 .as_ref()
                 .is_none_or(|id| greeting.applied >= id.index);
-            if knows {
-                admission.removed(&greeting.managers);
+            if is_current {
+                admission.exclude_removed(&greeting.managers);
             }
-            knows
+            is_current
         }
         Standing::Member | Standing::Unspecified => false,
     }
@@ -175,12 +175,12 @@ async fn probe_all(prober: &Prober, managers: &BTreeMap<u64, ManagerNode>) -> Ve
 
 /// Founds the group if no other manager has to be asked: this manager founded it before, or is the only initial manager.
 pub(super) async fn found_alone(member: &Member) -> Result<(), String> {
-    let first = match member.admission().part() {
+    let may_found = match member.admission().part() {
         Participation::None => member.config.initial_managers.len() == 1,
         Participation::Founder => !member.config.initial_managers.is_empty(),
         Participation::Late | Participation::Member => false,
     };
-    match first {
+    match may_found {
         true => found_group(member).await,
         false => Ok(()),
     }

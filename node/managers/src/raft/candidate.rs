@@ -24,13 +24,13 @@ pub(super) async fn verify_manager(
 ) -> Result<String, Failure> {
     let at = &node.internal_address;
     let end = Instant::now() + START_TIMEOUT;
-    let found = loop {
+    let result = loop {
         match greet_at(member, at).await? {
             ProbeResult::Unreachable(_) if Instant::now() < end => sleep(PROBE_TIMEOUT / 10).await,
-            found => break found,
+            result => break result,
         }
     };
-    let folder = match found {
+    let dir = match result {
         ProbeResult::Manager(greeting) if greeting.manager != id => {
             let other = greeting.manager;
             return refuse(format!("manager {other} answers at {at}, not manager {id}"));
@@ -41,11 +41,11 @@ pub(super) async fn verify_manager(
         {
             return refuse(format!(
                 "manager {id} at {at} is of another cluster, or was started with initial_managers: start it with an empty \
-                 folder and without them"
+                 directory and without them"
             ));
         }
         ProbeResult::Manager(greeting) => {
-            check_level(member, id, FeatureLevel::told(greeting.feature_level))?;
+            check_level(member, id, FeatureLevel::from_wire(greeting.feature_level))?;
             greeting.folder
         }
         ProbeResult::OlderManager => {
@@ -53,42 +53,42 @@ pub(super) async fn verify_manager(
             check_level(member, id, FeatureLevel::RELEASED)?;
             String::new()
         }
-        found @ ProbeResult::Unreachable(_) => {
+        result @ ProbeResult::Unreachable(_) => {
             return refuse(format!(
-                "{found} at {at}: start manager {id} first, or correct the internal address"
+                "{result} at {at}: start manager {id} first, or correct the internal address"
             ));
         }
-        found => {
+        result => {
             return refuse(format!(
-                "{found} at {at}, which is not the internal port of manager {id}"
+                "{result} at {at}, which is not the internal port of manager {id}"
             ));
         }
     };
     check_public(member, id, &node.public_address).await?;
-    Ok(folder)
+    Ok(dir)
 }
 
 /// Rejects a version below the cluster's feature level, because it could not apply the log.
-fn check_level(member: &Member, id: u64, knows: FeatureLevel) -> Result<(), Failure> {
-    let level = member.view.look(Tables::feature_level);
-    match knows >= level {
+fn check_level(member: &Member, id: u64, supported: FeatureLevel) -> Result<(), Failure> {
+    let level = member.view.with(Tables::feature_level);
+    match supported >= level {
         true => Ok(()),
         false => refuse(format!(
-            "manager {id} is of a version that knows feature level {knows}, and the cluster has risen to {level}, from which there \
+            "manager {id} is of a version that knows feature level {supported}, and the cluster has risen to {level}, from which there \
              is no way back: install the version of the other managers there"
         )),
     }
 }
 
 async fn greet_at(member: &Member, address: &str) -> Result<ProbeResult, Failure> {
-    let channel = member.links.once(address);
+    let channel = member.links.fresh_channel(address);
     let channel = channel.map_err(|why| Failure::field("internal_address", why))?;
     Ok(probe(channel, member.greet_request(), PROBE_TIMEOUT).await)
 }
 
 /// Verifies a version that has no `Greet` call. Such a version rejects a Raft call for another manager or from another cluster.
 async fn check_older(member: &Member, id: u64, at: &str) -> Result<(), Failure> {
-    let channel = member.links.once(at);
+    let channel = member.links.fresh_channel(at);
     let channel = channel.map_err(|why| Failure::field("internal_address", why))?;
     // The call has no kind, so it has no effect.
     let call = RaftRequest {
@@ -114,9 +114,9 @@ async fn check_public(member: &Member, id: u64, at: &str) -> Result<(), Failure>
     }
     match greet_at(member, at).await? {
         ProbeResult::ManagersPublicPort => Ok(()),
-        found @ ProbeResult::Unreachable(_) => {
+        result @ ProbeResult::Unreachable(_) => {
             tracing::warn!(
-                "membership: {found} at {at}, the public address of manager {id}; clients will need it"
+                "membership: {result} at {at}, the public address of manager {id}; clients will need it"
             );
             Ok(())
         }

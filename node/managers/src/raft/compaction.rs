@@ -56,9 +56,9 @@ impl EntrySizes {
         last.map_or(0, |last| entries[last].end - entries[0].start)
     }
 
-    /// Returns the last entry to purge, so that the remaining entries up to `index` have at most `kept` bytes.
-    fn last_to_purge(&self, index: Option<u64>, kept: u64) -> Option<u64> {
-        let surplus = self.bytes_through(index).saturating_sub(kept);
+    /// Returns the last entry to purge, so that the remaining entries up to `index` have at most `keep_bytes`.
+    fn last_to_purge(&self, index: Option<u64>, keep_bytes: u64) -> Option<u64> {
+        let surplus = self.bytes_through(index).saturating_sub(keep_bytes);
         let entries = self.0.lock();
         let first = entries.front()?.start;
         let count = entries.partition_point(|entry| entry.start - first < surplus);
@@ -82,11 +82,11 @@ pub(super) async fn limit_log_bytes(
                 now.last_applied.map(|id| id.index),
             )
         };
-        let before = sizes.bytes_through(snapshot);
-        let after = sizes.bytes_through(applied).saturating_sub(before);
+        let in_snapshot = sizes.bytes_through(snapshot);
+        let since = sizes.bytes_through(applied).saturating_sub(in_snapshot);
         // Large tables are not rewritten for a log that is smaller than they are.
-        let is_due = after > settings.snapshot_every_bytes
-            && snapshots.bytes().is_some_and(|bytes| after > bytes);
+        let is_due = since > settings.snapshot_every_bytes
+            && snapshots.bytes().is_some_and(|bytes| since > bytes);
         // Both calls fail only when Raft has stopped, which also ends the wait below.
         if is_due {
             let _ = raft.trigger().snapshot().await;

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
-use understudy_ports::clock;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClusterId, NodeId, ProcessId};
 use understudy_protocol::control::message::{HeartbeatAnswer, HeartbeatRequest};
@@ -23,6 +22,7 @@ use understudy_protocol::control::{Action, ControlSettings, Controller, Input, W
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::GRANTS_FROM_FOUNDING;
 use understudy_protocol::tables::{ClusterSettings, Command, SettingsChange, Tables};
+use understudy_runtime::clock;
 
 /// The capacity of the inbox. When it is full, callers get `OVERLOADED`.
 const EVENTS_MAX: usize = 16_384;
@@ -69,12 +69,12 @@ impl ClusterControl {
         let worker = Worker {
             group,
             controller: Controller::new(control),
-            known: LeaderState::default(),
+            leader_state: LeaderState::default(),
             dispatcher,
             waiting: BTreeMap::new(),
             founding: settings.founding,
             grants: settings.grants,
-            founds: None,
+            founding_at: None,
         };
         tokio::spawn(worker.run(inbox));
         ClusterControl { events }
@@ -106,15 +106,16 @@ struct LeaderState {
 struct Worker {
     group: Group,
     controller: Controller,
-    known: LeaderState,
+    leader_state: LeaderState,
     dispatcher: Dispatcher,
     /// The heartbeats of the current batch, by process and sequence.
     waiting: BTreeMap<(ProcessId, u64), oneshot::Sender<HeartbeatAnswer>>,
+    /// The settings that are written to the tables when this manager founds the cluster.
     founding: SettingsChange,
-    /// See [`ClusterControlSettings::grants`].
+    /// Whether a cluster that this manager founds enforces access grants.
     grants: bool,
     /// The time at which this leader last proposed to found the cluster.
-    founds: Option<Instant>,
+    founding_at: Option<Instant>,
 }
 
 impl Worker {
@@ -134,7 +135,7 @@ impl Worker {
                 () = sleep_until(tick) => {
                     self.step(vec![Input::Tick { wall_ms: clock::unix_ms() }]);
                     self.retry_founding();
-                    let leads = self.known.leading.is_some();
+                    let leads = self.leader_state.leading.is_some();
                     tick = Instant::now() + if leads { TICK } else { FOLLOWER_TICK };
                 }
                 // The full metrics, which `step` reads, may show the change a moment later.
@@ -155,7 +156,7 @@ impl Worker {
                     request: LeaderRequest::Transfer { shard, target },
                     answer,
                 } => {
-                    inputs.push(Input::TransferWanted { shard, target });
+                    inputs.push(Input::TransferRequested { shard, target });
                     transfers.push(answer);
                 }
                 Event::Request { request, answer } => {
@@ -169,13 +170,13 @@ impl Worker {
                 }
             }
         }
-        if !beats.is_empty() && self.may_answer(&mut inputs).await {
+        if !beats.is_empty() && self.check_may_answer(&mut inputs).await {
             inputs.extend(beats);
         }
         self.step(inputs);
         for answer in transfers {
             // The caller may have timed out.
-            let _ = answer.send(self.controller.acts().then_some(LeaderResponse::Taken));
+            let _ = answer.send(self.controller.is_active().then_some(LeaderResponse::Taken));
         }
         // Dropping the senders fails the unanswered heartbeats at once.
         self.waiting.clear();
@@ -190,7 +191,7 @@ impl Worker {
                 let distances = self.group.round_trips().distances(&self.group.config.raft);
                 Some(LeaderResponse::Distances(distances))
             }
-            request => view.look(|tables| match request {
+            request => view.with(|tables| match request {
                 LeaderRequest::Failover { shard } => {
                     let progress = controller.failover(clock::now(), tables, shard);
                     Some(LeaderResponse::Failover(progress))
@@ -209,7 +210,7 @@ impl Worker {
                     .behind(tables, revision)
                     .map(LeaderResponse::Behind),
                 LeaderRequest::MembersKnow => controller
-                    .members_know(tables)
+                    .member_levels(tables)
                     .map(LeaderResponse::MembersKnow),
                 // The other requests are handled before they get here.
                 _ => None,
@@ -219,14 +220,14 @@ impl Worker {
 
     /// Returns whether heartbeats go to the controller. On a follower they always do, and the controller rejects them. On a leader they do
     /// only if a quorum acknowledges the leader, which is checked after the heartbeats arrived.
-    async fn may_answer(&mut self, inputs: &mut Vec<Input>) -> bool {
-        let before = clock::now();
+    async fn check_may_answer(&mut self, inputs: &mut Vec<Input>) -> bool {
+        let checked_at = clock::now();
         let Some(leading) = self.group.leadership.status() else {
             return true;
         };
         let acknowledged = self.group.acknowledged().await == Some(leading.term);
         if acknowledged {
-            inputs.push(Input::QuorumAcked { sent: before });
+            inputs.push(Input::QuorumAcked { sent: checked_at });
         }
         acknowledged
     }
@@ -236,7 +237,7 @@ impl Worker {
         let changes = self.leadership_inputs();
         let mut actions = Vec::new();
         let controller = &mut self.controller;
-        self.group.view.look(|tables| {
+        self.group.view.with(|tables| {
             for input in changes.into_iter().chain(inputs) {
                 controller.step(clock::now(), tables, input, &mut actions);
             }
@@ -251,16 +252,16 @@ impl Worker {
             leading: self.group.leadership.status(),
             leader: self.group.leader().leader,
         };
-        let before = std::mem::replace(&mut self.known, now);
-        if before == self.known {
+        let previous = std::mem::replace(&mut self.leader_state, now);
+        if previous == self.leader_state {
             return Vec::new();
         }
-        let Some(leading) = self.known.leading else {
-            let leader = self.known.leader.map(NodeId);
+        let Some(leading) = self.leader_state.leading else {
+            let leader = self.leader_state.leader.map(NodeId);
             return vec![Input::SteppedDown { leader }];
         };
         let same_term = |old: &LeaderStatus| old.term == leading.term;
-        let old = before.leading.filter(same_term);
+        let old = previous.leading.filter(same_term);
         let mut changes = Vec::new();
         let term = leading.term;
         if old.is_none() {
@@ -282,14 +283,16 @@ impl Worker {
     }
 
     fn retry_founding(&mut self) {
-        let is_due = self.founds.is_some_and(|at| at.elapsed() > FOUNDING_RETRY);
+        let is_due = self
+            .founding_at
+            .is_some_and(|at| at.elapsed() > FOUNDING_RETRY);
         if !is_due {
             return;
         }
-        let leads = self.known.leading.as_ref();
+        let leads = self.leader_state.leading.as_ref();
         let leads = leads.is_some_and(|leading| leading.own_term_applied && !leading.closing);
-        self.founds = None;
-        if leads && self.group.view.look(|tables| tables.cluster().is_none()) {
+        self.founding_at = None;
+        if leads && self.group.view.with(|tables| tables.cluster().is_none()) {
             self.propose_initial_state();
         }
     }
@@ -298,7 +301,7 @@ impl Worker {
     fn propose_initial_state(&mut self) {
         let raft = self.group.raft_settings();
         let own = in_micros(raft.election_timeout_max);
-        let (founded, settings) = self.group.view.look(|tables| {
+        let (founded, settings) = self.group.view.with(|tables| {
             let founded = tables.cluster().is_some();
             (founded, tables.settings().clone())
         });
@@ -311,21 +314,21 @@ impl Worker {
                 revision: None,
             });
             // Every version that supports TLS also supports grants, so the level can rise without waiting for other members.
-            let (membership, knows) = self.group.view.look(|tables| {
+            let (membership, has_access) = self.group.view.with(|tables| {
                 (
                     tables.membership_revision(),
                     tables.may_use(Feature::Access),
                 )
             });
             // The level is raised only if necessary, because a refusal would abort the founding.
-            let knows_grants = (self.grants && !knows).then(|| Command::RaiseFeatureLevel {
+            let raise_level = (self.grants && !has_access).then(|| Command::RaiseFeatureLevel {
                 to: Feature::Access.level(),
                 membership,
             });
-            self.founds = Some(Instant::now());
+            self.founding_at = Some(Instant::now());
             let cluster = ClusterId(rand::random());
             // `Found` comes last, so that no cluster exists without its access rules.
-            let founding = grants.into_iter().chain(knows_grants);
+            let founding = grants.into_iter().chain(raise_level);
             let founding = founding.chain([Command::Found { cluster }]);
             self.dispatcher.propose_in_order(founding);
             change = self.founding.clone();
@@ -339,14 +342,14 @@ impl Worker {
                 lease_set: change.lease.or(settings.lease_set),
                 ..settings
             };
-            let least = own.scale(2, 1) + settings.heartbeat_interval.scale(2, 1);
-            if settings.lease() < least {
-                let lease_ms = least.as_millis();
+            let min_lease = own.scale(2, 1) + settings.heartbeat_interval.scale(2, 1);
+            if settings.lease() < min_lease {
+                let lease_ms = min_lease.as_millis();
                 tracing::warn!(
                     lease_ms,
                     "control: raising the nodes' lease to match the managers' longer election timeout"
                 );
-                change.lease = Some(least);
+                change.lease = Some(min_lease);
             }
         }
         if change != SettingsChange::default() {
@@ -364,16 +367,16 @@ impl Worker {
             }
             Action::Propose(command) => {
                 if let Command::RaiseFeatureLevel { to, .. } = &command {
-                    // Grants take effect with a feature level, so founding has to request them first. The controller proposes the level
-                    // again.
-                    if self.group.view.look(|tables| tables.cluster().is_none()) {
+                    // Whether grants are enforced is decided when the feature level rises, so the cluster must be
+                    // founded first. The controller proposes the level again later.
+                    if self.group.view.with(|tables| tables.cluster().is_none()) {
                         return;
                     }
                     tracing::info!(%to, "control: all members have the new version, and the feature level has risen: older versions can no longer join");
                 }
-                let first = self.without_grants(&command);
+                let unbind = self.unbind_grants(&command);
                 self.dispatcher
-                    .propose_in_order(first.into_iter().chain([command]));
+                    .propose_in_order(unbind.into_iter().chain([command]));
             }
             Action::Seal(request) => self.dispatcher.seal(request),
             Action::HandOver(request) => self.dispatcher.hand_over(request),
@@ -393,13 +396,13 @@ impl Worker {
 
     /// Returns a command that unbinds the name which enables grants, if `command` could enable them by mistake. Without TLS, grants would
     /// lock everybody out, and managers of an earlier version let any client bind that name.
-    fn without_grants(&self, command: &Command) -> Option<Command> {
+    fn unbind_grants(&self, command: &Command) -> Option<Command> {
         let raises = matches!(command, Command::RaiseFeatureLevel { .. });
         let is_bound = |tables: &Tables| {
-            let begins = !tables.may_use(Feature::Access);
-            begins && tables.binding(GRANTS_FROM_FOUNDING).is_some()
+            let lacks_access = !tables.may_use(Feature::Access);
+            lacks_access && tables.binding(GRANTS_FROM_FOUNDING).is_some()
         };
-        let unwanted = raises && !self.grants && self.group.view.look(is_bound);
+        let unwanted = raises && !self.grants && self.group.view.with(is_bound);
         unwanted.then(|| Command::Unbind {
             name: GRANTS_FROM_FOUNDING.to_string(),
             revision: None,

@@ -22,13 +22,14 @@ pub(super) struct Opened {
 }
 
 pub(super) fn open(dir: &Path) -> io::Result<Opened> {
-    let (log, log_closed) = Log::open(&dir.join("raft")).map_err(about("the managers' log"))?;
+    let (log, log_closed) =
+        Log::open(&dir.join("raft")).map_err(with_context("the managers' log"))?;
     let snapshots = Snapshots::open(&dir.join("snapshot"));
-    let snapshots = snapshots.map_err(about("the tables' snapshot"))?;
+    let snapshots = snapshots.map_err(with_context("the tables' snapshot"))?;
     let log_is_used = !log.is_unused()?;
     // A completely lost log stays empty, so that the next start detects the loss too.
     if let Some(last) = snapshots.last().filter(|_| log_is_used)
-        && !log.has(last)?
+        && !log.contains(last)?
     {
         tracing::info!(%last, "raft: the log does not match the snapshot; restarting the log after the snapshot");
         log.begin_after(last)?;
@@ -41,7 +42,7 @@ pub(super) fn open(dir: &Path) -> io::Result<Opened> {
     })
 }
 
-fn about(what: &'static str) -> impl Fn(io::Error) -> io::Error {
+fn with_context(what: &'static str) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 
@@ -68,8 +69,8 @@ impl Opened {
         let (dir, log) = (dir.display(), log.display());
         Err(codec::invalid(format!(
             "it has been in use, but the managers' log is gone from {log}: is a disk not mounted? If the log is lost and a majority of \
-             the managers runs, remove this one, and add a manager with a new id and an empty folder. Otherwise recover from the rest \
-             of the folder and the nodes' state: `understudy cluster managers recover --data-dir {dir}`"
+             the managers runs, remove this one, and add a manager with a new id and an empty directory. Otherwise recover from the rest \
+             of the directory and the nodes' state: `understudy cluster managers recover --data-dir {dir}`"
         )))
     }
 }

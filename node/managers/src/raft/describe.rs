@@ -4,7 +4,6 @@ use super::member::Member;
 use super::network::Lane;
 use bytes::Bytes;
 use std::time::Duration;
-use understudy_ports::identity::MemberId;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -12,6 +11,7 @@ use understudy_proto::v1::ControlRequest;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_protocol::control::describe::{DescribeAnswer, DescribeRequest};
 use understudy_protocol::control::message;
+use understudy_runtime::identity::MemberId;
 
 /// # Errors
 /// Returns the reason why there is no response.
@@ -21,13 +21,13 @@ pub(super) async fn describe(
     timeout: Duration,
 ) -> Result<DescribeAnswer, String> {
     let to = query.to;
-    let known = member.view.look(|tables| {
+    let target = member.view.with(|tables| {
         let node = tables.node(to.node).filter(|node| node.process() == to)?;
         let cluster = tables.cluster()?;
         let address = node.internal.seen_from("", &node.site).to_string();
         Some((address, Bytes::copy_from_slice(&cluster.to_bytes())))
     });
-    let (address, cluster_id) = known.ok_or("its node has another process or store now")?;
+    let (address, cluster_id) = target.ok_or("its node has another process or store now")?;
     let channel = member
         .links
         .channel(&address, Lane::Calls, MemberId::Node(to.node))?;

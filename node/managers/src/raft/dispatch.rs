@@ -11,9 +11,6 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
-use understudy_ports::clock;
-use understudy_ports::identity::{MemberId, ServerId};
-use understudy_ports::wire::manager_calls::{from_seen_tables, seen_tables};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -26,6 +23,9 @@ use understudy_protocol::control::message::{
     self, HandOverAnswer, HandOverOutcome, HandOverRequest, RestartRequest, SealRequest,
 };
 use understudy_protocol::tables::{Command, Envelope};
+use understudy_runtime::clock;
+use understudy_runtime::identity::{MemberId, ServerId};
+use understudy_wire::manager_calls::{from_seen_tables, seen_tables_in};
 
 /// The maximum number of proposals in flight. A further one is dropped, and the controller repeats it.
 const PROPOSALS_MAX: usize = 256;
@@ -42,7 +42,7 @@ pub(super) struct Dispatcher {
     group: Group,
     site: String,
     /// The control task's inbox. The sender is weak, so that the task ends when all other senders are gone.
-    answers: mpsc::WeakSender<Event>,
+    inbox: mpsc::WeakSender<Event>,
     client: ClientId,
     sequence: Sequence,
     proposals: Arc<Semaphore>,
@@ -56,11 +56,11 @@ enum Call {
 }
 
 impl Dispatcher {
-    pub(super) fn new(group: Group, site: String, answers: mpsc::WeakSender<Event>) -> Dispatcher {
+    pub(super) fn new(group: Group, site: String, inbox: mpsc::WeakSender<Event>) -> Dispatcher {
         Dispatcher {
             group,
             site,
-            answers,
+            inbox,
             client: ClientId::from_parts(clock::unix_ms(), rand::random()),
             sequence: Sequence::ZERO,
             proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
@@ -81,7 +81,7 @@ impl Dispatcher {
         let client = self
             .group
             .view
-            .look(|tables| tables.id_of_server(self.client));
+            .with(|tables| tables.id_of_server(self.client));
         let envelope = |command| {
             self.sequence = self.sequence.next();
             let sequence = self.sequence;
@@ -110,19 +110,19 @@ impl Dispatcher {
 
     pub(super) fn seal(&self, request: SealRequest) {
         let payload = message::encode(&request);
-        let (to, answers) = (request.to, self.answers.clone());
+        let (to, inbox) = (request.to, self.inbox.clone());
         self.call(Call::Seal, to, payload, SEAL_TIMEOUT, move |answer| {
-            deliver(&answers, message::decode(answer).map(Input::SealAnswer), to);
+            deliver(&inbox, message::decode(answer).map(Input::SealAnswer), to);
         });
     }
 
     pub(super) fn hand_over(&self, request: HandOverRequest) {
         let payload = message::encode(&request);
-        let (to, answers) = (request.to, self.answers.clone());
+        let (to, inbox) = (request.to, self.inbox.clone());
         let timeout = Duration::from_micros(request.limit.0) + SEAL_TIMEOUT;
         self.call(Call::HandOver, to, payload, timeout, move |answer| {
             let answer = message::decode(answer).inspect(log_failed_hand_overs);
-            deliver(&answers, answer.map(Input::HandOverAnswer), to);
+            deliver(&inbox, answer.map(Input::HandOverAnswer), to);
         });
     }
 
@@ -136,7 +136,7 @@ impl Dispatcher {
         };
         // Agents have no ids that would reveal a connection to the wrong one, so each request resolves the name again.
         let expected = ServerId::new(self.group.identity.cluster(), MemberId::Agent);
-        let channel = match self.group.links.once(&agent) {
+        let channel = match self.group.links.fresh_channel(&agent) {
             Ok(channel) => channel.expecting(expected),
             Err(why) => return tracing::warn!(%node, agent, why, "control: invalid agent address"),
         };
@@ -170,7 +170,7 @@ impl Dispatcher {
         to: ProcessId,
         payload: Vec<u8>,
         timeout: Duration,
-        answered: impl FnOnce(&[u8]) + Send + 'static,
+        on_response: impl FnOnce(&[u8]) + Send + 'static,
     ) {
         let Ok(permit) = self.calls.clone().try_acquire_owned() else {
             return;
@@ -198,13 +198,15 @@ impl Dispatcher {
                 }
             };
             match tokio::time::timeout(timeout, sending).await {
-                Ok(Ok(response)) => answered(&response.into_inner().payload),
+                Ok(Ok(response)) => on_response(&response.into_inner().payload),
                 Ok(Err(status)) => {
                     tracing::debug!(%to, address, %status, "control: a request to a node failed");
                     let refusal = Failure::from_status(&status);
-                    if let Some(seen) = refusal.as_ref().and_then(seen_tables) {
+                    if let Some(seen) = refusal.as_ref().and_then(seen_tables_in) {
                         // An exclusion is reported through `Admission`.
-                        let _ = group.heed(seen.into(), &format!("node {}", to.node)).await;
+                        let _ = group
+                            .check_tables(seen.into(), &format!("node {}", to.node))
+                            .await;
                     }
                 }
                 Err(_) => tracing::debug!(%to, address, "control: a request to a node timed out"),
@@ -214,7 +216,7 @@ impl Dispatcher {
 
     /// Returns the address of the process and the request for it, or `None` if it is not the node's newest process.
     fn prepare(&self, to: ProcessId, payload: Vec<u8>) -> Option<(String, ControlRequest)> {
-        self.group.view.look(|tables| {
+        self.group.view.with(|tables| {
             let node = tables.node(to.node).filter(|node| node.process() == to)?;
             let request = ControlRequest {
                 cluster_id: Bytes::copy_from_slice(&tables.cluster()?.to_bytes()),
@@ -228,7 +230,7 @@ impl Dispatcher {
     }
 }
 
-/// A failed hand-over changes nothing in the tables, so only the leader can log it.
+/// Logs the failed hand-overs. A failed hand-over changes nothing in the tables, so only the leader knows of it.
 fn log_failed_hand_overs(answer: &HandOverAnswer) {
     let failed = answer
         .hand_overs
@@ -244,10 +246,10 @@ fn log_failed_hand_overs(answer: &HandOverAnswer) {
     }
 }
 
-fn deliver(answers: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: ProcessId) {
+fn deliver(inbox: &mpsc::WeakSender<Event>, answer: Result<Input, String>, from: ProcessId) {
     match answer {
         Ok(input) => {
-            if let Some(answers) = answers.upgrade() {
+            if let Some(answers) = inbox.upgrade() {
                 // A full inbox drops the input, and the controller repeats its request.
                 let _ = answers.try_send(Event::Input(Box::new(input)));
             }

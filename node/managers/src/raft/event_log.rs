@@ -17,11 +17,11 @@ pub(super) async fn log_group_changes(member: Arc<Member>) {
         let _ = read(&member, CATCH_UP_TIMEOUT).await;
     }
     let mut metrics = member.raft.server_metrics();
-    let mut before = metrics.borrow_and_update().clone();
+    let mut last = metrics.borrow_and_update().clone();
     // `lost_at` is the time since which no leader is known.
-    let (mut last_leader, mut lost_at) = (before.current_leader, None);
-    let voters: Vec<u64> = before.committed_membership_config.voter_ids().collect();
-    let term = before.vote.leader_id().term;
+    let (mut last_leader, mut lost_at) = (last.current_leader, None);
+    let voters: Vec<u64> = last.committed_membership_config.voter_ids().collect();
+    let term = last.vote.leader_id().term;
     tracing::info!(
         leader = last_leader,
         term,
@@ -32,38 +32,38 @@ pub(super) async fn log_group_changes(member: Arc<Member>) {
         let now = metrics.borrow_and_update().clone();
         let term = now.vote.leader_id().term;
         match now.current_leader {
-            Some(leader) if before.current_leader.is_none() || before.vote != now.vote => {
+            Some(leader) if last.current_leader.is_none() || last.vote != now.vote => {
                 let took_ms = lost_at
                     .take()
                     .map(|at: Instant| at.elapsed().as_millis() as u64);
                 let old_leader = last_leader.replace(leader);
                 tracing::info!(leader, term, old_leader, took_ms, "raft: leader elected");
             }
-            None if before.current_leader.is_some() => {
+            None if last.current_leader.is_some() => {
                 lost_at = Some(Instant::now());
                 tracing::info!(old_leader = last_leader, term, "raft: leader lost");
             }
             _ => {}
         }
         for (manager, address, change) in diff(
-            &before.committed_membership_config,
+            &last.committed_membership_config,
             &now.committed_membership_config,
         ) {
             tracing::info!(manager, address, term, "membership: manager {change}");
         }
-        before = now;
+        last = now;
     }
 }
 
 /// Returns the id, the address and the change of each manager that differs between two configurations.
 fn diff<'a>(old: &'a Membership, new: &'a Membership) -> Vec<(u64, &'a str, &'static str)> {
-    let votes = |config: &Membership, id: u64| config.voter_ids().any(|voter| voter == id);
+    let is_voter = |config: &Membership, id: u64| config.voter_ids().any(|voter| voter == id);
     let changed = new.membership().nodes().filter_map(|(&id, node)| {
         let change = match old.membership().get_node(&id) {
-            None if votes(new, id) => "added as a voter",
+            None if is_voter(new, id) => "added as a voter",
             None => "added as a learner",
-            Some(_) if votes(new, id) && !votes(old, id) => "promoted to voter",
-            Some(known) if known != node => "changed its address",
+            Some(_) if is_voter(new, id) && !is_voter(old, id) => "promoted to voter",
+            Some(old_node) if old_node != node => "changed its address",
             Some(_) => return None,
         };
         Some((id, node.internal_address.as_str(), change))

@@ -23,7 +23,7 @@ pub(super) async fn poll_feature_levels(prober: Prober, control: mpsc::WeakSende
                 return;
             };
             // If the inbox is full, the next poll delivers the levels.
-            let _ = control.try_send(Event::Input(Box::new(Input::ManagersKnow(levels))));
+            let _ = control.try_send(Event::Input(Box::new(Input::ManagerLevels(levels))));
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -45,7 +45,7 @@ async fn feature_level(prober: &Prober, manager: &Manager) -> Option<FeatureLeve
     }
     let probing = prober.probe_manager(manager.id, &manager.node, PROBE_TIMEOUT);
     match probing.await {
-        ProbeResult::Manager(greeting) => Some(FeatureLevel::told(greeting.feature_level)),
+        ProbeResult::Manager(greeting) => Some(FeatureLevel::from_wire(greeting.feature_level)),
         ProbeResult::OlderManager => Some(FeatureLevel::RELEASED),
         _ => None,
     }

@@ -48,9 +48,9 @@ impl Durable {
         let written = db.latest_sequence_number();
         let began = Instant::now();
         db.flush_wal(true)?;
-        self.times.took(began.elapsed());
-        let before = self.sequence.fetch_max(written, Relaxed);
-        self.reached.write(before.max(written));
+        self.times.record(began.elapsed());
+        let previous = self.sequence.fetch_max(written, Relaxed);
+        self.reached.write(previous.max(written));
         Ok(())
     }
 }

@@ -7,7 +7,7 @@
 use understudy_proto::StoreId;
 
 /// Returns the id with which the directory was created.
-fn first(id: &str) -> &str {
+fn base_id(id: &str) -> &str {
     id.split_once('/').map_or(id, |(first, _)| first)
 }
 
@@ -18,23 +18,23 @@ pub(super) fn number(id: &str) -> u64 {
 }
 
 pub(super) fn is_same_dir(one: &str, other: &str) -> bool {
-    first(one) == first(other)
+    base_id(one) == base_id(other)
 }
 
 /// Returns whether `later` is a later generation of the same directory.
-pub(super) fn follows(later: &str, earlier: &str) -> bool {
+pub(super) fn is_later(later: &str, earlier: &str) -> bool {
     is_same_dir(later, earlier) && number(later) > number(earlier)
 }
 
 /// Draws a new id of the next generation.
 pub(super) fn next_id(id: &str) -> String {
     let (next, drawn) = (number(id).saturating_add(1), StoreId(rand::random()));
-    format!("{}/{next}/{drawn}", first(id))
+    format!("{}/{next}/{drawn}", base_id(id))
 }
 
 /// Returns an id of the same generation that no directory has. A manager that is addressed by it learns that it was rolled back.
-pub(super) fn ended(id: &str) -> String {
-    format!("{}/{}/set-back", first(id), number(id))
+pub(super) fn revoked_id(id: &str) -> String {
+    format!("{}/{}/set-back", base_id(id), number(id))
 }
 
 #[cfg(test)]
@@ -43,12 +43,12 @@ mod tests {
 
     #[test]
     fn a_new_id_follows_all_that_the_directory_was_called_by() {
-        let second = next_id(&ended("made"));
+        let second = next_id(&revoked_id("made"));
         let twin = next_id("made");
         assert_ne!(second, twin);
-        assert!(follows(&second, "made") && follows(&second, &ended("made")));
-        assert!(!follows(&second, &twin) && !follows(&second, &ended(&second)));
-        assert!(follows(&next_id(&twin), &second));
-        assert!(!follows(&second, "another") && !follows(&second, ""));
+        assert!(is_later(&second, "made") && is_later(&second, &revoked_id("made")));
+        assert!(!is_later(&second, &twin) && !is_later(&second, &revoked_id(&second)));
+        assert!(is_later(&next_id(&twin), &second));
+        assert!(!is_later(&second, "another") && !is_later(&second, ""));
     }
 }

@@ -15,7 +15,7 @@ use super::inbox::{self, Event};
 use super::leader_call::{
     self, Leader, LeaderRequest, LeaderResponse, ManagerChange, at_leader, forward,
 };
-use super::leadership::{Answered, Leadership};
+use super::leadership::{CommandResult, Leadership};
 use super::manager_list::list_newer_than;
 use super::member::{Manager, Member, not_leader};
 use super::membership::Changes;
@@ -58,9 +58,11 @@ const LIST_TIMEOUT: Duration = Duration::from_millis(300);
 #[derive(Clone)]
 pub struct Group {
     member: Arc<Member>,
+    /// The check of this manager's tables against the versions that other processes have seen.
     pub(super) outdated: Arc<OutdatedCheck>,
     pub(super) prober: Prober,
     pub(super) leadership: Arc<Leadership>,
+    /// The queue of membership changes.
     pub(super) changes: Arc<Changes>,
     calls: Arc<CallCounts>,
     recovered: watch::Sender<bool>,
@@ -91,7 +93,7 @@ pub struct CallCounts {
 #[derive(Debug)]
 pub enum StartError {
     /// The process exits with status 3. The data directory is unchanged.
-    FolderUnusable(String),
+    DirUnusable(String),
     Config(String),
     /// An earlier run learned that this data directory is excluded from the group.
     Excluded(Exclusion),
@@ -100,7 +102,7 @@ pub enum StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StartError::FolderUnusable(why) => write!(f, "the data folder is unusable: {why}"),
+            StartError::DirUnusable(why) => write!(f, "the data directory is unusable: {why}"),
             StartError::Config(why) => write!(f, "the manager's configuration: {why}"),
             StartError::Excluded(exclusion) => f.write_str(exclusion.why()),
         }
@@ -121,20 +123,20 @@ impl Group {
             )));
         }
         config.raft.openraft().map_err(StartError::Config)?;
-        let unusable = |error: std::io::Error| StartError::FolderUnusable(error.to_string());
-        let opened = data_dir::open(&config.folder).map_err(unusable)?;
-        let raft = sync_time::settings_for(&config.raft, &config.folder.join("raft"));
+        let unusable = |error: std::io::Error| StartError::DirUnusable(error.to_string());
+        let opened = data_dir::open(&config.dir).map_err(unusable)?;
+        let raft = sync_time::settings_for(&config.raft, &config.dir.join("raft"));
         let raft = raft.map_err(unusable)?;
         let config = GroupConfig { raft, ..config };
         let raft_config = config.raft.openraft().map_err(StartError::Config)?;
         let lost = opened.has_lost_its_log(
-            &config.folder,
+            &config.dir,
             config.has_cluster,
             config.initial_managers.len(),
         );
         if lost.map_err(unusable)? {
             tracing::warn!(
-                "raft: the managers' log is gone from this data folder: is a disk not mounted?"
+                "raft: the managers' log is gone from this data directory: is a disk not mounted?"
             );
             Identity::begin_without_log(&opened.log, config.id).map_err(unusable)?;
         }
@@ -152,14 +154,14 @@ impl Group {
         let identity = Arc::new(identity);
         let timeout = config.raft.election_timeout_max;
         let links = Links::new(identity.clone(), config.connector.clone(), timeout);
-        let tail = log.last_index();
+        let last_index = log.last_index();
         let sizes = log.sizes();
         let machine = StateMachine::new(snapshots.clone());
         let view = machine.view();
         identity.admission().set_view(view.clone());
         let raft = Raft::new(config.id, raft_config, links.clone(), log, machine)
             .await
-            .map_err(|error| StartError::FolderUnusable(error.to_string()))?;
+            .map_err(|error| StartError::DirUnusable(error.to_string()))?;
         let group = Group::new(Arc::new(Member {
             raft,
             view,
@@ -173,10 +175,10 @@ impl Group {
         if let Err(why) = found_alone(&group).await {
             // A retry must find the data directory closed.
             group.stop(CLOSE_TIMEOUT).await;
-            return Err(StartError::FolderUnusable(why));
+            return Err(StartError::DirUnusable(why));
         }
         tokio::spawn(check_then_run_elections(group.prober.clone()));
-        tokio::spawn(group.clone().recover(tail));
+        tokio::spawn(group.clone().recover(last_index));
         tokio::spawn(group.clone().learn_cluster());
         tokio::spawn(bootstrap(group.prober.clone()));
         let steps = group.changes.steps.clone();
@@ -209,16 +211,16 @@ impl Group {
     }
 
     /// Waits until the entries that the log held at the start are either committed and applied, or replaced.
-    async fn recover(self, tail: Option<u64>) {
+    async fn recover(self, last_index: Option<u64>) {
         let mut metrics = self.raft.metrics();
         loop {
             let done = {
                 let now = metrics.borrow_and_update();
                 let committed = now.cluster_committed.map(|id| id.index);
                 let applied = now.last_applied.map(|id| id.index);
-                // The tail may have been replaced by a shorter one.
+                // A new leader may have replaced the end of the log with fewer entries.
                 committed.is_some()
-                    && committed >= tail.min(now.last_log_index)
+                    && committed >= last_index.min(now.last_log_index)
                     && applied >= committed
             };
             if done {
@@ -236,8 +238,8 @@ impl Group {
     async fn learn_cluster(self) {
         let mut revisions = self.view.revisions();
         loop {
-            if let Some(cluster) = self.view.look(|tables| tables.cluster()) {
-                if let Err(error) = self.identity.founded(cluster) {
+            if let Some(cluster) = self.view.with(|tables| tables.cluster()) {
+                if let Err(error) = self.identity.set_cluster(cluster) {
                     tracing::error!(%error, "raft: cannot store the cluster id");
                 }
                 return;
@@ -283,7 +285,7 @@ impl Group {
         &self,
         envelope: Envelope,
         timeout: Duration,
-    ) -> Result<Answered, Failure> {
+    ) -> Result<CommandResult, Failure> {
         at_leader(self, timeout, |leader, left| {
             let envelope = envelope.clone();
             async move {
@@ -353,7 +355,9 @@ impl Group {
             return Ok(LeaderResponse::Silent(self.managers_without(index)));
         }
         if request == LeaderRequest::Certificates {
-            return Ok(LeaderResponse::Certificates(self.config.connector.ending()));
+            return Ok(LeaderResponse::Certificates(
+                self.config.connector.expiring(),
+            ));
         }
         let control = self.control.get().and_then(mpsc::WeakSender::upgrade);
         let control =
@@ -434,32 +438,34 @@ impl Group {
             .await;
     }
 
-    /// Checks this manager's tables against the version that `who` has seen. An error means that this manager must not act on them.
-    pub async fn heed(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
-        self.outdated.heed(seen, who).await
+    /// Checks this manager's tables against the version that `peer` has seen. An error means that this manager must not
+    /// act on its tables.
+    pub async fn check_tables(&self, seen: SeenTables, peer: &str) -> Result<(), Failure> {
+        self.outdated.check_tables(seen, peer).await
     }
 
-    /// Like [`Group::heed`], for a process that does not report the recovery number of its tables.
-    pub async fn heed_revision(&self, revision: Revision, who: &str) -> Result<(), Failure> {
-        let own = self.view.look(Tables::version);
+    /// Like [`Group::check_tables`], for a process that reports only a revision, without the number of the managers'
+    /// last recovery.
+    pub async fn check_revision(&self, revision: Revision, peer: &str) -> Result<(), Failure> {
+        let own = self.view.with(Tables::version);
         let newest = TablesVersion { revision, ..own };
-        self.heed(newest.into(), who).await
+        self.check_tables(newest.into(), peer).await
     }
 
     /// Handles a node that knows this manager as a member of another cluster. If the local cluster has no namespace yet, this manager
     /// founded it only because its data directory was lost, and is excluded.
-    pub fn was_of_another_cluster(&self, cluster: ClusterId) {
+    pub fn on_other_cluster(&self, cluster: ClusterId) {
         if self
             .view
-            .look(|tables| tables.namespaces().next().is_none())
+            .with(|tables| tables.namespaces().next().is_none())
         {
             self.admission().wrong_cluster(cluster);
         }
     }
 
     /// Returns the version of the tables that the leader reports to nodes, or `None` unless this manager leads.
-    pub fn leads_with(&self) -> Option<SeenTables> {
-        self.outdated.leads_with()
+    pub fn leader_tables(&self) -> Option<SeenTables> {
+        self.outdated.leader_tables()
     }
 
     /// Returns the list of voters if it is newer than `known`.

@@ -26,13 +26,14 @@ enum LeaderContact {
 struct Plan {
     /// Whether openraft's timers run.
     ticks: bool,
+    /// Whether a heartbeat is sent.
     beats: bool,
     /// The time until the next round, unless the leader changes earlier.
     pause: Duration,
 }
 
 impl Plan {
-    fn of(leader: LeaderContact, raft: &RaftSettings) -> Plan {
+    fn new(leader: LeaderContact, raft: &RaftSettings) -> Plan {
         let shortest = raft.election_timeout_min;
         match leader {
             LeaderContact::Here => Plan {
@@ -59,14 +60,14 @@ impl Plan {
 struct Timers<'a>(&'a Member);
 
 impl Timers<'_> {
-    fn run(&self, enabled: bool) {
+    fn set_enabled(&self, enabled: bool) {
         self.0.raft.runtime_config().tick(enabled);
     }
 }
 
 impl Drop for Timers<'_> {
     fn drop(&mut self) {
-        self.run(true);
+        self.set_enabled(true);
     }
 }
 
@@ -76,9 +77,9 @@ pub(super) async fn send_heartbeats(member: Arc<Member>) {
     let mut metrics = member.raft.server_metrics();
     loop {
         let leader = {
-            let known = metrics.borrow_and_update();
-            match known.current_leader {
-                Some(_) if known.state.is_leader() => LeaderContact::Here,
+            let current = metrics.borrow_and_update();
+            match current.current_leader {
+                Some(_) if current.state.is_leader() => LeaderContact::Here,
                 // The vote is this manager's own from before a restart, and it does not resume leading under that vote.
                 Some(id) if id == member.id() => LeaderContact::Unknown,
                 Some(_) => {
@@ -88,8 +89,8 @@ pub(super) async fn send_heartbeats(member: Arc<Member>) {
                 None => LeaderContact::Unknown,
             }
         };
-        let plan = Plan::of(leader, member.raft_settings());
-        timers.run(plan.ticks);
+        let plan = Plan::new(leader, member.raft_settings());
+        timers.set_enabled(plan.ticks);
         // The trigger fails only when the group has stopped.
         if plan.beats && member.raft.trigger().heartbeat().await.is_err() {
             return;
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn the_timers_pause_while_a_leader_is_heard_and_run_before_an_election_can_be_due() {
         let raft = RaftSettings::default();
-        let plan = |leader| Plan::of(leader, &raft);
+        let plan = |leader| Plan::new(leader, &raft);
         let leads = plan(LeaderContact::Here);
         assert!(leads.beats && !leads.ticks);
         assert_eq!(leads.pause, raft.heartbeat);

@@ -41,10 +41,10 @@ impl Identity {
         manager: u64,
         initial: &BTreeMap<u64, ManagerNode>,
     ) -> io::Result<Identity> {
-        let known = log.identity::<Stored>()?;
+        let existing = log.identity::<Stored>()?;
         // The admission is stored first, so a directory with an identity and no admission must be of an earlier version.
-        let admission = Admission::open(log.clone(), manager, known.is_none())?;
-        let stored = match known {
+        let admission = Admission::open(log.clone(), manager, existing.is_none())?;
+        let stored = match existing {
             Some(stored) if stored.manager != manager => {
                 let other = stored.manager;
                 return Err(codec::invalid(format!(
@@ -110,12 +110,12 @@ impl Identity {
     }
 
     /// Stores the cluster id from the tables. The id never changes afterwards.
-    pub(crate) fn founded(&self, cluster: ClusterId) -> io::Result<()> {
+    pub(crate) fn set_cluster(&self, cluster: ClusterId) -> io::Result<()> {
         let mut stored = self.stored.lock();
         match stored.cluster {
             Some(known) if known == cluster => Ok(()),
             Some(known) => Err(codec::invalid(format!(
-                "cluster {cluster} in a folder of cluster {known}"
+                "cluster {cluster} in a directory of cluster {known}"
             ))),
             None => {
                 stored.cluster = Some(cluster);
@@ -145,7 +145,8 @@ impl Identity {
     pub(super) fn has_entry(&self, id: LogId) -> bool {
         let log = self.log.lock();
         // A read error stops this manager elsewhere.
-        log.as_ref().is_none_or(|log| log.has(id).unwrap_or(true))
+        log.as_ref()
+            .is_none_or(|log| log.contains(id).unwrap_or(true))
     }
 
     /// Releases the log, so that its directory can be opened again.
@@ -158,26 +159,21 @@ impl Identity {
     pub(crate) fn check(&self, wire: &[u8]) -> Result<(), Failure> {
         let (group, cluster) = parse(wire)?;
         let stored = *self.stored.lock();
-        let same = stored.group == Some(group) && agree(stored.cluster, cluster);
-        (same && !self.founds_alone(&stored))
+        let same = stored.group == Some(group) && compatible(stored.cluster, cluster);
+        (same && !self.is_sole_founder(&stored))
             .then_some(())
             .ok_or_else(|| refused("the call is of another cluster".to_string()))
     }
 
     /// Returns whether the group cannot have other members yet. A caller must then be of a former group, unaware that this manager was
     /// wiped. Accepting the call could form a majority that has lost entries, or accept commands that are about to be lost.
-    fn founds_alone(&self, stored: &Stored) -> bool {
+    fn is_sole_founder(&self, stored: &Stored) -> bool {
         self.alone && stored.group.is_some() && stored.cluster.is_none()
     }
 
     /// Rejects a Raft call from another group or cluster, or for another manager or directory. A manager that waits to be added joins the
     /// caller's group.
-    pub(super) fn admit(
-        &self,
-        wire: &[u8],
-        target: u64,
-        folders: DirIds<'_>,
-    ) -> Result<(), Failure> {
+    pub(super) fn admit(&self, wire: &[u8], target: u64, dirs: DirIds<'_>) -> Result<(), Failure> {
         let (group, cluster) = parse(wire)?;
         let stored = *self.stored.lock();
         if target != stored.manager {
@@ -186,20 +182,20 @@ impl Identity {
                 "the call is for another manager, here is manager {here}"
             )));
         }
-        let of_group = stored.group.is_none_or(|known| known == group);
-        if !of_group || !agree(stored.cluster, cluster) {
-            if of_group {
-                self.admission.called_from_another_cluster(folders);
+        let same_group = stored.group.is_none_or(|known| known == group);
+        if !same_group || !compatible(stored.cluster, cluster) {
+            if same_group {
+                self.admission.on_foreign_call(dirs);
             }
             return Err(refused("the call is of another cluster".to_string()));
         }
-        if self.founds_alone(&stored) {
-            self.admission.called_from_another_cluster(folders);
+        if self.is_sole_founder(&stored) {
+            self.admission.on_foreign_call(dirs);
             return Err(refused(
                 "this manager founds a cluster of its own".to_string(),
             ));
         }
-        self.admission.admit(folders)?;
+        self.admission.admit(dirs)?;
         if stored.group.is_some() {
             return Ok(());
         }
@@ -217,7 +213,8 @@ impl Identity {
     }
 }
 
-fn agree(here: Option<ClusterId>, there: Option<ClusterId>) -> bool {
+/// Whether two cluster ids are compatible: equal, or not both known.
+fn compatible(here: Option<ClusterId>, there: Option<ClusterId>) -> bool {
     here.is_none() || there.is_none() || here == there
 }
 
@@ -265,8 +262,8 @@ mod tests {
         }
     }
 
-    fn open(folder: &std::path::Path, id: u64, initial: &[(u64, &str)]) -> io::Result<Identity> {
-        let (log, _) = Log::open(&folder.join("raft"))?;
+    fn open(dir: &std::path::Path, id: u64, initial: &[(u64, &str)]) -> io::Result<Identity> {
+        let (log, _) = Log::open(&dir.join("raft"))?;
         let initial = initial
             .iter()
             .map(|(id, address)| (*id, node(address)))
@@ -276,34 +273,34 @@ mod tests {
 
     #[test]
     fn a_call_of_another_cluster_or_for_another_manager_is_refused() {
-        let folders: Vec<_> = (0..4).map(|_| tempfile::tempdir().unwrap()).collect();
+        let dirs: Vec<_> = (0..4).map(|_| tempfile::tempdir().unwrap()).collect();
         let list = [(1, "a:1"), (2, "b:1")];
-        let first = open(folders[0].path(), 1, &list).unwrap();
-        let second = open(folders[1].path(), 2, &list).unwrap();
-        let foreign = open(folders[2].path(), 2, &[(2, "b:1")]).unwrap();
+        let first = open(dirs[0].path(), 1, &list).unwrap();
+        let second = open(dirs[1].path(), 2, &list).unwrap();
+        let foreign = open(dirs[2].path(), 2, &[(2, "b:1")]).unwrap();
         let old = DirIds::default();
         assert!(second.admit(&first.to_wire(), 2, old).is_ok());
         assert!(second.admit(&first.to_wire(), 3, old).is_err());
         assert!(foreign.admit(&first.to_wire(), 2, old).is_err());
 
-        first.founded(ClusterId(7)).unwrap();
+        first.set_cluster(ClusterId(7)).unwrap();
         assert!(
             second.check(&first.to_wire()).is_ok(),
             "it does not know yet"
         );
-        second.founded(ClusterId(8)).unwrap();
+        second.set_cluster(ClusterId(8)).unwrap();
         assert!(second.check(&first.to_wire()).is_err());
-        assert!(first.founded(ClusterId(8)).is_err());
+        assert!(first.set_cluster(ClusterId(8)).is_err());
 
-        let joiner = open(folders[3].path(), 3, &[]).unwrap();
-        let folder = joiner.admission().dir_id();
+        let joiner = open(dirs[3].path(), 3, &[]).unwrap();
+        let dir = joiner.admission().dir_id();
         let known = |target| DirIds {
             from: "another",
             target,
         };
         assert!(joiner.admit(&first.to_wire(), 3, known("")).is_err());
         assert!(joiner.to_wire().is_empty(), "it is not admitted yet");
-        assert!(joiner.admit(&first.to_wire(), 3, known(&folder)).is_ok());
+        assert!(joiner.admit(&first.to_wire(), 3, known(&dir)).is_ok());
         assert_eq!(joiner.to_wire(), first.to_wire());
         assert!(joiner.admit(&first.to_wire(), 3, known("")).is_ok());
         assert!(joiner.admit(&foreign.to_wire(), 3, old).is_err());
@@ -315,18 +312,18 @@ mod tests {
 
     #[test]
     fn a_wiped_sole_founder_rejects_all_calls_until_it_has_a_cluster() {
-        let folders: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-        let first = open(folders[0].path(), 1, &[(1, "a:1")]).unwrap();
+        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+        let first = open(dirs[0].path(), 1, &[(1, "a:1")]).unwrap();
         first.admission().join(Participation::Founder).unwrap();
-        first.founded(ClusterId(7)).unwrap();
-        let added = open(folders[1].path(), 2, &[]).unwrap();
+        first.set_cluster(ClusterId(7)).unwrap();
+        let added = open(dirs[1].path(), 2, &[]).unwrap();
         let let_in = DirIds {
             from: "first",
             target: &added.admission().dir_id(),
         };
         added.admit(&first.to_wire(), 2, let_in).unwrap();
 
-        let emptied = open(folders[2].path(), 1, &[(1, "a:1")]).unwrap();
+        let emptied = open(dirs[2].path(), 1, &[(1, "a:1")]).unwrap();
         emptied.admission().join(Participation::Founder).unwrap();
         // The added manager does not know the first manager's directory id yet.
         let call = DirIds {
@@ -339,7 +336,7 @@ mod tests {
             emptied.check(&added.to_wire()).is_err(),
             "nor does it take a command that was meant for the leader"
         );
-        emptied.founded(ClusterId(8)).unwrap();
+        emptied.set_cluster(ClusterId(8)).unwrap();
         assert!(emptied.admit(&added.to_wire(), 1, call).is_err());
     }
 
@@ -361,9 +358,9 @@ mod tests {
 
     #[test]
     fn a_directory_of_another_manager_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(open(folder.path(), 1, &[(1, "a:1")]).unwrap());
-        assert!(open(folder.path(), 2, &[(1, "a:1")]).is_err());
-        assert!(open(folder.path(), 1, &[]).is_ok());
+        let dir = tempfile::tempdir().unwrap();
+        drop(open(dir.path(), 1, &[(1, "a:1")]).unwrap());
+        assert!(open(dir.path(), 2, &[(1, "a:1")]).is_err());
+        assert!(open(dir.path(), 1, &[]).is_ok());
     }
 }

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 use tokio::time::Instant;
-use understudy_ports::identity::MemberId;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::DEADLINE_MS_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -23,7 +22,8 @@ use understudy_proto::v1::ForwardRequest;
 use understudy_proto::v1::forward_request::Kind;
 use understudy_proto::{CopyId, NodeId, Revision, ShardId};
 use understudy_protocol::control::message::ExitReport;
-use understudy_protocol::control::{Degradation, FailoverProgress, Lags, MembersKnow};
+use understudy_protocol::control::{Degradation, FailoverProgress, Lags, MemberLevels};
+use understudy_runtime::identity::MemberId;
 
 /// A membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +76,7 @@ pub enum LeaderRequest {
 pub enum LeaderResponse {
     /// The ids of managers.
     Silent(Vec<u64>),
+    /// The request was accepted, and has no result.
     Taken,
     Orphans(BTreeMap<NodeId, u64>),
     /// `None` if no failover is in progress.
@@ -85,7 +86,7 @@ pub enum LeaderResponse {
     /// The distances by manager id.
     Distances(BTreeMap<u64, Distance>),
     Lags(Lags),
-    MembersKnow(MembersKnow),
+    MembersKnow(MemberLevels),
     /// One sentence for each certificate.
     Certificates(Vec<String>),
     Behind(Vec<NodeId>),
@@ -158,19 +159,19 @@ where
         if failure.applied == Applied::Unknown {
             applied = Applied::Unknown;
         }
-        let elsewhere = matches!(
+        let is_retryable = matches!(
             failure.reason,
             Reason::NotLeader | Reason::NoManager | Reason::PeerUnreachable | Reason::Stopping
         );
-        let late = Instant::now() + POLL_INTERVAL >= end;
-        if late && failure.reason == Reason::NotLeader {
+        let is_late = Instant::now() + POLL_INTERVAL >= end;
+        if is_late && failure.reason == Reason::NotLeader {
             return Err(Failure::new(
                 Reason::NoManager,
                 applied,
                 "the managers did not elect a leader in time",
             ));
         }
-        if late || !elsewhere || member.has_stopped() {
+        if is_late || !is_retryable || member.has_stopped() {
             return Err(Failure { applied, ..failure });
         }
         member.wait_for_change(POLL_INTERVAL).await;

@@ -35,7 +35,7 @@ pub(super) struct LeaderStatus {
 }
 
 /// The result of a command that was applied to the tables.
-pub type Answered = Result<Answer, Refusal>;
+pub type CommandResult = Result<Answer, Refusal>;
 
 /// The operations that only a leader performs: proposing, confirming its lease, and transferring leadership.
 pub(super) struct Leadership {
@@ -53,7 +53,7 @@ impl Leadership {
             member,
             outdated,
             closed_term: AtomicU64::new(0),
-            suspended_seen: AtomicU64::new(understudy_ports::clock::suspended().0),
+            suspended_seen: AtomicU64::new(understudy_runtime::clock::suspended().0),
         }
     }
 
@@ -76,7 +76,7 @@ impl Leadership {
         &self,
         envelope: Envelope,
         timeout: Duration,
-    ) -> Result<Answered, Failure> {
+    ) -> Result<CommandResult, Failure> {
         self.outdated.ensure_current().await?;
         let writing = self.member.raft.client_write(Proposal::new(envelope)?);
         let written = match tokio::time::timeout(timeout, writing).await {
@@ -109,7 +109,7 @@ impl Leadership {
     pub(super) async fn acknowledged(&self) -> Option<u64> {
         self.outdated.ensure_current().await.ok()?;
         let term = self.confirm(self.by_leader_lease()).await?;
-        let suspended = understudy_ports::clock::suspended().0;
+        let suspended = understudy_runtime::clock::suspended().0;
         let seen = self.suspended_seen.load(Ordering::SeqCst);
         if suspended <= seen + SUSPEND_SLACK_US {
             return Some(term);
@@ -127,27 +127,36 @@ impl Leadership {
         let tables = self
             .member
             .view
-            .look(|tables| tables.settings().election_timeout_max);
+            .with(|tables| tables.settings().election_timeout_max);
         let window = own
             .election_timeout_max
             .min(Duration::from_micros(tables.0));
-        let far = |length: &Duration| own.min_timeout(*length) > window;
+        let is_far = |length: &Duration| own.min_timeout(*length) > window;
         // If managers are too far apart for the settings, the next acknowledgement is in flight and arrives within the window.
-        let wait = match self.member.links.round_trips().known().values().any(far) {
+        let wait = match self
+            .member
+            .links
+            .round_trips()
+            .recent()
+            .values()
+            .any(is_far)
+        {
             true => window.mul_f32(0.9),
             false => Duration::ZERO,
         };
         LinearizerOption::new(Some(window), false).with_wait_timeout(wait)
     }
 
-    async fn confirm(&self, how: LinearizerOption) -> Option<u64> {
-        let linearizer = self.member.raft.get_read_linearizer(how).await.ok()?;
-        let of_term = *linearizer.read_log_id().committed_leader_id();
+    /// Returns the term if openraft confirms this leader, the term's first entry is applied, and no transfer has begun
+    /// in it.
+    async fn confirm(&self, option: LinearizerOption) -> Option<u64> {
+        let linearizer = self.member.raft.get_read_linearizer(option).await.ok()?;
+        let leader = *linearizer.read_log_id().committed_leader_id();
         let own_entry_applied = linearizer
             .applied()
-            .is_some_and(|id: &LogId| id.leader_id == of_term);
-        let open = of_term.term > self.closed_term.load(Ordering::SeqCst);
-        (own_entry_applied && open).then_some(of_term.term)
+            .is_some_and(|id: &LogId| id.leader_id == leader);
+        let is_open = leader.term > self.closed_term.load(Ordering::SeqCst);
+        (own_entry_applied && is_open).then_some(leader.term)
     }
 
     /// Transfers leadership to the most advanced voter, and returns when another manager leads. From now on this manager answers no node

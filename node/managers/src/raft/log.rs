@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::limits::LOG_READ_BYTES_MAX;
-use understudy_store::wal::{self, Unfit};
+use understudy_store::wal::{self, RecoveryError};
 
 /// Key: the index, big-endian. Value: the entry.
 const LOG: &str = "log";
@@ -78,10 +78,10 @@ struct Ends {
 impl Log {
     /// Opens or creates the log. The receiver resolves when the last handle is dropped and the directory can be opened again.
     pub(crate) fn open(dir: &Path) -> io::Result<(Log, oneshot::Receiver<()>)> {
-        let logs = wal::mend(dir).map_err(unfit)?;
+        let logs = wal::recover(dir).map_err(recovery_error)?;
         let db = Arc::new(open_database(dir)?);
         let sequence = db.latest_sequence_number();
-        let reached = logs.opened(sequence).map_err(unfit)?;
+        let reached = logs.on_opened(sequence).map_err(recovery_error)?;
         let durable = Arc::new(Durable::new(reached, sequence));
         let sizes = EntrySizes::default();
         let ends = find_ends(&db, &sizes)?;
@@ -122,13 +122,13 @@ impl Log {
     }
 
     /// Returns whether the log has that entry, or has purged its index.
-    pub(super) fn has(&self, id: LogId) -> io::Result<bool> {
+    pub(super) fn contains(&self, id: LogId) -> io::Result<bool> {
         let purged = self.shared.ends.lock().purged;
         if purged.is_some_and(|purged| purged.index >= id.index) {
             return Ok(true);
         }
-        let found = self.read(id.index, id.index + 1, usize::MAX)?;
-        Ok(found.first().is_some_and(|entry| entry.log_id() == id))
+        let entries = self.read(id.index, id.index + 1, usize::MAX)?;
+        Ok(entries.first().is_some_and(|entry| entry.log_id() == id))
     }
 
     /// Durably drops every entry. The log continues after `last`, which a snapshot covers.
@@ -138,13 +138,13 @@ impl Log {
         batch.delete_range_cf(self.log(), 0_u64.to_be_bytes(), u64::MAX.to_be_bytes());
         let purged = codec::encode(&last)?;
         batch.put_cf(column(&self.shared.db, META), PURGED, purged);
-        self.shared.db.write(batch).map_err(storage)?;
+        self.shared.db.write(batch).map_err(db_error)?;
         self.shared.sizes.truncate(0);
         *ends = Ends {
             purged: Some(last),
             last: Some(last),
         };
-        self.shared.durable.sync(&self.shared.db).map_err(storage)
+        self.shared.durable.sync(&self.shared.db).map_err(db_error)
     }
 
     /// Reads the value of [`Log::save_identity`].
@@ -155,7 +155,7 @@ impl Log {
     /// Durably stores the identity of the log's owner.
     pub(crate) fn save_identity<T: Serialize>(&self, identity: &T) -> io::Result<()> {
         self.put_meta(IDENTITY, identity)?;
-        self.shared.durable.sync(&self.shared.db).map_err(storage)
+        self.shared.durable.sync(&self.shared.db).map_err(db_error)
     }
 
     /// Reads the value of [`Log::save_admission`]. It has its own key, because an older version would drop unknown fields when it rewrites
@@ -167,7 +167,7 @@ impl Log {
     /// Durably stores the admission state.
     pub(crate) fn save_admission<T: Serialize>(&self, admission: &T) -> io::Result<()> {
         self.put_meta(ADMISSION, admission)?;
-        self.shared.durable.sync(&self.shared.db).map_err(storage)
+        self.shared.durable.sync(&self.shared.db).map_err(db_error)
     }
 
     fn log(&self) -> &ColumnFamily {
@@ -181,7 +181,7 @@ impl Log {
     fn put_meta<T: Serialize>(&self, name: &[u8], value: &T) -> io::Result<()> {
         let mut batch = self.shared.durable.batch();
         batch.put_cf(column(&self.shared.db, META), name, codec::encode(value)?);
-        self.shared.db.write(batch).map_err(storage)
+        self.shared.db.write(batch).map_err(db_error)
     }
 
     /// Reads the entries in `first..end`, up to `bytes_max` bytes. The first entry is returned whatever its size.
@@ -217,7 +217,7 @@ impl Log {
             batch.put_cf(self.log(), id.index.to_be_bytes(), value);
             last = Some(id);
         }
-        self.shared.db.write(batch).map_err(storage)?;
+        self.shared.db.write(batch).map_err(db_error)?;
         ends.last = last;
         for (index, bytes) in sizes {
             self.shared.sizes.push(index, bytes);
@@ -281,7 +281,7 @@ fn open_database(dir: &Path) -> io::Result<DB> {
         dir,
         [(LOG, options.clone()), (META, options.clone())],
     )
-    .map_err(storage)
+    .map_err(db_error)
 }
 
 /// Reads both ends and checks that nothing is missing between them. Records the size of each entry.
@@ -309,7 +309,7 @@ fn entries_from(db: &DB, from: u64) -> impl Iterator<Item = io::Result<(u64, Box
         IteratorMode::From(&start, Direction::Forward),
     )
     .map(|item| {
-        let (key, value) = item.map_err(storage)?;
+        let (key, value) = item.map_err(db_error)?;
         let index = <[u8; 8]>::try_from(&key[..])
             .map_err(|_| codec::invalid("a key of the log is not an index".to_string()))?;
         Ok((u64::from_be_bytes(index), value))
@@ -317,7 +317,7 @@ fn entries_from(db: &DB, from: u64) -> impl Iterator<Item = io::Result<(u64, Box
 }
 
 fn read_meta<T: DeserializeOwned>(db: &DB, name: &[u8]) -> io::Result<Option<T>> {
-    match db.get_cf(column(db, META), name).map_err(storage)? {
+    match db.get_cf(column(db, META), name).map_err(db_error)? {
         Some(bytes) => codec::decode(&bytes).map(Some),
         None => Ok(None),
     }
@@ -327,14 +327,14 @@ fn column<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
     db.cf_handle(name).expect("opened with this column family")
 }
 
-fn unfit(why: Unfit) -> io::Error {
+fn recovery_error(why: RecoveryError) -> io::Error {
     match why {
-        Unfit::Damaged(why) => codec::invalid(format!("the log is damaged: {why}")),
-        Unfit::Io(error) => error,
+        RecoveryError::Damaged(why) => codec::invalid(format!("the log is damaged: {why}")),
+        RecoveryError::Io(error) => error,
     }
 }
 
-fn storage(error: rocksdb::Error) -> io::Error {
+fn db_error(error: rocksdb::Error) -> io::Error {
     io::Error::other(error)
 }
 
@@ -438,7 +438,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         let from = last_log_id.map_or(0, |id| id.index + 1);
         let mut batch = self.shared.durable.batch();
         batch.delete_range_cf(self.log(), from.to_be_bytes(), u64::MAX.to_be_bytes());
-        self.shared.db.write(batch).map_err(storage)?;
+        self.shared.db.write(batch).map_err(db_error)?;
         self.shared.sizes.truncate(from);
         if ends.last.is_some_and(|last| last.index >= from) {
             ends.last = last_log_id;
@@ -462,7 +462,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             PURGED,
             codec::encode(&log_id)?,
         );
-        self.shared.db.write(batch).map_err(storage)?;
+        self.shared.db.write(batch).map_err(db_error)?;
         ends.purged = Some(log_id);
         self.shared.sizes.purge(log_id.index);
         // The comparison is by index, because an entry of an older term may follow the last purged one.

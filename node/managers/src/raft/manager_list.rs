@@ -31,7 +31,7 @@ pub(super) fn list_newer_than(member: &Member, known: ManagersVersion) -> Option
     };
     let (cluster, nodes) = member
         .view
-        .look(|tables| (tables.cluster(), some_nodes(tables)));
+        .with(|tables| (tables.cluster(), node_addresses(tables)));
     Some(ManagerList {
         cluster_id: Bytes::copy_from_slice(&cluster?.to_bytes()),
         version: Some(ManagersVersion {
@@ -43,7 +43,8 @@ pub(super) fn list_newer_than(member: &Member, known: ManagersVersion) -> Option
     })
 }
 
-fn some_nodes(tables: &Tables) -> Vec<String> {
+/// Returns the internal addresses of a limited number of nodes, starting with those that are up.
+fn node_addresses(tables: &Tables) -> Vec<String> {
     let mut nodes: Vec<&NodeRow> = tables.nodes().collect();
     nodes.sort_by_key(|node| node.state != NodeState::Up);
     let nodes = nodes.into_iter().take(KNOWN_NODES_MAX);

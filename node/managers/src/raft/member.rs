@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
-use understudy_ports::identity::{MemberId, OwnId, ServerId};
-use understudy_ports::wire::manager_calls::{MANAGER_BINDINGS, from_seen_tables};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::GreetRequest;
 use understudy_protocol::tables::Tables;
+use understudy_runtime::identity::{MemberId, OwnId, ServerId};
+use understudy_wire::manager_calls::{MANAGER_BINDINGS, from_seen_tables};
 
 /// The longest wait before Raft's state is checked again.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -118,12 +118,12 @@ impl Member {
     }
 
     /// Returns the leader, unless it has been silent for longer than an election takes and so may have been replaced.
-    pub fn heard_leader(&self) -> Option<u64> {
-        let known = self.leader();
+    pub fn live_leader(&self) -> Option<u64> {
+        let view = self.leader();
         let timeout = self.config.raft.election_timeout_max * 3;
         let silent_for = self.admission().leader_silent_for();
-        let is_heard = known.here || silent_for.is_some_and(|duration| duration <= timeout);
-        known.leader.filter(|_| is_heard)
+        let is_live = view.here || silent_for.is_some_and(|duration| duration <= timeout);
+        view.leader.filter(|_| is_live)
     }
 
     /// Returns the managers that have not responded for several heartbeats. Only a leader knows of any.
@@ -147,9 +147,9 @@ impl Member {
         let silent = self.silent_managers();
         let others = self.managers().into_iter();
         let others = others.filter(|manager| manager.id != self.id());
-        let without =
+        let lacking =
             others.filter(|manager| manager.matched < Some(index) || silent.contains(&manager.id));
-        without.map(|manager| manager.id).collect()
+        lacking.map(|manager| manager.id).collect()
     }
 
     /// Returns the managers in the local membership.
@@ -163,7 +163,7 @@ impl Member {
         let bound = |id: &u64| {
             let name = format!("{MANAGER_BINDINGS}{id}");
             self.view
-                .look(|tables| tables.binding(&name)?.endpoints.first().cloned())
+                .with(|tables| tables.binding(&name)?.endpoints.first().cloned())
         };
         let with_public = |id: &u64, node: &ManagerNode| match node.public_address.as_str() {
             "" => ManagerNode {
@@ -192,7 +192,7 @@ impl Member {
             cluster_id: self.identity.to_wire().into(),
             manager: self.id(),
             folder: self.admission().dir_id(),
-            tables: from_seen_tables(self.view.look(Tables::version).into()),
+            tables: from_seen_tables(self.view.with(Tables::version).into()),
         }
     }
 
@@ -201,7 +201,7 @@ impl Member {
         let shortest = self.identity.shortest_sync()?;
         self.raft_settings().for_disk(shortest)?;
         Some(format!(
-            "a sync of its disk takes {} ms, so elections may not end: put its data folder on a faster, dedicated disk. A restart \
+            "a sync of its disk takes {} ms, so elections may not end: put its data directory on a faster, dedicated disk. A restart \
              raises its election timeout",
             shortest.as_millis()
         ))

@@ -21,11 +21,11 @@ pub(super) struct Changes {
     running: Mutex<Option<RunningChange>>,
 }
 
-type Ended = watch::Receiver<Option<Result<(), Failure>>>;
+type ResultWatch = watch::Receiver<Option<Result<(), Failure>>>;
 
 struct RunningChange {
     change: ManagerChange,
-    result: Ended,
+    result: ResultWatch,
 }
 
 impl Changes {
@@ -49,9 +49,9 @@ impl Changes {
                 return Err(not_leader(&"another manager leads, or there is no leader"));
             }
             let (running, mut result) = self.begin(&change);
-            let ended = timeout_at(end, result.wait_for(Option::is_some)).await;
-            let ended = ended.map(|ended| ended.ok().and_then(|ended| ended.clone()));
-            match (ended, running == change) {
+            let outcome = timeout_at(end, result.wait_for(Option::is_some)).await;
+            let outcome = outcome.map(|outcome| outcome.ok().and_then(|outcome| outcome.clone()));
+            match (outcome, running == change) {
                 (Ok(Some(result)), true) => return result,
                 // Another change was running, and has finished.
                 (Ok(Some(_)), false) => {}
@@ -74,7 +74,7 @@ impl Changes {
     }
 
     /// Starts the change, or returns the one that is running.
-    fn begin(&self, change: &ManagerChange) -> (ManagerChange, Ended) {
+    fn begin(&self, change: &ManagerChange) -> (ManagerChange, ResultWatch) {
         // A removal cancels a running addition of the same manager, also one by `membership_repair`.
         if let ManagerChange::Remove { id } = change {
             self.steps.cancel_add(*id);
@@ -90,13 +90,13 @@ impl Changes {
         let (steps, request) = (self.steps.clone(), change.clone());
         tokio::spawn(async move {
             let started = Instant::now();
-            let ended = steps.make_change(&request).await;
+            let outcome = steps.make_change(&request).await;
             let took_ms = started.elapsed().as_millis() as u64;
-            match &ended {
+            match &outcome {
                 Ok(()) => tracing::info!(took_ms, "membership: finished {request}"),
                 Err(failure) => tracing::warn!(%failure, took_ms, "membership: failed {request}"),
             }
-            sender.send_replace(Some(ended));
+            sender.send_replace(Some(outcome));
         });
         *running = Some(RunningChange {
             change: change.clone(),

@@ -1,5 +1,6 @@
-//! The leader's background maintenance of the membership. The task finishes changes that an earlier leader left incomplete, binds the
-//! directory ids of new (`admission`) and rolled-back (`set_back`) managers in the tables, and records changed addresses (`moved`).
+//! The leader's background maintenance of the membership. The task finishes changes that an earlier leader left
+//! incomplete, and records changed addresses (`moved`). The task also *binds* the ids of managers' data directories: it
+//! stores them in the tables, which admits a new manager (`admission`) or readmits a rolled-back one (`set_back`).
 
 use super::member::Member;
 use super::membership_steps::Reconfigurer;
@@ -49,7 +50,7 @@ async fn finish_changes(steps: &Reconfigurer) -> Result<(), Failure> {
         .member
         .managers()
         .into_iter()
-        .filter(|known| !known.voter);
+        .filter(|manager| !manager.voter);
     for learner in learners {
         tracing::info!(
             manager = learner.id,
@@ -75,10 +76,10 @@ async fn update_addresses(steps: &Reconfigurer) -> Result<(), Failure> {
 fn is_settled(member: &Member) -> bool {
     let members = member.membership();
     let members = members.membership();
-    let bound = |id: &u64| !member.admission().bound_dir_id(*id).is_empty();
+    let is_bound = |id: &u64| !member.admission().bound_dir_id(*id).is_empty();
     members.get_joint_config().len() < 2
         && members.voter_ids().any(|id| id == member.id())
         && members.learner_ids().next().is_none()
-        && members.nodes().all(|(id, _)| bound(id))
+        && members.nodes().all(|(id, _)| is_bound(id))
         && awaiting_readmission(member).is_empty()
 }

@@ -4,8 +4,11 @@
 //! responds at that moment. A voter is not removed if the remaining voters would lack a responding majority. The steps run for an
 //! operator's request (`membership`), or to finish the work of an earlier leader (`membership_repair`).
 //!
-//! A learner has caught up when it lacks at most 64 log entries. If it makes no progress for 30 s, the leader removes it again, and it can
-//! be added once more with the same data directory.
+//! A learner has caught up when it lacks at most 64 log entries. If it makes no progress for 30 s, the leader removes
+//! it again, and it can be added once more with the same data directory.
+//!
+//! Each data directory has a random id. The leader *binds* that id to the manager's id in the tables, which admits the
+//! directory to the group.
 
 use super::candidate::{PROBE_TIMEOUT, refuse, verify_manager};
 use super::leader_call::{ManagerChange, read};
@@ -24,11 +27,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::{FOLDER_BINDINGS, MANAGER_BINDINGS};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::tables::{Command, Envelope};
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::{DIR_BINDINGS, MANAGER_BINDINGS};
 
 /// The timeout of a step that needs only a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +44,7 @@ const DIR_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 struct LearnerProgress {
     matched: Option<u64>,
     last: u64,
-    near: bool,
+    caught_up: bool,
 }
 
 /// Carries out membership changes at the leader.
@@ -130,40 +133,42 @@ impl Reconfigurer {
             .member
             .managers()
             .into_iter()
-            .find(|known| known.id == id)
+            .find(|existing| existing.id == id)
         {
-            Some(known) if known.node != *node => return self.change_address(&known, node).await,
-            Some(known) if known.voter => return Ok(()),
+            Some(existing) if existing.node != *node => {
+                return self.change_address(&existing, node).await;
+            }
+            Some(existing) if existing.voter => return Ok(()),
             Some(_) => return self.promote_learner(id).await,
             None if id == 0 => return Err(Failure::field("id", "a manager's id is at least 1")),
             None => {}
         }
-        let used = self.member.view.ever().contains(&id);
+        let used = self.member.view.all_ids().contains(&id);
         let old_dir_id = self.member.admission().bound_dir_id(id);
         // A learner that was removed before it voted keeps its binding, and may try again with the same directory.
         let was_removed = used && old_dir_id.is_empty();
-        let folder = match was_removed {
+        let dir = match was_removed {
             true => String::new(),
             false => verify_manager(&self.member, id, node).await?,
         };
-        if was_removed || (used && folder != old_dir_id) {
+        if was_removed || (used && dir != old_dir_id) {
             let why =
                 format!("manager {id} was removed: its id is never used again, choose another");
             return Err(Failure::no(Reason::NotAllowed, why));
         }
-        self.bind_dir(id, folder).await?;
+        self.bind_dir(id, dir).await?;
         let learner = self.member.raft.add_learner(id, node.clone(), false);
-        learner.await.map_err(refused)?;
+        learner.await.map_err(to_failure)?;
         self.promote_learner(id).await
     }
 
     /// Changes a member's address. The member must respond at the new address with its bound directory id.
-    async fn change_address(&self, known: &Manager, node: &ManagerNode) -> Result<(), Failure> {
-        let id = known.id;
-        let folder = verify_manager(&self.member, id, node).await?;
-        if folder.is_empty() || folder != self.member.admission().bound_dir_id(id) {
-            let at = &known.node.internal_address;
-            let why = format!("manager {id} is at {at}, and has another data folder there");
+    async fn change_address(&self, existing: &Manager, node: &ManagerNode) -> Result<(), Failure> {
+        let id = existing.id;
+        let dir = verify_manager(&self.member, id, node).await?;
+        if dir.is_empty() || dir != self.member.admission().bound_dir_id(id) {
+            let at = &existing.node.internal_address;
+            let why = format!("manager {id} is at {at}, and has another data directory there");
             return Err(Failure::no(Reason::AlreadyExists, why));
         }
         let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node.clone())]));
@@ -180,28 +185,28 @@ impl Reconfigurer {
     /// Waits until the learner has caught up, and promotes it to voter. Removes a learner that stalls.
     pub(super) async fn promote_learner(&self, id: u64) -> Result<(), Failure> {
         let stall_timeout = *self.stall_timeout.lock();
-        let (mut most, mut since) = ((None, self.member.links.parts_sent()), Instant::now());
+        let (mut best, mut since) = ((None, self.member.links.parts_sent()), Instant::now());
         loop {
             // The learner accepts no entry before it is admitted, and may have missed the earlier probe for its directory id.
             if self.member.admission().bound_dir_id(id).is_empty() {
                 self.bind_dirs().await?;
             }
             self.readmit().await?;
-            let now = self.progress(id)?;
-            let got = (now.matched, self.member.links.parts_sent());
-            if got > most {
-                (most, since) = (got, Instant::now());
+            let state = self.progress(id)?;
+            let current = (state.matched, self.member.links.parts_sent());
+            if current > best {
+                (best, since) = (current, Instant::now());
             }
             // The learner is probed right before its promotion, because the quorum may need it afterwards.
-            if now.near && self.responds(id).await {
+            if state.caught_up && self.responds(id).await {
                 break;
             }
             let cancelled = self.take_cancelled(id);
             if cancelled || since.elapsed() > stall_timeout {
                 let gone = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
                 self.change_membership(gone).await?;
-                let (at, last) = (self.address_of(id), now.last);
-                let has = now
+                let (at, last) = (self.address_of(id), state.last);
+                let has = state
                     .matched
                     .map_or("nothing".to_string(), |index| format!("{index}"));
                 return refuse(match cancelled {
@@ -245,11 +250,11 @@ impl Reconfigurer {
         let matched = replication.get(&id).copied().flatten().map(|id| id.index);
         let last = metrics.last_log_index.unwrap_or(0);
         let joined = metrics.membership_config.log_id().map_or(0, |id| id.index);
-        let near = matched.is_some_and(|index| index >= joined && index + LAG_MAX >= last);
+        let caught_up = matched.is_some_and(|index| index >= joined && index + LAG_MAX >= last);
         Ok(LearnerProgress {
             matched,
             last,
-            near,
+            caught_up,
         })
     }
 
@@ -257,10 +262,10 @@ impl Reconfigurer {
         self.take_cancelled(id);
         let managers = self.member.managers();
         let Some(manager) = managers.iter().find(|manager| manager.id == id) else {
-            self.unbind(format!("{FOLDER_BINDINGS}{id}")).await?;
+            self.unbind(format!("{DIR_BINDINGS}{id}")).await?;
             self.unbind(format!("{MANAGER_BINDINGS}{id}")).await?;
             // A retry of a removal succeeds.
-            if self.member.view.ever().contains(&id) {
+            if self.member.view.all_ids().contains(&id) {
                 return Ok(());
             }
             let why = format!(
@@ -280,7 +285,7 @@ impl Reconfigurer {
             self.check_quorum(id).await?;
         }
         // The binding goes first, because `probe` reports a manager as removed if it is neither bound nor a member.
-        self.unbind(format!("{FOLDER_BINDINGS}{id}")).await?;
+        self.unbind(format!("{DIR_BINDINGS}{id}")).await?;
         let gone = BTreeSet::from([id]);
         let removed = match manager.voter {
             true => ChangeMembers::RemoveVoters(gone),
@@ -307,7 +312,7 @@ impl Reconfigurer {
                 let is_silent = match answer.await {
                     // A manager with another directory id does not count: its readmission needs a majority of the others.
                     ProbeResult::Manager(greeting) => !bound.is_empty() && greeting.folder != bound,
-                    found => matches!(found, ProbeResult::Unreachable(_)),
+                    other => matches!(other, ProbeResult::Unreachable(_)),
                 };
                 is_silent.then(|| format!("{id} at {at}"))
             }
@@ -329,21 +334,22 @@ impl Reconfigurer {
         self.readmit().await?;
         for manager in self.member.managers() {
             if self.member.admission().bound_dir_id(manager.id).is_empty() {
-                let folder = self.probe_dir_id(&manager).await;
-                self.bind_dir(manager.id, folder).await?;
+                let dir = self.probe_dir_id(&manager).await;
+                self.bind_dir(manager.id, dir).await?;
             }
         }
         Ok(())
     }
 
-    /// Performs step 2 of `set_back`. The caller must hold the lock.
+    /// Binds the new directory ids of rolled-back managers, which readmits them (`set_back`). The caller must hold the
+    /// lock.
     async fn readmit(&self) -> Result<(), Failure> {
-        for (id, folder) in awaiting_readmission(&self.member) {
+        for (id, dir) in awaiting_readmission(&self.member) {
             tracing::warn!(
                 manager = id,
-                "membership: readmitting a manager whose data folder was rolled back; it votes when it has caught up"
+                "membership: readmitting a manager whose data directory was rolled back; it votes when it has caught up"
             );
-            self.bind_dir(id, folder).await?;
+            self.bind_dir(id, dir).await?;
         }
         Ok(())
     }
@@ -360,21 +366,21 @@ impl Reconfigurer {
             return String::new();
         };
         // A manager that waits to be added has no cluster id yet. A voter without one has lost what it acknowledged.
-        let waits = greeting.cluster_id.is_empty() && !manager.voter;
-        match waits || self.member.identity.check(&greeting.cluster_id).is_ok() {
+        let is_joining = greeting.cluster_id.is_empty() && !manager.voter;
+        match is_joining || self.member.identity.check(&greeting.cluster_id).is_ok() {
             true => greeting.folder,
             false => String::new(),
         }
     }
 
     /// Binds the directory id to the manager in the tables.
-    async fn bind_dir(&self, id: u64, folder: String) -> Result<(), Failure> {
-        if folder.is_empty() || self.member.admission().bound_dir_id(id) == folder {
+    async fn bind_dir(&self, id: u64, dir: String) -> Result<(), Failure> {
+        if dir.is_empty() || self.member.admission().bound_dir_id(id) == dir {
             return Ok(());
         }
         let command = Command::Bind {
-            name: format!("{FOLDER_BINDINGS}{id}"),
-            endpoints: vec![folder],
+            name: format!("{DIR_BINDINGS}{id}"),
+            endpoints: vec![dir],
             lease_ms: None,
             revision: None,
         };
@@ -385,7 +391,7 @@ impl Reconfigurer {
         if self
             .member
             .view
-            .look(|tables| tables.binding(&name).is_none())
+            .with(|tables| tables.binding(&name).is_none())
         {
             return Ok(());
         }
@@ -394,10 +400,13 @@ impl Reconfigurer {
     }
 
     async fn run(&self, command: Command) -> Result<(), Failure> {
-        let drawn = ClientId::from_parts(clock::unix_ms(), rand::random());
+        let random_id = ClientId::from_parts(clock::unix_ms(), rand::random());
         let id = RequestId {
             // This machine's clock may be behind the tables' clock.
-            client: self.member.view.look(|tables| tables.id_of_server(drawn)),
+            client: self
+                .member
+                .view
+                .with(|tables| tables.id_of_server(random_id)),
             sequence: Sequence(1),
         };
         match self
@@ -418,11 +427,11 @@ impl Reconfigurer {
         change: ChangeMembers<u64, ManagerNode>,
     ) -> Result<(), Failure> {
         let result = self.member.raft.change_membership(change, false).await;
-        result.map(drop).map_err(refused)
+        result.map(drop).map_err(to_failure)
     }
 }
 
-fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+fn to_failure(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
     let error = match &error {
         RaftError::Fatal(error) => return stopped(error),
         RaftError::APIError(error) => error,

@@ -61,7 +61,7 @@ pub use admission::Exclusion;
 pub use control::{ClusterControl, ClusterControlSettings};
 pub use group::{CallCounts, Group, StartError};
 pub use leader_call::{LeaderRequest, LeaderResponse};
-pub use leadership::Answered;
+pub use leadership::CommandResult;
 pub use member::{LeaderView, Manager, Member};
 pub use membership::parse_managers;
 pub use recover::LostManager;

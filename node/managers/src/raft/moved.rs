@@ -13,7 +13,7 @@ use super::types::ManagerNode;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use understudy_ports::identity::MemberId;
+use understudy_runtime::identity::MemberId;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -22,21 +22,22 @@ pub(super) async fn find_moved(member: &Member) -> BTreeMap<u64, ManagerNode> {
     let members = member.membership();
     let members = members.membership();
     let initial = &member.config.initial_managers;
-    let elsewhere = initial.iter().filter_map(|(id, node)| {
-        let known = &members.get_node(id)?.internal_address;
-        let moved = *known != node.internal_address && may_have_moved(member, *id, known, node);
-        moved.then(|| (*id, known.clone(), node.clone()))
+    let suspects = initial.iter().filter_map(|(id, node)| {
+        let recorded = &members.get_node(id)?.internal_address;
+        let moved =
+            *recorded != node.internal_address && may_have_moved(member, *id, recorded, node);
+        moved.then(|| (*id, recorded.clone(), node.clone()))
     });
-    let elsewhere: Vec<_> = elsewhere.collect();
-    let probes = elsewhere.into_iter().map(|(id, known, node)| async move {
+    let suspects: Vec<_> = suspects.collect();
+    let probes = suspects.into_iter().map(|(id, recorded, node)| async move {
         let at = &node.internal_address;
-        let is_there = is_at(member, id, &known).await;
+        let is_there = is_at(member, id, &recorded).await;
         if is_there {
-            member.links.clear_override(id, &known);
+            member.links.clear_override(id, &recorded);
         }
         let moved = !is_there && is_at(member, id, at).await;
-        if moved && member.links.override_address(id, &known, at) {
-            tracing::info!(manager = id, "raft: manager moved from {known} to {at}");
+        if moved && member.links.override_address(id, &recorded, at) {
+            tracing::info!(manager = id, "raft: manager moved from {recorded} to {at}");
         }
         moved.then_some((id, node))
     });
@@ -45,13 +46,13 @@ pub(super) async fn find_moved(member: &Member) -> BTreeMap<u64, ManagerNode> {
 
 /// The configuration may be older than the membership, so a leader probes only managers that are silent or already redirected. A
 /// manager knows its own address.
-fn may_have_moved(member: &Member, id: u64, known: &str, node: &ManagerNode) -> bool {
+fn may_have_moved(member: &Member, id: u64, recorded: &str, node: &ManagerNode) -> bool {
     match id == member.id() {
         true => node.internal_address == member.config.internal_address,
         false => {
             !member.leader().here
                 || member.silent_managers().contains(&id)
-                || member.links.address_of(id, known) != known
+                || member.links.address_of(id, recorded) != recorded
         }
     }
 }
@@ -70,11 +71,11 @@ async fn is_at(member: &Member, id: u64, address: &str) -> bool {
         return false;
     };
     let admission = member.admission();
-    let folder = match id == member.id() {
+    let dir = match id == member.id() {
         true => admission.dir_id(),
         false => admission.bound_dir_id(id),
     };
     greeting.manager == id
-        && (folder.is_empty() || generation::is_same_dir(&folder, &greeting.folder))
+        && (dir.is_empty() || generation::is_same_dir(&dir, &greeting.folder))
         && member.identity.check(&greeting.cluster_id).is_ok()
 }

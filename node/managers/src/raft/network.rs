@@ -31,14 +31,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use understudy_ports::connector::{Connector, LARGE_REQUEST_BYTES, kept_alive};
-use understudy_ports::identity::{Channel, MemberId, ServerId};
-use understudy_ports::progress::Progress;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::raft_client::RaftClient;
 use understudy_proto::v1::raft_request::Kind;
 use understudy_proto::v1::{RaftRequest, SnapshotChunk};
+use understudy_runtime::connector::{Connector, LARGE_REQUEST_BYTES, kept_alive};
+use understudy_runtime::identity::{Channel, MemberId, ServerId};
+use understudy_runtime::progress::Progress;
 
 /// The maximum number of snapshot bytes in one message.
 pub(super) const CHUNK_BYTES: usize = 1024 * 1024;
@@ -52,7 +52,7 @@ const BYTES_PER_SECOND: usize = 128 * 1024;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the extra time for a message of that size, beyond [`CALL_TIMEOUT`].
-fn for_bytes(bytes: usize) -> Duration {
+fn extra_time(bytes: usize) -> Duration {
     Duration::from_secs((bytes / BYTES_PER_SECOND) as u64)
 }
 
@@ -101,8 +101,8 @@ impl Links {
     /// Redirects calls for the manager to `to`. Returns whether the redirection is new.
     pub(super) fn override_address(&self, manager: u64, from: &str, to: &str) -> bool {
         let key = (manager, from.to_string());
-        let before = self.overrides.lock().insert(key, to.to_string());
-        before.as_deref() != Some(to)
+        let previous = self.overrides.lock().insert(key, to.to_string());
+        previous.as_deref() != Some(to)
     }
 
     /// Ends the redirection, because the manager is back at its recorded address.
@@ -114,8 +114,8 @@ impl Links {
     /// Returns the address at which to call a manager whose recorded address is `address`.
     pub(super) fn address_of(&self, manager: u64, address: &str) -> String {
         let overrides = self.overrides.lock();
-        let found = overrides.get(&(manager, address.to_string()));
-        found.map_or(address, String::as_str).to_string()
+        let redirect = overrides.get(&(manager, address.to_string()));
+        redirect.map_or(address, String::as_str).to_string()
     }
 
     pub(super) fn acknowledged(&self) -> &Acknowledged {
@@ -143,7 +143,7 @@ impl Links {
     }
 
     /// Returns an uncached connection, for an address that is not verified yet.
-    pub(super) fn once(&self, address: &str) -> Result<Channel, String> {
+    pub(super) fn fresh_channel(&self, address: &str) -> Result<Channel, String> {
         let timeout = self.keepalive();
         self.connector
             .checked_channel(address, move |endpoint| endpoint.connect_timeout(timeout))
@@ -171,8 +171,9 @@ impl Links {
             Lane::Transfers => self.connector.timeouts().transfer_timeout(),
         };
         let interval = self.keepalive();
-        let shape = move |endpoint| kept_alive(endpoint, interval).keep_alive_timeout(ping_timeout);
-        let channel = self.connector.checked_channel(address, shape)?;
+        let configure =
+            move |endpoint| kept_alive(endpoint, interval).keep_alive_timeout(ping_timeout);
+        let channel = self.connector.checked_channel(address, configure)?;
         channels.insert((address.to_string(), lane), channel.clone());
         Ok(channel)
     }
@@ -203,11 +204,11 @@ impl Peer {
         kind: Kind,
         message: &Q,
     ) -> Result<A, RPCError<TypeConfig>> {
-        self.call_bound(&self.bound(), kind, message).await
+        self.call_bound(&self.bound_id(), kind, message).await
     }
 
     /// Returns the directory id that the tables bind to the peer.
-    fn bound(&self) -> String {
+    fn bound_id(&self) -> String {
         self.links.identity.admission().bound_dir_id(self.target)
     }
 
@@ -253,18 +254,18 @@ impl Peer {
         };
         let channel = self.channel(lane)?;
         let mut client = Links::client(channel.clone());
-        let timeout = timeout + for_bytes(request.payload.len());
+        let timeout = timeout + extra_time(request.payload.len());
         let answer = with_own_timeout(tokio::time::timeout(timeout, client.call(request))).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(kind, timeout)))?;
-        let answer = answer.map_err(|status| self.refused(&channel, &status))?;
+        let answer = answer.map_err(|status| self.on_error(&channel, &status))?;
         self.reject_if_rolled_back(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
     }
 
-    fn refused(&self, channel: &Channel, status: &Status) -> RPCError<TypeConfig> {
+    fn on_error(&self, channel: &Channel, status: &Status) -> RPCError<TypeConfig> {
         let admission = self.links.identity.admission();
         let Some(refusal) = Failure::from_status(status) else {
-            return failed(status);
+            return rpc_error(status);
         };
         // The headers do not reveal a manager of another Raft group before the cluster is founded, or a manager of an earlier version.
         if refusal.reason == Reason::NotAllowed {
@@ -273,15 +274,15 @@ impl Peer {
         if reports_lost_entry(&refusal) {
             admission.exclude_rolled_back(&refusal.message);
         }
-        if let Some(folder) = new_dir_id(&refusal)
+        if let Some(dir) = new_dir_id(&refusal)
             && self
                 .links
                 .acknowledged
-                .on_readmission_request(self.target, folder)
+                .on_readmission_request(self.target, dir)
         {
             admission.wakeup().notify_waiters();
         }
-        failed(status)
+        rpc_error(status)
     }
 
     fn channel(&self, lane: Lane) -> Result<Channel, RPCError<TypeConfig>> {
@@ -330,7 +331,7 @@ impl Peer {
         let answer = client
             .install_snapshot(futures::stream::iter(parts))
             .await
-            .map_err(|status| self.refused(&channel, &status))?;
+            .map_err(|status| self.on_error(&channel, &status))?;
         self.reject_if_rolled_back(bound)?;
         codec::decode(&answer.into_inner().payload).map_err(|error| codec_error(&error))
     }
@@ -347,7 +348,7 @@ fn chunks(first: SnapshotChunk, mut data: Bytes) -> impl Iterator<Item = Snapsho
 }
 
 /// Maps a status to an openraft error. openraft backs off after `Unreachable`, and retries at once after `Network`.
-fn failed(status: &Status) -> RPCError<TypeConfig> {
+fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Cancelled | Code::Aborted => RPCError::Network(NetworkError::new(status)),
         _ => RPCError::Unreachable(Unreachable::new(status)),
@@ -379,7 +380,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let acknowledged = self.links.acknowledged();
-        let bound = self.bound();
+        let bound = self.bound_id();
         let call = acknowledged.on_send(self.target, &bound, &rpc);
         let sent = Instant::now();
         let answer = self.call_bound(&bound, Kind::Append, &rpc).await?;
@@ -388,7 +389,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // Only empty appends are measured, because the others include the peer's disk.
         if rpc.entries.is_empty() {
             let round_trips = self.links.round_trips();
-            round_trips.measured(self.target, sent.elapsed());
+            round_trips.record(self.target, sent.elapsed());
         }
         Ok(answer)
     }
@@ -425,10 +426,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             .map_err(|error| StreamingError::from(codec_error(&error)))?;
         // The last parts are still in buffers when they count as sent.
         let (timeout, progress) = (
-            SNAPSHOT_TIMEOUT + for_bytes(4 * CHUNK_BYTES),
+            SNAPSHOT_TIMEOUT + extra_time(4 * CHUNK_BYTES),
             Progress::default(),
         );
-        let bound = self.bound();
+        let bound = self.bound_id();
         let sending = async {
             let answer = self
                 .send_snapshot(&bound, header, snapshot.snapshot, progress.clone())

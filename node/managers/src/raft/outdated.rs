@@ -1,11 +1,13 @@
 //! Detects that a node or manager has seen newer tables than this manager has.
 //!
-//! Nodes and managers report the tables that they have seen. Such a report stops a manager whose tables were rolled back, or whose group
-//! was recovered without it. A report that is inconclusive is resolved before this manager acts as leader again.
+//! Nodes and managers report the version of the tables that they have seen. Such a report stops a manager whose data
+//! directory was rolled back to an earlier state. It also stops a manager that was left out of a *recovery*, in which
+//! the operator rebuilds the group after the loss of its majority. A report that is inconclusive is resolved before
+//! this manager acts as leader again.
 //!
-//! A version of the tables is the number of the last recovery, followed by the revision. Managers report their own version. With every call
-//! a node reports the newest version that it ever followed, which it keeps in its file `TABLES`. A node also rejects seals from managers
-//! that predate a recovery.
+//! A version of the tables is the number of the last recovery, followed by the revision. Managers report their own
+//! version. With every call a node reports the newest version that it ever followed, which it keeps in its file
+//! `TABLES`. A node also rejects seals from managers that predate a recovery.
 //!
 //! | report | effect |
 //! |---|---|
@@ -39,15 +41,15 @@ use openraft::vote::RaftLeaderId;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_ports::identity::MemberId;
-use understudy_ports::wire::manager_calls::to_seen_tables;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::{ControlRequest, ManagersVersion};
 use understudy_protocol::features::Feature;
-use understudy_protocol::tables::recovery::{Led, Seen, SeenTables};
+use understudy_protocol::tables::recovery::{Freshness, LeaderMark, SeenTables};
 use understudy_protocol::tables::{NodeRow, NodeState, Tables};
+use understudy_runtime::identity::MemberId;
+use understudy_wire::manager_calls::to_seen_tables;
 
 /// The maximum number of nodes to query. Any node may have seen the newest tables.
 const NODES_QUERIED_MAX: usize = 64;
@@ -80,43 +82,51 @@ impl OutdatedCheck {
     }
 
     /// Handles a report that `who` has seen these tables. An error means that this manager must not act on its own tables.
-    pub(super) async fn heed(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
+    pub(super) async fn check_tables(&self, seen: SeenTables, who: &str) -> Result<(), Failure> {
         let report = Report {
             seen,
             who: who.to_string(),
         };
-        match self.judge(&report, self.leader_term()) {
-            Seen::Known => Ok(()),
-            Seen::Recovered => {
+        match self.compare(&report, self.leader_term()) {
+            Freshness::Known => Ok(()),
+            Freshness::Recovered => {
                 let admission = self.member.admission();
                 Err(admission.recovered_without(who))
             }
-            Seen::Newer => {
+            Freshness::Newer => {
                 *self.unresolved.lock() = Some(report);
                 self.ensure_current().await
             }
         }
     }
 
-    /// `leads` is the term in which this manager leads, if it does.
-    fn judge(&self, report: &Report, leads: Option<u64>) -> Seen {
-        let SeenTables { newest, led } = report.seen;
-        let (found, own, one_a_term) = self.member.view.look(|tables| {
+    /// Compares the reported tables with the local ones. `leads` is the term in which this manager leads, if it does.
+    fn compare(&self, report: &Report, leads: Option<u64>) -> Freshness {
+        let SeenTables {
+            newest,
+            leader: led,
+        } = report.seen;
+        let (result, own, unique) = self.member.view.with(|tables| {
             // Managers of the first release allowed two leaders in one term.
             let one_a_term = tables.may_use(Feature::Consent);
-            (tables.judge(newest), tables.version(), one_a_term)
+            (tables.freshness(newest), tables.version(), one_a_term)
         });
-        if found != Seen::Known || newest.recovery != own.recovery {
-            return found;
+        if result != Freshness::Known || newest.recovery != own.recovery {
+            return result;
         }
         // The tables may have been rolled back, and may have passed the reported revision since.
         let another_led = leads.is_some_and(|term| {
-            let other = one_a_term && led.process != self.process;
+            let other = unique && led.process != self.process;
             term < led.term || (term == led.term && other)
         });
-        match another_led || !self.member.view.terms(|terms| terms.follow(led)) {
-            true => Seen::Newer,
-            false => Seen::Known,
+        match another_led
+            || !self
+                .member
+                .view
+                .terms(|terms| terms.is_consistent_with(led))
+        {
+            true => Freshness::Newer,
+            false => Freshness::Known,
         }
     }
 
@@ -128,14 +138,17 @@ impl OutdatedCheck {
     }
 
     /// Returns the version of the tables that the leader reports to nodes.
-    pub(super) fn leads_with(&self) -> Option<SeenTables> {
+    pub(super) fn leader_tables(&self) -> Option<SeenTables> {
         let (newest, term) = self.member.view.newest();
-        let led = Led {
+        let led = LeaderMark {
             term,
             revision: newest.revision,
             process: self.process,
         };
-        (self.leader_term() == Some(term)).then_some(SeenTables { newest, led })
+        (self.leader_term() == Some(term)).then_some(SeenTables {
+            newest,
+            leader: led,
+        })
     }
 
     /// Resolves a pending report. Call it before acting as leader. A follower may lag, but a leader must have everything that was committed
@@ -145,7 +158,7 @@ impl OutdatedCheck {
             return Ok(());
         };
         let leads = self.leader_term();
-        if self.judge(&report, leads) == Seen::Known {
+        if self.compare(&report, leads) == Freshness::Known {
             self.unresolved
                 .lock()
                 .take_if(|latest| latest.seen == report.seen);
@@ -157,12 +170,12 @@ impl OutdatedCheck {
         // The read index is an entry of the term in which this manager leads.
         let confirmed = self.member.read_index_here(CONFIRM_TIMEOUT).await?;
         self.member.wait_applied(confirmed, CONFIRM_TIMEOUT).await?;
-        if self.judge(&report, Some(confirmed.leader_id.term)) == Seen::Known {
+        if self.compare(&report, Some(confirmed.leader_id.term)) == Freshness::Known {
             return Ok(());
         }
-        let own = self.member.view.look(Tables::version);
+        let own = self.member.view.with(Tables::version);
         let Report { seen, who } = report;
-        let (newest, led) = (seen.newest, seen.led);
+        let (newest, led) = (seen.newest, seen.leader);
         Err(self.member.admission().exclude_rolled_back(&match newest > own {
             true => format!("its tables end at {own}, and {who} has seen {newest}"),
             false => format!(
@@ -188,11 +201,11 @@ impl OutdatedCheck {
         let entries = call.entries.iter().map(|entry| entry.log_id);
         let sent = call.prev_log_id.into_iter().chain(entries);
         let sent = sent.filter(|id| id.index <= applied.index).last();
-        let same = |id: LogId| match id.index == applied.index {
+        let is_same = |id: LogId| match id.index == applied.index {
             true => id == applied,
             false => self.member.identity.has_entry(id),
         };
-        if sent.is_none_or(same) {
+        if sent.is_none_or(is_same) {
             return Ok(());
         }
         let id = self.member.id();
@@ -211,19 +224,19 @@ impl OutdatedCheck {
         cluster_id: &[u8],
         tables: Option<v1::TablesVersion>,
     ) {
-        let here = self.member.view.look(Tables::cluster);
+        let here = self.member.view.with(Tables::cluster);
         let same = here.is_some() && cluster_of(cluster_id) == here;
         if let Some(tables) = tables.filter(|_| same) {
             // An exclusion is reported through `Admission`.
             let _ = self
-                .heed(to_seen_tables(tables), &format!("manager {manager}"))
+                .check_tables(to_seen_tables(tables), &format!("manager {manager}"))
                 .await;
         }
     }
 
     /// Asks the nodes which tables they have seen.
     pub(super) async fn query_nodes(&self) {
-        let (cluster, nodes) = self.member.view.look(|tables| {
+        let (cluster, nodes) = self.member.view.with(|tables| {
             let nodes = tables.nodes();
             let nodes = nodes.filter(|node| node.state != NodeState::Removed);
             let mut nodes: Vec<NodeRow> = nodes.cloned().collect();
@@ -255,7 +268,7 @@ impl OutdatedCheck {
         };
         if let Some(tables) = answer.into_inner().tables {
             let who = format!("node {} ({})", node.id, node.name);
-            let _ = self.heed(to_seen_tables(tables), &who).await;
+            let _ = self.check_tables(to_seen_tables(tables), &who).await;
         }
     }
 }

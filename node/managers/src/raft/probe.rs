@@ -14,8 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
-use understudy_ports::identity::{Channel, MemberId, ServerId};
-use understudy_ports::wire::manager_calls::from_seen_tables;
 use understudy_proto::v1::agent_client::AgentClient;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::greet_response::Standing;
@@ -28,6 +26,8 @@ use understudy_proto::v1::{
 };
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Tables;
+use understudy_runtime::identity::{Channel, MemberId, ServerId};
+use understudy_wire::manager_calls::from_seen_tables;
 
 /// The kind of server that responds at an address.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,26 +86,31 @@ async fn identify_port(channel: Channel, limit: Duration) -> ProbeResult {
     // A refusal for the wrong ids would look as if the port had the service.
     let channel = channel.expecting(ServerId::default());
     let raft = RaftRequest::default();
-    let copy = ControlRequest::default();
-    if serves(limit, RaftClient::new(channel.clone()).call(raft)).await {
+    let describe = ControlRequest::default();
+    if has_service(limit, RaftClient::new(channel.clone()).call(raft)).await {
         ProbeResult::OlderManager
-    } else if serves(limit, ReplicaClient::new(channel.clone()).describe(copy)).await {
+    } else if has_service(
+        limit,
+        ReplicaClient::new(channel.clone()).describe(describe),
+    )
+    .await
+    {
         ProbeResult::DataNode
-    } else if serves(
+    } else if has_service(
         limit,
         ClusterClient::new(channel.clone()).list_managers(ListManagersRequest {}),
     )
     .await
     {
         ProbeResult::ManagersPublicPort
-    } else if serves(
+    } else if has_service(
         limit,
         ObjectsClient::new(channel.clone()).read(ReadRequest::default()),
     )
     .await
     {
         ProbeResult::DataNodesPublicPort
-    } else if serves(
+    } else if has_service(
         limit,
         AgentClient::new(channel).list(ListProcessesRequest {}),
     )
@@ -117,7 +122,7 @@ async fn identify_port(channel: Channel, limit: Duration) -> ProbeResult {
     }
 }
 
-async fn serves<T>(
+async fn has_service<T>(
     limit: Duration,
     request: impl Future<Output = Result<Response<T>, Status>>,
 ) -> bool {
@@ -175,12 +180,12 @@ impl Prober {
         let greet_request = self.member.greet_request();
         let Prober { member, outdated } = self.clone();
         async move {
-            let found = match &channel {
+            let result = match &channel {
                 Ok(channel) => probe(channel.clone(), greet_request, limit).await,
                 Err(why) => ProbeResult::Unreachable(why.clone()),
             };
             // A response from another manager is checked too, because the group may have been recovered without this one.
-            if let ProbeResult::Manager(greeting) = &found {
+            if let ProbeResult::Manager(greeting) = &result {
                 outdated
                     .on_manager_tables(greeting.manager, &greeting.cluster_id, greeting.tables)
                     .await;
@@ -191,14 +196,14 @@ impl Prober {
                     channel.reconnect();
                 }
             }
-            match found {
+            match result {
                 ProbeResult::Manager(greeting) if greeting.manager != id => {
                     ProbeResult::Unreachable(format!(
                         "at {at} manager {} answers",
                         greeting.manager
                     ))
                 }
-                found => found,
+                result => result,
             }
         }
     }
@@ -230,7 +235,7 @@ impl Prober {
             applied,
             managers: managers.join(", "),
             feature_level: FeatureLevel::KNOWN.0,
-            tables: from_seen_tables(self.member.view.look(Tables::version).into()),
+            tables: from_seen_tables(self.member.view.with(Tables::version).into()),
         }
     }
 }
@@ -242,7 +247,7 @@ fn caller_status(view: &TablesView, request: &GreetRequest, bound: &str) -> Stan
         Standing::OtherFolder
     } else if members.membership().get_node(&request.manager).is_some() {
         Standing::Member
-    } else if bound.is_empty() && view.ever().contains(&request.manager) {
+    } else if bound.is_empty() && view.all_ids().contains(&request.manager) {
         Standing::Removed
     } else {
         Standing::Unspecified

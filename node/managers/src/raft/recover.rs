@@ -24,18 +24,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
-use understudy_ports::connector::Connector;
-use understudy_ports::identity::Channel;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::raft_client::RaftClient;
 use understudy_proto::v1::{GreetRequest, RaftRequest};
 use understudy_protocol::tables::Tables;
 use understudy_protocol::tables::recovery::Terms;
+use understudy_runtime::connector::Connector;
+use understudy_runtime::identity::Channel;
 
 /// An upper bound for the elections that the lost managers held without this one.
-const TERMS: u64 = 1_000_000;
+const TERM_MARGIN: u64 = 1_000_000;
 /// The number of entries in one read.
-const ENTRIES: u64 = 64;
+const READ_ENTRIES: u64 = 64;
 /// The timeout for probing whether a manager runs.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -52,20 +52,21 @@ pub struct LostManager {
     pub ever: BTreeSet<u64>,
     applied: LogId,
     term: u64,
-    wire: Vec<u8>,
+    /// The group id and cluster id, as a call carries them.
+    wire_ids: Vec<u8>,
     /// The directory id.
-    folder: String,
+    dir: String,
 }
 
 impl LostManager {
     /// Reads the data directory of manager `id`. No process may be using it.
-    pub async fn read(folder: &Path, id: u64) -> io::Result<LostManager> {
+    pub async fn read(dir: &Path, id: u64) -> io::Result<LostManager> {
         let Opened {
             log,
             log_closed: closed,
             snapshots,
             ..
-        } = data_dir::open(folder)?;
+        } = data_dir::open(dir)?;
         let read = read(log, snapshots, id).await;
         // The directory must be unlocked for the next user.
         let _ = closed.await;
@@ -75,7 +76,7 @@ impl LostManager {
     /// Returns the managers of the cluster that are running, and so are not lost. One may have this manager's id, if the directory is a
     /// copy. `reported` adds managers that others know, by id and internal address, because an old directory may know none of the current
     /// ones.
-    pub async fn that_run(
+    pub async fn find_running(
         &self,
         reported: BTreeSet<(u64, String)>,
         connector: &Connector,
@@ -84,23 +85,23 @@ impl LostManager {
         let known = known.map(|(id, node)| (*id, node.internal_address.clone()));
         let all: BTreeSet<(u64, String)> = known.chain(reported).collect();
         let probes = all.into_iter().map(|(id, address)| async move {
-            let runs = self.runs(id, &address, connector).await;
+            let runs = self.is_running(id, &address, connector).await;
             runs.then_some((id, address))
         });
         let probes = futures::future::join_all(probes).await;
         probes.into_iter().flatten().collect()
     }
 
-    async fn runs(&self, id: u64, address: &str, connector: &Connector) -> bool {
+    async fn is_running(&self, id: u64, address: &str, connector: &Connector) -> bool {
         let Ok(channel) =
             connector.checked_channel(address, |endpoint| endpoint.connect_timeout(TIMEOUT))
         else {
             return false;
         };
         let greet_request = GreetRequest {
-            cluster_id: self.wire.clone().into(),
+            cluster_id: self.wire_ids.clone().into(),
             manager: self.id,
-            folder: self.folder.clone(),
+            folder: self.dir.clone(),
             tables: None,
         };
         match probe(channel.clone(), greet_request, TIMEOUT).await {
@@ -110,15 +111,15 @@ impl LostManager {
                 let cluster = cluster_of(&greeting.cluster_id);
                 greeting.manager == id && cluster.is_some() && cluster == self.tables.cluster()
             }
-            ProbeResult::OlderManager => self.older_runs(id, channel).await,
+            ProbeResult::OlderManager => self.is_older_running(id, channel).await,
             _ => false,
         }
     }
 
     /// Sends a Raft call without a kind. The intended manager rejects the kind, and any other server rejects the call itself.
-    async fn older_runs(&self, id: u64, channel: Channel) -> bool {
+    async fn is_older_running(&self, id: u64, channel: Channel) -> bool {
         let request = RaftRequest {
-            cluster_id: self.wire.clone().into(),
+            cluster_id: self.wire_ids.clone().into(),
             target: id,
             ..RaftRequest::default()
         };
@@ -141,7 +142,7 @@ impl LostManager {
     ) -> io::Result<()> {
         // This directory may predate an earlier recovery, whose leaders the running nodes have seen. The number of a recovery is a time in
         // milliseconds, and no group holds an election every millisecond.
-        let term = self.term.max(tables.version().recovery) + TERMS;
+        let term = self.term.max(tables.version().recovery) + TERM_MARGIN;
         let leader = LeaderIdOf::<TypeConfig>::new(term, id);
         let last = LogId::new(leader.to_committed(), self.applied.index);
         let managers = BTreeMap::from([(id, node.clone())]);
@@ -177,7 +178,7 @@ impl LostManager {
 
 async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostManager> {
     let identity = Identity::open(log.clone(), id, &BTreeMap::new())?;
-    let (wire, of_folder) = (identity.to_wire(), identity.admission().dir_id());
+    let (wire, dir_id) = (identity.to_wire(), identity.admission().dir_id());
     identity.close();
     drop(identity);
     let vote = log.read_vote().await?;
@@ -189,7 +190,7 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     let committed_end = committed.map_or(0, |id| id.index + 1);
     apply_before(committed_end, &mut log, &mut machine).await?;
     let view = machine.view();
-    let tables = view.look(Tables::clone);
+    let tables = view.with(Tables::clone);
     apply_before(u64::MAX, &mut log, &mut machine).await?;
     let (applied, members) = machine.applied_state().await?;
     let applied = applied.ok_or_else(|| {
@@ -198,15 +199,15 @@ async fn read(mut log: Log, snapshots: Snapshots, id: u64) -> io::Result<LostMan
     let nodes = members.membership().nodes();
     Ok(LostManager {
         id,
-        uncommitted: view.look(Tables::applied) - tables.applied(),
+        uncommitted: view.with(Tables::applied) - tables.applied(),
         tables,
         managers: nodes.map(|(id, node)| (*id, node.clone())).collect(),
-        ever: view.ever(),
+        ever: view.all_ids(),
         applied,
         // No entry has a later term than the vote, unless the vote was lost.
         term: vote.map_or(applied.leader_id.term, |vote| vote.leader_id().term()),
-        wire,
-        folder: of_folder,
+        wire_ids: wire,
+        dir: dir_id,
     })
 }
 
@@ -219,7 +220,7 @@ async fn apply_before(end: u64, log: &mut Log, machine: &mut StateMachine) -> io
             return Ok(());
         }
         let entries = log
-            .try_get_log_entries(next..end.min(next + ENTRIES))
+            .try_get_log_entries(next..end.min(next + READ_ENTRIES))
             .await?;
         let Some(first) = entries.first() else {
             return Ok(());

@@ -47,7 +47,7 @@ struct Measured {
 }
 
 impl RoundTrips {
-    pub(super) fn measured(&self, manager: u64, rtt: Duration) {
+    pub(super) fn record(&self, manager: u64, rtt: Duration) {
         let mut all = self.0.lock();
         let peer = all.entry(manager).or_insert_with(|| Measured {
             samples: VecDeque::new(),
@@ -62,19 +62,19 @@ impl RoundTrips {
     }
 
     /// Returns the round trips of the managers that responded recently.
-    pub fn known(&self) -> BTreeMap<u64, Duration> {
+    pub fn recent(&self) -> BTreeMap<u64, Duration> {
         let all = self.0.lock();
-        let lately = all.iter().filter(|(_, peer)| {
+        let fresh = all.iter().filter(|(_, peer)| {
             peer.at.elapsed() <= SAMPLE_AGE_MAX && peer.samples.len() >= SAMPLES_MIN
         });
-        lately
+        fresh
             .filter_map(|(manager, peer)| Some((*manager, *peer.samples.iter().min()?)))
             .collect()
     }
 
     /// Returns the distances of this leader's followers.
     pub(super) fn distances(&self, settings: &RaftSettings) -> BTreeMap<u64, Distance> {
-        let known = self.known().into_iter();
+        let known = self.recent().into_iter();
         let distance = |rtt: Duration| Distance {
             round_trip_us: rtt.as_micros() as u64,
             advice: advice(settings, rtt).unwrap_or_default(),
@@ -86,17 +86,19 @@ impl RoundTrips {
 
     /// Logs when the settings cease or begin to fit. `warned` has the timeout that was last advised for each manager.
     pub(super) fn compare(&self, settings: &RaftSettings, warned: &mut BTreeMap<u64, Duration>) {
-        for (manager, rtt) in self.known() {
-            let before = warned.get(&manager).copied();
-            match settings.fitting(rtt) {
+        for (manager, rtt) in self.recent() {
+            let advised = warned.get(&manager).copied();
+            match settings.for_round_trip(rtt) {
                 // The warning is repeated only if the advised timeout has become too short too.
-                Some(fitting) if before.is_none_or(|b| b < settings.min_timeout(rtt)) => {
+                Some(fitting) if advised.is_none_or(|b| b < settings.min_timeout(rtt)) => {
                     let why = advice(settings, rtt).unwrap_or_default();
                     tracing::warn!(manager, "raft: another manager is far away: {why}");
                     warned.insert(manager, fitting.election_timeout_max);
                 }
                 // The margin keeps a round trip that jitters around the bound from being logged repeatedly.
-                None if before.is_some() && settings.fitting(rtt.mul_f32(1.2)).is_none() => {
+                None if advised.is_some()
+                    && settings.for_round_trip(rtt.mul_f32(1.2)).is_none() =>
+                {
                     tracing::info!(
                         manager,
                         "raft: the settings fit the round trip to the manager again"
@@ -112,7 +114,7 @@ impl RoundTrips {
 /// Reads the values at each scrape.
 impl Collector for RoundTrips {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let known = self.known();
+        let known = self.recent();
         if known.is_empty() {
             return Ok(());
         }
@@ -132,7 +134,7 @@ impl Collector for RoundTrips {
 
 /// Returns the settings to change for this round trip, or `None` if the current ones fit.
 fn advice(settings: &RaftSettings, round_trip: Duration) -> Option<String> {
-    let fitting = settings.fitting(round_trip)?;
+    let fitting = settings.for_round_trip(round_trip)?;
     let ms = |rtt: Duration| rtt.as_millis();
     Some(format!(
         "a round trip of {} ms is too long for raft.election_timeout_max_ms = {}; set at each manager \
@@ -155,23 +157,23 @@ mod tests {
         let ms = Duration::from_millis;
         let trips = RoundTrips::default();
         for rtt in [90, 7, 80] {
-            trips.measured(2, ms(rtt));
+            trips.record(2, ms(rtt));
         }
-        assert_eq!(trips.known(), BTreeMap::new(), "too few");
-        trips.measured(2, ms(8));
-        assert_eq!(trips.known(), BTreeMap::from([(2, ms(7))]));
+        assert_eq!(trips.recent(), BTreeMap::new(), "too few");
+        trips.record(2, ms(8));
+        assert_eq!(trips.recent(), BTreeMap::from([(2, ms(7))]));
         for _ in 0..SAMPLES {
-            trips.measured(2, ms(60));
+            trips.record(2, ms(60));
         }
-        assert_eq!(trips.known(), BTreeMap::from([(2, ms(60))]));
+        assert_eq!(trips.recent(), BTreeMap::from([(2, ms(60))]));
         let long_ago = Instant::now().checked_sub(2 * SAMPLE_AGE_MAX);
         trips.0.lock().get_mut(&2).unwrap().at = long_ago.unwrap();
-        assert_eq!(trips.known(), BTreeMap::new());
+        assert_eq!(trips.recent(), BTreeMap::new());
         for _ in 0..SAMPLES_MIN {
-            trips.measured(2, ms(200));
+            trips.record(2, ms(200));
         }
         assert_eq!(
-            trips.known(),
+            trips.recent(),
             BTreeMap::from([(2, ms(200))]),
             "the old ones are gone"
         );

@@ -59,9 +59,9 @@ impl<F: Future> Future for Timeout<F> {
     type Output = Result<F::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let around = HAS_OWN_TIMEOUT.replace(false);
+        let outer = HAS_OWN_TIMEOUT.replace(false);
         let polled = self.future.as_mut().poll(context);
-        if HAS_OWN_TIMEOUT.replace(around) {
+        if HAS_OWN_TIMEOUT.replace(outer) {
             self.limit = None;
         }
         match (polled, &mut self.limit) {

@@ -45,12 +45,12 @@ impl RaftServer {
 impl RaftService for RaftServer {
     async fn call(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let request = request.into_inner();
-        let folders = DirIds {
+        let dirs = DirIds {
             from: &request.from_folder,
             target: &request.target_folder,
         };
         let identity = &self.group.identity;
-        identity.admit(&request.cluster_id, request.target, folders)?;
+        identity.admit(&request.cluster_id, request.target, dirs)?;
         let group = self.group.clone();
         let payload = detached(async move { dispatch(&group, request).await }).await??;
         Ok(Response::new(RaftResponse { payload }))
@@ -64,20 +64,20 @@ impl RaftService for RaftServer {
         let first = chunks
             .message()
             .await?
-            .ok_or_else(|| bad("header", "the header is missing"))?;
+            .ok_or_else(|| invalid("header", "the header is missing"))?;
         let header: SnapshotHeader =
-            codec::decode(&first.header).map_err(|error| bad("header", &error.to_string()))?;
-        let folders = DirIds {
+            codec::decode(&first.header).map_err(|error| invalid("header", &error.to_string()))?;
+        let dirs = DirIds {
             from: &first.from_folder,
             target: &first.target_folder,
         };
         self.group
             .identity
-            .admit(&first.cluster_id, header.target, folders)?;
+            .admit(&first.cluster_id, header.target, dirs)?;
         self.group.calls().snapshot.fetch_add(1, Ordering::Relaxed);
         let snapshot = collect(&mut chunks, header.bytes).await?;
         let meta = snapshot::decode_header(&snapshot)
-            .map_err(|error| bad("data", &error.to_string()))?
+            .map_err(|error| invalid("data", &error.to_string()))?
             .meta;
         let raft = self.group.raft.clone();
         let install = async move {
@@ -170,7 +170,7 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
                     .map_err(|e| stopped(&e))?,
             )
         }
-        Kind::Unspecified => Err(bad("kind", "kind is not known to this version")),
+        Kind::Unspecified => Err(invalid("kind", "kind is not known to this version")),
     }
 }
 
@@ -196,13 +196,15 @@ async fn on_forward(group: &Group, request: ForwardRequest) -> Result<Bytes, Sta
             let call: Timed<LeaderRequest> = decode(payload)?;
             encode(&group.answer_as_leader(call.request).await?)
         }
-        forward_request::Kind::Unspecified => Err(bad("kind", "kind is not known to this version")),
+        forward_request::Kind::Unspecified => {
+            Err(invalid("kind", "kind is not known to this version"))
+        }
     }
 }
 
 async fn collect(chunks: &mut Streaming<SnapshotChunk>, bytes: u64) -> Result<Bytes, Status> {
     if bytes > SNAPSHOT_BYTES_MAX {
-        return Err(bad("header", "the snapshot is too large"));
+        return Err(invalid("header", "the snapshot is too large"));
     }
     // Memory grows with the received bytes, not with the announced size.
     let mut snapshot = BytesMut::new();
@@ -213,7 +215,7 @@ async fn collect(chunks: &mut Streaming<SnapshotChunk>, bytes: u64) -> Result<By
         }
     }
     if snapshot.len() as u64 != bytes {
-        return Err(bad(
+        return Err(invalid(
             "data",
             "the snapshot's length differs from the announced length",
         ));
@@ -231,7 +233,7 @@ async fn detached<T: Send + 'static>(
 }
 
 fn decode<T: serde::de::DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
-    codec::decode(payload).map_err(|error| bad("payload", &error.to_string()))
+    codec::decode(payload).map_err(|error| invalid("payload", &error.to_string()))
 }
 
 fn encode<T: Serialize>(answer: &T) -> Result<Bytes, Status> {
@@ -239,7 +241,7 @@ fn encode<T: Serialize>(answer: &T) -> Result<Bytes, Status> {
         .map_err(|error| Failure::unknown(Reason::Internal, error.to_string()).into())
 }
 
-fn bad(field: &str, why: &str) -> Status {
+fn invalid(field: &str, why: &str) -> Status {
     Failure::field(field, why).into()
 }
 

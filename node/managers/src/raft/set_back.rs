@@ -1,8 +1,10 @@
-//! Readmits a *rolled-back* manager, one that has lost votes and entries, without an operator.
+//! Readmits a *rolled-back* manager without an operator. Such a manager has lost votes and entries, because its data
+//! directory was restored to an earlier state. Each data directory has an id, which the leader *binds* to the manager:
+//! it records the id in the tables.
 //!
-//! A manager learns of its rollback when the leader finds that it lacks acknowledged entries (`acknowledged`), when a call addresses it by
-//! a later id of its data directory (`generation`), or when its log is gone (`data_dir`). It then joins as a new directory does
-//! (`admission`):
+//! A manager learns of its rollback when the leader finds that it lacks acknowledged entries (`acknowledged`), when a
+//! call addresses it by a later id of its data directory (`generation`), or when its log is gone (`data_dir`). It then
+//! joins as a new directory does (`admission`):
 //!
 //! 1. The manager draws a new directory id, and stores with it that it is *non-voting*. It rejects every call that does not carry this id,
 //!    and returns the id in the rejection. It requests no votes, and makes no calls as a leader.
@@ -79,6 +81,6 @@ async fn wait_for_readmission(member: &Member) {
 pub(super) fn awaiting_readmission(member: &Member) -> Vec<(u64, String)> {
     let admission = member.admission();
     let mut readmissions = member.links.acknowledged().readmissions();
-    readmissions.retain(|(id, folder)| generation::follows(folder, &admission.bound_dir_id(*id)));
+    readmissions.retain(|(id, dir)| generation::is_later(dir, &admission.bound_dir_id(*id)));
     readmissions
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_ports::connector::Connector;
 use understudy_proto::limits::{MANAGER_LOG_BYTES_MAX, MANAGER_LOG_KEPT_BYTES_MAX};
+use understudy_runtime::connector::Connector;
 
 /// The configuration of one manager in the group.
 #[derive(Clone)]
@@ -15,7 +15,7 @@ pub struct GroupConfig {
     /// This manager's id. No other manager may ever have had it, not even a removed one.
     pub id: u64,
     /// The data directory, with the log in `raft/` and snapshots in `snapshot/`.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Whether the data directory names a cluster, in which case it must have a log.
     pub has_cluster: bool,
     /// The managers that found the group. Each of them has the same list. Once there is a log, the list is only used to find managers that
@@ -71,7 +71,7 @@ impl RaftSettings {
     }
 
     /// Returns settings that fit this round trip to a majority, or `None` if the current ones do.
-    pub fn fitting(&self, round_trip: Duration) -> Option<RaftSettings> {
+    pub fn for_round_trip(&self, round_trip: Duration) -> Option<RaftSettings> {
         if self.min_timeout(round_trip) <= self.election_timeout_max {
             return None;
         }
@@ -122,7 +122,7 @@ impl std::fmt::Debug for GroupConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("GroupConfig")
             .field("id", &self.id)
-            .field("folder", &self.folder)
+            .field("folder", &self.dir)
             .field("initial_managers", &self.initial_managers)
             .field("raft", &self.raft)
             .finish_non_exhaustive()

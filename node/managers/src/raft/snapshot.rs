@@ -131,7 +131,9 @@ impl Snapshots {
     /// Returns the snapshot's size, or zero if there is none. Returns `None` rather than wait for a save or load.
     pub(super) fn bytes(&self) -> Option<u64> {
         let newest = self.newest.try_lock()?;
-        let file = newest.as_ref().and_then(|kept| kept.path.metadata().ok());
+        let file = newest
+            .as_ref()
+            .and_then(|stored| stored.path.metadata().ok());
         Some(file.map_or(0, |file| file.len()))
     }
 
@@ -146,7 +148,7 @@ impl Snapshots {
         let mut newest = self.newest.lock();
         if newest
             .as_ref()
-            .is_some_and(|kept| kept.meta.last_log_id > meta.last_log_id)
+            .is_some_and(|stored| stored.meta.last_log_id > meta.last_log_id)
         {
             return Ok(());
         }
@@ -154,12 +156,12 @@ impl Snapshots {
         let path = self.dir.join(format!("{index:020}.snapshot"));
         write_atomically(&path, bytes)?;
         File::open(&self.dir)?.sync_all()?;
-        let before = newest.replace(Newest {
+        let old = newest.replace(Newest {
             meta: meta.clone(),
             path: path.clone(),
         });
-        match before {
-            Some(before) if before.path != path => fs::remove_file(before.path),
+        match old {
+            Some(old) if old.path != path => fs::remove_file(old.path),
             _ => Ok(()),
         }
     }
@@ -167,10 +169,10 @@ impl Snapshots {
     /// Reads the snapshot from its file.
     pub(crate) fn load(&self) -> io::Result<Option<(SnapshotMeta, Bytes)>> {
         let newest = self.newest.lock();
-        let Some(kept) = newest.as_ref() else {
+        let Some(stored) = newest.as_ref() else {
             return Ok(None);
         };
-        let bytes = Bytes::from(fs::read(&kept.path)?);
+        let bytes = Bytes::from(fs::read(&stored.path)?);
         Ok(Some((decode_header(&bytes)?.meta, bytes)))
     }
 }

@@ -31,7 +31,9 @@ struct State {
     tables: Tables,
     applied: Option<LogId>,
     membership: Membership,
+    /// Every manager that was ever in the group.
     ever: BTreeSet<u64>,
+    /// The revision of the tables at the start of each recent term.
     terms: Terms,
 }
 
@@ -45,13 +47,13 @@ pub struct TablesView {
 }
 
 impl TablesView {
-    /// Runs `look` on the tables. The closure must be short, because it blocks the state machine.
-    pub fn look<T>(&self, look: impl FnOnce(&Tables) -> T) -> T {
-        look(&self.state.read().tables)
+    /// Runs `read` on the tables. The closure must be short, because it blocks the state machine.
+    pub fn with<T>(&self, read: impl FnOnce(&Tables) -> T) -> T {
+        read(&self.state.read().tables)
     }
 
     /// Every manager that was ever in the group.
-    pub(crate) fn ever(&self) -> BTreeSet<u64> {
+    pub(crate) fn all_ids(&self) -> BTreeSet<u64> {
         self.state.read().ever.clone()
     }
 
@@ -68,9 +70,9 @@ impl TablesView {
         (state.tables.version(), state.terms.last())
     }
 
-    /// Runs `look` on the history of terms.
-    pub(super) fn terms<T>(&self, look: impl FnOnce(&Terms) -> T) -> T {
-        look(&self.state.read().terms)
+    /// Runs `read` on the history of terms.
+    pub(super) fn terms<T>(&self, read: impl FnOnce(&Terms) -> T) -> T {
+        read(&self.state.read().terms)
     }
 
     /// Returns the last applied entry.
@@ -132,7 +134,7 @@ impl StateMachine {
 
 impl State {
     fn apply(&mut self, id: LogId, payload: Payload) -> Reply {
-        self.terms.next(id.leader_id.term, self.tables.revision());
+        self.terms.record(id.leader_id.term, self.tables.revision());
         self.applied = Some(id);
         let answer = match payload {
             EntryPayload::Normal(proposal) => Some(self.tables.apply(id.index, &proposal.0).answer),
@@ -205,20 +207,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             })
         });
         let state = state.await?;
-        self.view.change(|kept| *kept = state);
+        self.view.change(|current| *current = state);
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let kept = self.snapshots.load()?;
-        Ok(kept.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        let stored = self.snapshots.load()?;
+        Ok(stored.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 
 /// Rejects a command of a later feature level. This version can apply neither that command nor anything after it.
 fn check_known(payload: &Payload) -> io::Result<()> {
     let needs = match payload {
-        EntryPayload::Normal(proposal) => proposal.0.command.needs(),
+        EntryPayload::Normal(proposal) => proposal.0.command.required_level(),
         _ => FeatureLevel::RELEASED,
     };
     let knows = FeatureLevel::KNOWN;

@@ -42,7 +42,7 @@ pub(super) fn measure(dir: &Path) -> io::Result<Duration> {
 pub(super) struct SyncTimes(Mutex<VecDeque<(Instant, Duration)>>);
 
 impl SyncTimes {
-    pub(super) fn took(&self, duration: Duration) {
+    pub(super) fn record(&self, duration: Duration) {
         let mut latest = self.0.lock();
         latest.truncate(SAMPLES - 1);
         latest.push_front((Instant::now(), duration));
@@ -51,10 +51,10 @@ impl SyncTimes {
     /// Returns the shortest sync time, or `None` if there are too few recent samples.
     pub(super) fn shortest(&self) -> Option<Duration> {
         let latest = self.0.lock();
-        let lately = latest
+        let recent = latest
             .iter()
             .filter(|(at, _)| at.elapsed() <= SAMPLE_AGE_MAX);
-        let samples: Vec<Duration> = lately.map(|(_, duration)| *duration).collect();
+        let samples: Vec<Duration> = recent.map(|(_, duration)| *duration).collect();
         (samples.len() == SAMPLES).then(|| samples.into_iter().min())?
     }
 }
@@ -80,17 +80,17 @@ impl RaftSettings {
 const SLOWEST: Duration = Duration::from_secs(30);
 
 /// Returns the settings with which a manager on that disk starts.
-pub(super) fn settings_for(set: &RaftSettings, disk: &Path) -> io::Result<RaftSettings> {
+pub(super) fn settings_for(base: &RaftSettings, disk: &Path) -> io::Result<RaftSettings> {
     let sync = measure(disk)?;
-    let Some(fitting) = set.for_disk(sync) else {
-        return Ok(set.clone());
+    let Some(fitting) = base.for_disk(sync) else {
+        return Ok(base.clone());
     };
     tracing::warn!(
         sync_ms = sync.as_millis() as u64,
         "raft: this manager's disk is slow: the election timeout is {} ms instead of the configured {} ms, and the nodes' leases grow \
          to match. Put {} on a faster, dedicated disk",
         fitting.election_timeout_max.as_millis(),
-        set.election_timeout_max.as_millis(),
+        base.election_timeout_max.as_millis(),
         disk.display(),
     );
     Ok(fitting)
@@ -118,13 +118,13 @@ mod tests {
         let ms = Duration::from_millis;
         let times = SyncTimes::default();
         for _ in 1..SAMPLES {
-            times.took(ms(700));
+            times.record(ms(700));
         }
         assert_eq!(times.shortest(), None, "too few");
-        times.took(ms(5));
+        times.record(ms(5));
         assert_eq!(times.shortest(), Some(ms(5)));
         for _ in 0..SAMPLES {
-            times.took(ms(700));
+            times.record(ms(700));
         }
         assert_eq!(times.shortest(), Some(ms(700)));
     }

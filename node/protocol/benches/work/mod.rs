@@ -1,4 +1,4 @@
-//! What the benchmarks have the core do.
+//! The workloads of the protocol benchmarks.
 
 pub mod trio;
 
@@ -6,7 +6,7 @@ use understudy_proto::ShardId;
 use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::testing::History;
 
-/// Of a put of 256 bytes over a value that was there.
+/// Returns the record of a 256-byte put that overwrites a value.
 pub fn record() -> EncodedRecord {
     let mut history = History::new(ShardId(1));
     history.start_epoch();

@@ -1,6 +1,7 @@
-//! Three copies of one shard as three nodes drive them, with disks that forget everything: what is left is the core's own work.
+//! Three replicas of one shard, driven as nodes would drive them but without real disk writes, so that only the core is
+//! measured.
 //!
-//! A round is as under load: all writes that wait, one write to the disk, the answers, and the records to both copies.
+//! A round works as under load: all pending writes, one disk write, the responses, and replication to both secondaries.
 
 use bytes::Bytes;
 use understudy_proto::{
@@ -18,19 +19,19 @@ use understudy_protocol::time::{Duration, Instant};
 
 const SHARD: ShardId = ShardId(1);
 const NAMESPACE: NamespaceId = NamespaceId(1);
-/// A round takes about 2 ms, and time passes every 10.
+/// A round takes about 2 ms, and a node ticks every 10 ms.
 pub const ROUNDS_PER_TICK: u64 = 5;
 const VALUE: [u8; 256] = [b'v'; 256];
 
-struct Always;
+struct AlwaysValid;
 
-impl Lease for Always {
+impl Lease for AlwaysValid {
     fn holds(&self, _: ShardId, _: Epoch, _: Instant) -> bool {
         true
     }
 }
 
-/// One copy, and what it is told of the world.
+/// One replica with its environment.
 struct Member {
     id: ProcessId,
     replica: Replica,
@@ -39,9 +40,9 @@ struct Member {
     effects: Vec<Effect>,
 }
 
-/// What one step of a member left for others.
+/// The effects of a member's steps that remain to be carried out.
 #[derive(Default)]
-struct Left {
+struct Pending {
     persist: Option<u64>,
     sent: Vec<(NodeId, Message)>,
     answered: usize,
@@ -74,12 +75,12 @@ impl Member {
         }
     }
 
-    fn step(&mut self, now: Instant, input: Input, left: &mut Left) {
+    fn step(&mut self, now: Instant, input: Input, pending: &mut Pending) {
         let context = Context {
             now,
             wall_ms: now.0 / 1_000,
             stored: &self.disk,
-            lease: &Always,
+            lease: &AlwaysValid,
             clients: &self.clients,
             pace: &Unbounded,
             functions: &BuiltIn,
@@ -87,11 +88,11 @@ impl Member {
         self.replica.step(&context, input, &mut self.effects);
         for effect in self.effects.drain(..) {
             match effect {
-                Effect::Persist(batch) => left.persist = Some(batch.number),
-                Effect::Send { to, message } => left.sent.push((to, message)),
+                Effect::Persist(batch) => pending.persist = Some(batch.number),
+                Effect::Send { to, message } => pending.sent.push((to, message)),
                 Effect::Reply { answer, .. } => {
                     answer.expect("a write is answered");
-                    left.answered += 1;
+                    pending.answered += 1;
                 }
                 _ => {}
             }
@@ -99,7 +100,7 @@ impl Member {
     }
 }
 
-/// A primary and its two copies.
+/// A primary and its two secondaries.
 pub struct Trio {
     members: Vec<Member>,
     now: Instant,
@@ -110,13 +111,13 @@ impl Trio {
     pub fn new() -> Trio {
         let now = Instant(1_000_000);
         let members: Vec<Member> = (1..=3).map(|node| Member::new(node, now)).collect();
-        let row = Assignment {
+        let assignment = Assignment {
             revision: Revision(1),
             epoch: Epoch(1),
             primary: Some(members[0].id),
             secondaries: members[1..].iter().map(|m| m.id.copy()).collect(),
             deleted: false,
-            ..Assignment::of_nobody(Revision(1))
+            ..Assignment::for_deleted(Revision(1))
         };
         let mut trio = Trio {
             members,
@@ -124,9 +125,9 @@ impl Trio {
             sequence: 0,
         };
         for member in 0..3 {
-            trio.drive(member, vec![Input::Assignment(row.clone())]);
+            trio.drive(member, vec![Input::Assignment(assignment.clone())]);
         }
-        // The copies subscribed before the primary served, and ask again when nothing came.
+        // The secondaries subscribed before the primary served, and retry after a timeout.
         for _ in 0..100 {
             trio.tick();
         }
@@ -140,7 +141,7 @@ impl Trio {
         }
     }
 
-    /// So many clients put a new object each. How many were answered.
+    /// Makes `writes` clients put one new object each, and returns the number of responses.
     pub fn round(&mut self, writes: usize) -> usize {
         self.sequence += 1;
         self.now = Instant(self.now.0 + 100);
@@ -153,14 +154,14 @@ impl Trio {
         answered
     }
 
-    /// Lets the copies take in what they gathered.
+    /// Lets the secondaries write the records that they have buffered.
     pub fn settle(&mut self) {
         self.tick();
         self.tick();
     }
 
-    /// Whether both copies have all that the primary has.
-    pub fn is_level(&self) -> bool {
+    /// Whether both secondaries have caught up with the primary.
+    pub fn is_caught_up(&self) -> bool {
         let end = self.members[0].replica.report().durable;
         let rest = &mut self.members.iter();
         rest.all(|member| member.replica.report().durable == end)
@@ -190,18 +191,19 @@ impl Trio {
         })
     }
 
-    /// Gives a member its inputs, one write to its disk, and the others what it sends, until all is quiet.
+    /// Steps a member with the inputs, completes its disk write, and delivers its messages recursively. Returns the
+    /// number of responses.
     fn drive(&mut self, member: usize, inputs: Vec<Input>) -> usize {
-        let mut left = Left::default();
+        let mut pending = Pending::default();
         for input in inputs {
-            self.members[member].step(self.now, input, &mut left);
+            self.members[member].step(self.now, input, &mut pending);
         }
-        while let Some(number) = left.persist.take() {
-            self.members[member].step(self.now, Input::Persisted { number }, &mut left);
+        while let Some(number) = pending.persist.take() {
+            self.members[member].step(self.now, Input::Persisted { number }, &mut pending);
         }
         let from = self.members[member].id.node;
-        let mut answered = left.answered;
-        for (to, message) in left.sent {
+        let mut answered = pending.answered;
+        for (to, message) in pending.sent {
             let to = to.0 as usize - 1;
             answered += self.drive(to, vec![Input::Message { from, message }]);
         }

@@ -1,27 +1,31 @@
-//! Requests that the primary works out: instead of operations a request names a function and gives its input.
+//! Computed requests: a request that names a function and its input instead of listing operations.
 //!
-//! The primary calls the function when it numbers the record, with the newest state of keys and ranges. It gets ordinary operations and
-//! an answer, and logs these: copies, log and backups know nothing of functions. Why such a request runs once is below.
+//! The primary calls the function when it assigns the record's log position, on the newest state. The function returns
+//! ordinary operations and a response, and the primary logs those. Replicas, the log and backups therefore know nothing
+//! about functions.
 //!
-//! A function is pure: what it does depends on nothing but its input and what it looks at, so that the simulator can repeat it. It
-//! holds up all shards of the thread while it works, hence the limits on what it may look at. Which functions there are is handed
-//! in with each step ([`Functions`]).
+//! A function must be pure, so that the simulator can replay it: its result depends only on its input and on the
+//! objects that it reads. It blocks all shards of its thread while it runs, so its reads are limited. The caller passes
+//! the available functions with each step ([`Functions`]).
 //!
-//! # Why such a request runs once
+//! # Guarantees
 //!
-//! - **It runs once**, like any other request. Its content hash is that of the function's name and input. So a retry finds the dedup entry
-//!   with the first answer, and nobody calls the function again.
-//! - **What it saw is still true** when it is recorded, because one thread does both. A key that the function looked at and does not write
-//!   becomes a condition in the record, up to 1,000 of them. So after a failover that cut the record off, it is applied again only if these
-//!   keys are unchanged. Of a range only what it writes counts.
-//! - **Two attempts can differ**, although they return the same result. If a failover cut off one and the client repeated it, reconciliation
-//!   compares their operations (`shard/primary/same_effect.rs`).
-//! - **If nothing changes**, there is an answer, but perhaps no record. The answer depends on all earlier records. So it waits until these
-//!   are durable, in an in_sync namespace until all in-sync copies have them, and it needs the lease. A record is left out only for a first
-//!   attempt whose answer nobody accepts once another attempt was sent. Every other attempt makes a record. Otherwise an earlier attempt
-//!   could still arrive, find another state, and run after the client heard that nothing changed.
-//! - **It cannot stop the shard.** It may look at 10,000 objects or 8 MiB, and write as many. Beyond that it fails, and nothing changes.
-//!   The same happens if the function panics: otherwise it would end every new primary, too.
+//! - **The request runs once**, like any other. Its content hash covers the function's name and input. A retry finds
+//!   the dedup entry with the first response, and the function is not called again.
+//! - **Its reads are still current** when the record is logged, because one thread does both. Each key that the
+//!   function reads but does not write becomes a precondition of the record, up to 1,000 keys. If a failover orphans
+//!   the record (leaves it on the old primary only), it is reapplied only if these keys are unchanged. For a range,
+//!   only the written keys are checked.
+//! - **Two attempts can differ** even if they return the same result. If a failover orphaned one attempt and the client
+//!   retried, reconciliation compares their operations (`shard/primary/same_effect.rs`).
+//! - **A request that changes nothing** gets a response, but may get no record. The response depends on all earlier
+//!   records, so it needs the lease and waits until those are durable (in an in_sync namespace: on all in-sync
+//!   replicas). The record is omitted only for a first attempt whose response the client ignores once it has sent a
+//!   retry. Every other attempt is logged. Otherwise a delayed earlier attempt could find a different state, and run
+//!   after the client learned that nothing changed.
+//! - **The function cannot stop the shard.** It may read up to 10,000 objects or 8 MiB, and write as much. Beyond that
+//!   the request fails without effect. The same happens if the function panics, which would otherwise crash each new
+//!   primary in turn.
 
 mod delete_prefix;
 
@@ -35,18 +39,20 @@ use understudy_proto::failure::Failure;
 pub use crate::request::Call;
 pub use delete_prefix::DELETE_PREFIX;
 
-/// What a function makes of its input.
+/// The result of a function.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Computed {
-    /// None: nothing changes. No `Get` is among them.
+    /// The operations to apply, without any `Get`. Empty if nothing changes.
     pub ops: Vec<Op>,
     pub answer: Bytes,
 }
 
-/// The functions that a primary knows.
+/// The functions that a primary can call.
 pub trait Functions {
+    /// Calls `function` with `input` on `state`.
+    ///
     /// # Errors
-    /// The request is refused with that, and nothing changes.
+    /// The request is rejected with the returned failure, and nothing changes.
     fn call(
         &self,
         function: &str,
@@ -55,24 +61,26 @@ pub trait Functions {
     ) -> Result<Computed, Failure>;
 }
 
-/// The state that the request meets, with all that was logged before it. Functions pass failures on, but may stop early at `TooLarge`.
+/// The shard's state as a function sees it, including all earlier records. Functions must propagate failures, but may
+/// stop reading early on `TooLarge`.
 pub trait State {
-    /// Where its record will stand.
+    /// Returns the log position that the request's record will get.
     fn next(&self) -> LogPosition;
 
-    /// An object.
+    /// Reads one object.
     ///
     /// # Errors
-    /// The request looked at more than one may, or the disk failed.
+    /// The request exceeded its read limit, or the disk failed.
     fn get(&mut self, key: &Bytes) -> Result<Option<Object>, Failure>;
 
-    /// The objects from the first key on and before the second one (`None`: to the end), in the order of their keys.
+    /// Reads the objects from `from` (inclusive) to `to` (exclusive; `None` is unbounded), in key order.
     ///
     /// # Errors
-    /// As above.
+    /// The request exceeded its read limit, or the disk failed.
     fn range(&mut self, from: &[u8], to: Option<&[u8]>) -> Result<Vec<(Bytes, Object)>, Failure>;
 
-    /// The first objects of such a range: as many as fit into that number and these bytes, perhaps none. `true`: there are no more.
+    /// Reads the first objects of a range, up to the limits `objects` and `bytes`; possibly none. The flag is true if
+    /// the range has no more objects.
     ///
     /// # Errors
     /// The disk failed.
@@ -85,7 +93,7 @@ pub trait State {
     ) -> Result<(Vec<(Bytes, Object)>, bool), Failure>;
 }
 
-/// Those that every shard has.
+/// The functions that are available in every shard.
 #[derive(Clone, Copy, Debug)]
 pub struct BuiltIn;
 
@@ -106,7 +114,7 @@ impl Functions for BuiltIn {
     }
 }
 
-/// The first key after all that begin so; `None`: there is none.
+/// Returns the smallest key above all keys with `prefix`, or `None` if no such key exists.
 pub fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut after = prefix[..=last].to_vec();
@@ -114,14 +122,14 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(after)
 }
 
-/// The outcome of a request whose function gave that answer.
+/// Wraps a function's response in an outcome.
 pub(crate) fn outcome_of(answer: Object) -> Outcome {
     let mut results = Results::default();
     results.push(OpResult::Object(Some(Box::new(answer))));
     Outcome::Applied(results)
 }
 
-/// What the function answered. `None`: its operations could not run.
+/// Extracts a function's response from an outcome. Returns `None` if its operations were not applied.
 pub fn answer_of(outcome: &Outcome) -> Option<&Bytes> {
     let Outcome::Applied(results) = outcome else {
         return None;
@@ -140,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_after_a_prefix_is_the_next_one() {
+    fn after_prefix_returns_the_exclusive_upper_bound() {
         assert_eq!(after_prefix(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(after_prefix(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(after_prefix(b"\xff"), None);

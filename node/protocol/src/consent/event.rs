@@ -1,4 +1,5 @@
-//! What a record of a distribution's log has to do with consent, for whoever follows the log.
+//! Derives consent events from a distribution's log records. An open update is one that waits for its subscribers to
+//! accept it.
 
 use super::open_update::{OpenUpdate, is_open_key, parse_open_key};
 use crate::codec::Malformed;
@@ -9,22 +10,22 @@ use crate::record::change::{Change, ObjectChange};
 use crate::record::{Body, Record};
 use understudy_proto::{LogPosition, RequestId};
 
-/// It comes with the record at which it stands.
+/// A change in an update's consent state, caused by one record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConsentEvent {
-    /// The update waits for consent from here on.
+    /// The update starts to wait for consent.
     Opened(RequestId, Box<OpenUpdate>),
-    /// It waits no more. `applied`: the record makes the changes that were offered.
+    /// The update is decided. If `applied`, this record makes the offered changes.
     Decided {
         update: RequestId,
-        /// The record that opened it.
+        /// The position of the record that opened the update.
         opened: LogPosition,
         applied: bool,
     },
 }
 
 impl ConsentEvent {
-    /// `None`: the record has nothing to do with it.
+    /// Returns the record's event, or `None` if the record neither opens nor decides an update.
     pub fn of(record: &Record) -> Result<Option<ConsentEvent>, Malformed> {
         let Body::Request(body) = &record.body else {
             return Ok(None);
@@ -34,7 +35,7 @@ impl ConsentEvent {
         else {
             return Ok(None);
         };
-        if let Some(object) = put(change, record.pair, body.id) {
+        if let Some(object) = written_object(change, record.position, body.id) {
             let (id, update) = OpenUpdate::of_object(&change.key, &object)?;
             return Ok(Some(ConsentEvent::Opened(id, Box::new(update))));
         }
@@ -47,8 +48,12 @@ impl ConsentEvent {
     }
 }
 
-/// The object that the change puts; `None`: it takes it away.
-fn put(change: &ObjectChange, pair: LogPosition, request: RequestId) -> Option<Object> {
+/// Returns the object that `change` writes, or `None` for a deletion.
+fn written_object(
+    change: &ObjectChange,
+    position: LogPosition,
+    request: RequestId,
+) -> Option<Object> {
     let values = change.components.iter().map(|component| &component.change);
     let put = values.filter_map(|change| match change {
         Change::Set {
@@ -57,6 +62,9 @@ fn put(change: &ObjectChange, pair: LogPosition, request: RequestId) -> Option<O
         } => Some(value.clone()),
         _ => None,
     });
-    let last = LastWrite { pair, request };
+    let last = LastWrite {
+        pair: position,
+        request,
+    };
     put.last().map(|value| Object::plain(value, last))
 }

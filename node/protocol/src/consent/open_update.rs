@@ -1,6 +1,8 @@
-//! An update that waits for consent: what was asked, and what it will make of the objects that it writes.
+//! An open update: a request that waits for the subscribers' consent, together with the resulting state of the objects
+//! that it writes.
 //!
-//! Nothing of these objects may change until it is decided, so what is offered here is what will be.
+//! These objects must not change until the update is decided, so the subscribers are offered exactly the state that
+//! will be applied.
 
 use super::plain_value;
 use crate::codec::{Malformed, Put, Reader};
@@ -15,30 +17,30 @@ use crate::time::Duration;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{ClientId, RequestId, Sequence};
 
-/// The keys of open updates: this, and the request id.
+/// The key prefix of open updates. The request id follows it.
 pub const OPEN_PREFIX: &[u8] = &[0xff, 0xff, b'o'];
 
-/// What a caller wants of the subscribers.
+/// The consent that a caller requires from the subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Consent {
-    /// So long they may take. Whoever becomes primary meanwhile gives them as much again.
+    /// The time that subscribers have to respond. It restarts when the primary changes.
     pub time: Duration,
-    /// It takes effect if anybody accepts.
+    /// If true, one accepting subscriber is enough.
     pub willing: bool,
 }
 
-/// The components that an object will have; `None`: it will be gone.
+/// An object's components after the update, or `None` if the update deletes the object.
 pub type NewState = Option<Vec<(Bytes, Value)>>;
 
-/// As it is kept until it is decided.
+/// An update as it is stored until it is decided.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenUpdate {
-    /// As in the caller's request.
+    /// The content hash of the caller's request.
     pub fingerprint: u64,
     pub ops: Vec<Op>,
     pub preconditions: Vec<Precondition>,
     pub consent: Consent,
-    /// Each object that it writes, in the order of their keys.
+    /// The new state of each written object, in key order.
     pub objects: Vec<(Bytes, NewState)>,
 }
 
@@ -56,7 +58,7 @@ pub fn is_open_key(key: &[u8]) -> bool {
     key.starts_with(OPEN_PREFIX)
 }
 
-/// The request whose update such a key names.
+/// Extracts the request id from an open update's key.
 pub fn parse_open_key(key: &[u8]) -> Option<RequestId> {
     let rest = key.strip_prefix(OPEN_PREFIX)?;
     let (client, sequence) = rest.split_first_chunk::<16>()?;
@@ -67,7 +69,7 @@ pub fn parse_open_key(key: &[u8]) -> Option<RequestId> {
 }
 
 impl OpenUpdate {
-    /// `written`: what the request comes to if it runs now.
+    /// Creates an open update. `written` holds the changes that the request would make if it ran now.
     pub fn new(request: &Request, consent: Consent, written: &Written) -> OpenUpdate {
         let state = |object: &Object| {
             let components = object.components.iter();
@@ -87,14 +89,14 @@ impl OpenUpdate {
         }
     }
 
-    /// All keys that it reads, tests or writes.
+    /// Returns all keys that the update reads, tests or writes.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let tested = self.preconditions.iter().map(Precondition::key);
         self.ops.iter().map(Op::key).chain(tested)
     }
 
-    /// The request that lets it take effect: it is run, deduplicated, logged and undone like any other, and takes the open update
-    /// away. That gives no result, so the results are those of the caller's operations.
+    /// Builds the request that applies the update and deletes the open update. It is run, deduplicated, logged and
+    /// undone like any other request. The deletion has no result, so the results are those of the caller's operations.
     pub fn request(&self, id: RequestId) -> Request {
         let mut ops = self.ops.clone();
         ops.push(Op::Delete { key: open_key(id) });
@@ -108,7 +110,7 @@ impl OpenUpdate {
         }
     }
 
-    /// The record that says that it does not. `object`: as it is kept.
+    /// Builds the record body that declines the update. `object` is the stored open update, which the record deletes.
     pub fn decline(
         self,
         id: RequestId,
@@ -116,7 +118,7 @@ impl OpenUpdate {
         outcome: Outcome,
     ) -> (RequestBody, Written) {
         let key = open_key(id);
-        let gone = |component: &crate::object::Component| ComponentChange {
+        let removal = |component: &crate::object::Component| ComponentChange {
             name: component.name.clone(),
             change: Change::Set {
                 old: Some((component.value.clone(), component.pair)),
@@ -126,7 +128,7 @@ impl OpenUpdate {
         let change = ObjectChange {
             key: key.clone(),
             before: Some(object.last),
-            components: object.components.iter().map(gone).collect(),
+            components: object.components.iter().map(removal).collect(),
         };
         let mut written = Written::default();
         written.push(key, Some(object), None);
@@ -142,12 +144,12 @@ impl OpenUpdate {
         (body, written)
     }
 
-    /// The object that keeps it.
+    /// Encodes the update as the object that stores it.
     pub fn to_object(&self, last: LastWrite) -> Object {
         Object::plain(self.encode(), last)
     }
 
-    /// The update that an object under such a key keeps.
+    /// Decodes an open update and its request id from a stored object.
     pub fn of_object(key: &[u8], object: &Object) -> Result<(RequestId, OpenUpdate), Malformed> {
         let id = parse_open_key(key).ok_or(Malformed("key of an open update"))?;
         Ok((id, OpenUpdate::decode(plain_value(object)?)?))
@@ -161,7 +163,7 @@ impl OpenUpdate {
         out.put_varint(self.consent.time.as_millis());
         out.put_u8(u8::from(self.consent.willing));
         encode_content(&self.ops, &self.preconditions, &mut out);
-        let given = OperationValues::new(&self.ops);
+        let op_values = OperationValues::new(&self.ops);
         out.put_varint(self.objects.len() as u64);
         for (key, state) in &self.objects {
             out.put_bytes_field(key);
@@ -170,14 +172,14 @@ impl OpenUpdate {
             out.put_varint(components.len() as u64);
             for (name, value) in components {
                 out.put_bytes_field(name);
-                let place = match value {
-                    Value::Data(data) => given.find(key, name, data),
+                let index = match value {
+                    Value::Data(data) => op_values.find(key, name, data),
                     Value::Counter(_) => None,
                 };
-                match place {
-                    Some(place) => {
+                match index {
+                    Some(index) => {
                         out.put_u8(1);
-                        out.put_varint(place as u64);
+                        out.put_varint(index as u64);
                     }
                     None => {
                         out.put_u8(0);
@@ -200,13 +202,13 @@ impl OpenUpdate {
             willing: reader.bool()?,
         };
         let (ops, preconditions) = decode_content(&mut reader)?;
-        let given = OperationValues::new(&ops);
+        let op_values = OperationValues::new(&ops);
         let value = |reader: &mut Reader| match reader.bool()? {
             false => Value::decode(reader),
             true => {
-                let place = usize::try_from(reader.varint()?).ok();
-                let value = place.and_then(|place| given.value(place));
-                let value = value.ok_or(Malformed("a value that no operation gives"))?;
+                let index = usize::try_from(reader.varint()?).ok();
+                let value = index.and_then(|index| op_values.value(index));
+                let value = value.ok_or(Malformed("invalid reference to an operation's value"))?;
                 Ok(Value::Data(value.clone()))
             }
         };
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_update_survives_its_object_and_says_each_value_once() {
+    fn open_update_round_trips_and_stores_each_value_once() {
         let last = LastWrite {
             pair: LogPosition::new(2, 9),
             request: id(),

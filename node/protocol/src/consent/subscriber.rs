@@ -1,4 +1,4 @@
-//! A subscriber as the log has it: whoever becomes primary knows by this whom to ask.
+//! A subscriber's registration in the log. From these, any new primary knows whose consent an update needs.
 
 use super::plain_value;
 use crate::codec::{Malformed, Put, Reader};
@@ -10,20 +10,20 @@ use understudy_proto::failure::Failure;
 use understudy_proto::limits::{CONSENT_SCOPE_BYTES_MAX, NAME_BYTES_MAX};
 use understudy_proto::scope::Scope;
 
-/// The keys of subscribers: this, and the id.
+/// The key prefix of subscribers. The subscriber id follows it.
 pub const SUBSCRIBER_PREFIX: &[u8] = &[0xff, 0xff, b's'];
 
-/// Who is asked for consent, and for what.
+/// A subscriber whose consent is required for updates within its scope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subscriber {
-    /// For people.
+    /// A display name.
     pub name: String,
     pub scope: Scope,
-    /// When nobody heard of it for so long, and it is not asked, it is forgotten.
+    /// The registration expires after this much silence, unless an open update waits for the subscriber.
     pub keep: Duration,
 }
 
-/// A subscriber that is silent for less is not forgotten.
+/// The smallest allowed value of `keep`.
 const KEEP_MIN: Duration = Duration::from_millis(1_000);
 const FORMAT: u8 = 1;
 
@@ -32,7 +32,7 @@ pub fn subscriber_key(id: SubscriberId) -> Bytes {
 }
 
 impl Subscriber {
-    /// Whether it may be logged.
+    /// Validates the registration before it is logged.
     pub fn check(&self) -> Result<(), Failure> {
         let bytes: usize = self.scope.prefixes().iter().map(Bytes::len).sum();
         if bytes > CONSENT_SCOPE_BYTES_MAX {
@@ -76,7 +76,7 @@ impl Subscriber {
         })
     }
 
-    /// The subscriber that an object under such a key stands for.
+    /// Decodes a subscriber and its id from a stored object.
     pub fn of_object(key: &[u8], object: &Object) -> Result<(SubscriberId, Subscriber), Malformed> {
         let id = key.strip_prefix(SUBSCRIBER_PREFIX);
         let id = id.and_then(SubscriberId::from_slice);

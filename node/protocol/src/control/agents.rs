@@ -1,122 +1,135 @@
-//! The agents on the nodes' machines: their exit reports are taken, and they are asked to restart what stays silent.
+//! Handles exit reports from agents, and requests restarts of silent nodes. An agent is the process supervisor on a
+//! node's machine.
 //!
-//! A report ends the waits for exactly one process. That a leader asks for a restart decides nothing: the new process registers
-//! like any other. How often a node failed is known to this leader only, and forgotten with its leadership.
+//! An exit report ends the lease waits for exactly one process. A restart request has no effect on the protocol: the
+//! new process registers like any other. Failure counts are in the leader's memory only, and are lost with its
+//! leadership.
 //!
-//! The first restart is asked for when a node has been down for 2 s, the next ones after 4 s, 8 s and so on, at most every 64 s. The agent
-//! sends SIGTERM, and a second later SIGKILL.
+//! The first restart is requested when a node has been down for 2 s. The interval then doubles, up to 64 s. The agent
+//! sends SIGTERM, and SIGKILL a second later.
 
 use super::controller::Action;
 use super::leader::Leader;
 use super::message::{ExitReport, RestartRequest};
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::tables::{Command, NodeRow, NodeState, Tables};
 use crate::time::{Duration, Instant};
 use understudy_proto::ids::{Incarnation, NodeId};
 
-/// What became of a node's processes lately.
+/// The recent exits and restart requests of one node.
 #[derive(Debug)]
 pub(super) struct RecentExits {
-    /// Processes that ended: by the report of an exit, or because the one that was to be restarted has a successor.
-    times: u32,
+    /// The number of exits. An exit counts when it is reported, or when a process whose restart was requested has a
+    /// successor.
+    count: u32,
     last: Instant,
-    /// Up to this one they are counted: a report is repeated until it is in the tables, and counts once.
+    /// The newest counted incarnation. A report is repeated until it is in the tables, but must count only once.
     counted: Incarnation,
-    /// The process that the agent was asked about, when last, and how often. That it was asked counts for nothing: the
-    /// machine may be starting anew, or a person may have stopped the process.
-    asked: Option<(Incarnation, Instant, u32)>,
+    /// The last restart request: the process, the time, and the number of requests so far. A request is not counted as
+    /// an exit, because the machine may be rebooting, or the operator may have stopped the process.
+    requested: Option<(Incarnation, Instant, u32)>,
 }
 
 impl RecentExits {
     fn new(now: Instant) -> RecentExits {
         RecentExits {
-            times: 0,
+            count: 0,
             last: now,
             counted: Incarnation::ZERO,
-            asked: None,
+            requested: None,
         }
     }
 
     fn count(&mut self, incarnation: Incarnation, now: Instant) {
         if incarnation > self.counted {
             self.counted = incarnation;
-            self.times += 1;
+            self.count += 1;
             self.last = now;
         }
     }
 
-    /// The process that was to be restarted has a successor: it ended.
-    fn follow(&mut self, newest: Incarnation, now: Instant) {
-        if let Some((ended, ..)) = self.asked.take_if(|(asked, ..)| newest > *asked) {
+    /// Counts an exit if the process whose restart was requested now has a successor.
+    fn on_incarnation(&mut self, newest: Incarnation, now: Instant) {
+        if let Some((ended, ..)) = self
+            .requested
+            .take_if(|(requested, ..)| newest > *requested)
+        {
             self.count(ended, now);
         }
     }
 
-    /// Whether the agent is to be asked about a process that is away `since` then: first after `wait`, then ever more rarely. Then it
-    /// counts as asked.
-    fn ask(&mut self, process: Incarnation, since: Instant, wait: Duration, now: Instant) -> bool {
-        let (from, times) = match self.asked {
-            Some((_, at, times)) if at >= since => (at, times),
+    /// Returns true and records the request if a restart is due for a process that has been unavailable `since` then.
+    /// The first is due after `wait`, and later ones back off exponentially.
+    fn try_request(
+        &mut self,
+        process: Incarnation,
+        since: Instant,
+        wait: Duration,
+        now: Instant,
+    ) -> bool {
+        let (from, requests) = match self.requested {
+            Some((_, at, requests)) if at >= since => (at, requests),
             _ => (since, 0),
         };
-        let due = now.since(from) >= wait.scale(1 << times.min(5), 1);
+        let due = now.since(from) >= wait.scale(1 << requests.min(5), 1);
         if due {
-            self.asked = Some((process, now, times + 1));
+            self.requested = Some((process, now, requests + 1));
         }
         due
     }
 }
 
 impl Leader {
-    pub(super) fn on_exit_report(&mut self, turn: &mut Turn, report: ExitReport) {
-        let Some(node) = reported(turn.tables, &report) else {
+    pub(super) fn on_exit_report(&mut self, ctx: &mut StepContext, report: ExitReport) {
+        let Some(node) = reported_node(ctx.tables, &report) else {
             return;
         };
         if node.ended >= node.incarnation {
             return;
         }
         let (process, launch) = (node.process(), report.launch);
-        let failing = self.nodes.recent_exits_mut(node.id);
-        let failing = failing.get_or_insert_with(|| RecentExits::new(turn.now));
-        failing.count(process.incarnation, turn.now);
-        // The failovers begin in the same breath; their waits fall away when the report is in the tables.
-        turn.propose(Command::ReportExit {
+        let exits = self.nodes.recent_exits_mut(node.id);
+        let exits = exits.get_or_insert_with(|| RecentExits::new(ctx.now));
+        exits.count(process.incarnation, ctx.now);
+        // Begin the failovers right away. Their lease waits end once the report is in the tables.
+        ctx.propose(Command::ReportExit {
             node: process.node,
             incarnation: process.incarnation,
             launch,
         });
-        self.begin_for(turn, process);
+        self.fail_over_process(ctx, process);
     }
 
-    /// Whether a node that is away is not waited for any longer.
-    pub(super) fn is_given_up(&self, turn: &Turn, node: NodeId) -> bool {
-        let Some(since) = self.nodes.away_since(node) else {
+    /// Returns whether a node has been unavailable for so long, or has exited so often, that its replicas should be
+    /// replaced.
+    pub(super) fn is_abandoned(&self, ctx: &StepContext, node: NodeId) -> bool {
+        let Some(since) = self.nodes.unavailable_since(node) else {
             return false;
         };
-        let failing = self.nodes.recent_exits(node);
-        let often = failing.is_some_and(|f| f.times >= turn.settings.restarts_max);
-        often || turn.now.since(since) >= turn.tables.settings().replace_after
+        let exits = self.nodes.recent_exits(node);
+        let exits_often = exits.is_some_and(|f| f.count >= ctx.settings.restarts_max);
+        exits_often || ctx.now.since(since) >= ctx.tables.settings().replace_after
     }
 
-    /// Asks the agents to start anew what is silent or cannot write.
-    pub(super) fn ask_agents(&mut self, turn: &mut Turn) {
-        let (now, settings) = (turn.now, turn.settings);
-        for node in turn.tables.nodes() {
-            let away = self.nodes.away_since(node.id);
-            let failing = self.nodes.recent_exits_mut(node.id);
-            if let Some(failing) = failing {
-                failing.follow(node.incarnation, now);
+    /// Requests restarts of processes that are silent or cannot write.
+    pub(super) fn request_restarts(&mut self, ctx: &mut StepContext) {
+        let (now, settings) = (ctx.now, ctx.settings);
+        for node in ctx.tables.nodes() {
+            let down_since = self.nodes.unavailable_since(node.id);
+            let exits = self.nodes.recent_exits_mut(node.id);
+            if let Some(exits) = exits {
+                exits.on_incarnation(node.incarnation, now);
             }
-            let Some(since) = away else {
-                failing.take_if(|f| now.since(f.last) >= settings.restart_forgets);
+            let Some(since) = down_since else {
+                exits.take_if(|f| now.since(f.last) >= settings.exits_reset_after);
                 continue;
             };
             if node.agent.is_empty() || node.state == NodeState::Removed {
                 continue;
             }
-            let failing = failing.get_or_insert_with(|| RecentExits::new(now));
-            if failing.ask(node.incarnation, since, settings.restart_after, now) {
-                turn.out.push(Action::Restart(RestartRequest {
+            let exits = exits.get_or_insert_with(|| RecentExits::new(now));
+            if exits.try_request(node.incarnation, since, settings.restart_after, now) {
+                ctx.out.push(Action::Restart(RestartRequest {
                     process: node.process(),
                     launch: node.launch.clone(),
                     agent: node.agent.clone(),
@@ -126,9 +139,9 @@ impl Leader {
     }
 }
 
-/// The process that the report is about, if it is the newest one of its node.
-fn reported<'t>(tables: &'t Tables, report: &ExitReport) -> Option<&'t NodeRow> {
-    let launched = tables.launched(&report.launch);
+/// Returns the node that the report refers to, if the report is about the node's newest process.
+fn reported_node<'t>(tables: &'t Tables, report: &ExitReport) -> Option<&'t NodeRow> {
+    let launched = tables.node_by_launch(&report.launch);
     let Some((node, incarnation)) = report.process else {
         return launched;
     };

@@ -1,4 +1,4 @@
-//! A node's record of the replication traffic that it receives, and the [`LinkReport`] that it makes of it.
+//! Tracks the replication traffic that a node receives, and builds the node's [`LinkReport`].
 //!
 //! The receiver reports, because only the receiver can distinguish a slow link from a broken one: a large record occupies a slow link
 //! for many seconds, and the sender gets no acknowledgement in that time.
@@ -8,7 +8,7 @@ use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::NodeId;
 
-/// What has arrived from another node.
+/// The kind of traffic that has arrived from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
     /// Bytes of a message that may not be complete yet.
@@ -21,7 +21,7 @@ pub enum Arrival {
 pub(super) struct Arrivals {
     /// At most one entry for each node of the cluster.
     peers: BTreeMap<NodeId, Latest>,
-    reported: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -39,13 +39,14 @@ impl Arrivals {
         }
     }
 
-    /// A report about the last `lease`, if one is due. Even an idle shard exchanges two pulses within a lease.
+    /// Returns a report that covers the last `lease`, if one is due. Even an idle shard exchanges two replication
+    /// heartbeats (pulses) per lease.
     pub(super) fn report(&mut self, lease: Duration, now: Instant) -> Option<LinkReport> {
         let period = lease.scale(1, 2);
-        if self.reported.is_some_and(|at| now.since(at) < period) {
+        if self.reported_at.is_some_and(|at| now.since(at) < period) {
             return None;
         }
-        self.reported = Some(now);
+        self.reported_at = Some(now);
         let is_recent = |at: Instant| now.since(at) <= lease;
         self.peers.retain(|_, latest| is_recent(latest.bytes));
         let peers = self.peers.iter();

@@ -1,164 +1,167 @@
-//! Evens out what failovers, returning nodes and new nodes left uneven: one copy or one primary at a time, and only while all is
-//! calm for long.
+//! Rebalances replicas and primaries after failovers, and after nodes return or join. It moves one at a time, and only
+//! after the cluster has been stable for a while.
 //!
-//! A copy moves as it always does: one more joins, and when it is complete the fullest node's is let go. So nothing has fewer
-//! copies on the way than it should. That only one is under way bounds what it costs.
+//! To move a replica, an extra one joins. When that is complete, the replica on the fullest node is removed, so the
+//! shard never has too few. Allowing only one move at a time bounds the cost.
 
 use super::leader::Leader;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::tables::{NodeRow, NodeState, RowOp, ShardRow};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use understudy_proto::ids::{CopyId, NodeId, ShardId};
 
-/// A copy that joins for balance's sake and is not complete after so long is let go again.
-const JOINS_FOR: Duration = Duration::from_millis(30 * 60_000);
-/// Rows that one search looks at for a pair of nodes; what lies behind is looked at by a later one. And pairs of nodes.
-const LOOKS_MAX: usize = 1_024;
+/// A replica that joins for rebalancing is removed again if it is not complete within this time.
+const JOIN_TIMEOUT: Duration = Duration::from_millis(30 * 60_000);
+/// The maximum number of shards that one search scans per pair of nodes. A later search continues with the rest.
+const SCAN_MAX: usize = 1_024;
+/// The maximum number of node pairs that one search considers.
 const PAIRS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Balance {
-    /// Since when every node is up and every shard has its copies.
-    calm_since: Option<Instant>,
-    /// When was last searched.
-    searched: Option<Instant>,
-    /// Nothing was found, and neither a row nor a node changed since.
-    fruitless: bool,
-    /// Where the search goes on.
+    /// The time since which every node has been up and every shard has had all its replicas.
+    stable_since: Option<Instant>,
+    /// The time of the last search.
+    searched_at: Option<Instant>,
+    /// True if the last search found no move, and no shard row or node has changed since.
+    exhausted: bool,
+    /// The shard after which the next search starts.
     cursor: ShardId,
-    /// The copy that joins though the shard has enough, and since when. Another leader does not know it, and lets it go again.
-    joins: Option<(ShardId, CopyId, Instant)>,
+    /// The extra replica that is joining, and when it was proposed. A new leader does not know about the move, and
+    /// removes the replica again.
+    active_move: Option<(ShardId, CopyId, Instant)>,
 }
 
 impl Balance {
     pub(super) fn row_changed(&mut self) {
-        self.fruitless = false;
+        self.exhausted = false;
     }
 
-    /// The wait begins anew.
+    /// Restarts the wait for a stable cluster.
     pub(super) fn node_changed(&mut self) {
-        self.fruitless = false;
-        self.calm_since = None;
+        self.exhausted = false;
+        self.stable_since = None;
     }
 }
 
-/// What is to move.
+/// A rebalancing move, with its target.
 enum Move {
     Copy(CopyId),
     Primary(CopyId),
 }
 
 impl Leader {
-    pub(super) fn balance(&mut self, turn: &mut Turn) {
-        let (after, pause) = (turn.settings.balance_after, turn.settings.balance_pause);
+    pub(super) fn balance(&mut self, ctx: &mut StepContext) {
+        let (after, pause) = (ctx.settings.balance_after, ctx.settings.balance_pause);
         if after == Duration::ZERO {
             return;
         }
-        self.forget_what_joined(turn);
-        if !self.is_calm(turn) {
-            self.balance.calm_since = None;
+        self.clear_finished_move(ctx);
+        if !self.is_stable(ctx) {
+            self.balance.stable_since = None;
             return;
         }
-        let since = *self.balance.calm_since.get_or_insert(turn.now);
-        let searched = self.balance.searched;
-        let rests = searched.is_some_and(|at| turn.now.since(at) < pause);
-        if turn.now.since(since) < after || rests || self.balance.fruitless || self.is_moving() {
+        let since = *self.balance.stable_since.get_or_insert(ctx.now);
+        let searched = self.balance.searched_at;
+        let paused = searched.is_some_and(|at| ctx.now.since(at) < pause);
+        if ctx.now.since(since) < after || paused || self.balance.exhausted || self.is_moving() {
             return;
         }
-        self.balance.searched = Some(turn.now);
-        match self.search(turn) {
+        self.balance.searched_at = Some(ctx.now);
+        match self.search(ctx) {
             Some((shard, Move::Copy(copy))) => {
-                if let Some(row) = turn.tables.shard(shard) {
+                if let Some(row) = ctx.tables.shard(shard) {
                     let leaving = false;
-                    self.balance.joins = Some((shard, copy, turn.now));
-                    self.change(turn, shard, row, RowOp::AddJoining { copy, leaving });
+                    self.balance.active_move = Some((shard, copy, ctx.now));
+                    self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
                 }
             }
-            Some((shard, Move::Primary(target))) => self.start_hand_over(turn, shard, target),
+            Some((shard, Move::Primary(target))) => self.start_hand_over(ctx, shard, target),
             None => {}
         }
     }
 
-    /// Whether the copy is one too many on purpose, and still on its way.
-    pub(super) fn is_awaited(&self, turn: &Turn, shard: ShardId, copy: CopyId) -> bool {
-        let joins = self.balance.joins;
-        let awaited = joins
-            .is_some_and(|(s, c, at)| (s, c) == (shard, copy) && turn.now.since(at) < JOINS_FOR);
-        awaited && self.is_usable(turn, copy.node)
+    /// Returns whether `copy` is the extra replica of a move that is still in progress.
+    pub(super) fn is_move_target(&self, ctx: &StepContext, shard: ShardId, copy: CopyId) -> bool {
+        let active_move = self.balance.active_move;
+        let awaited = active_move
+            .is_some_and(|(s, c, at)| (s, c) == (shard, copy) && ctx.now.since(at) < JOIN_TIMEOUT);
+        awaited && self.is_usable(ctx, copy.node)
     }
 
-    fn forget_what_joined(&mut self, turn: &Turn) {
-        let Some((shard, copy, since)) = self.balance.joins else {
+    fn clear_finished_move(&mut self, ctx: &StepContext) {
+        let Some((shard, copy, since)) = self.balance.active_move else {
             return;
         };
-        let row = turn.tables.shard(shard);
-        let joins = row.is_some_and(|row| row.joining.contains(&copy));
-        if joins && !self.is_awaited(turn, shard, copy) {
+        let row = ctx.tables.shard(shard);
+        let is_joining = row.is_some_and(|row| row.joining.contains(&copy));
+        if is_joining && !self.is_move_target(ctx, shard, copy) {
             self.dirty.insert(shard);
-            self.balance.calm_since = None;
+            self.balance.stable_since = None;
         }
-        // Before it is in the row it is only proposed.
-        if !joins && turn.now.since(since) >= turn.settings.propose_again.scale(4, 1) {
-            self.balance.joins = None;
+        // A replica that is not in the row may only be proposed so far, so wait before forgetting it.
+        if !is_joining && ctx.now.since(since) >= ctx.settings.proposal_retry.scale(4, 1) {
+            self.balance.active_move = None;
         }
     }
 
-    fn is_calm(&self, turn: &Turn) -> bool {
-        let well = |node: &NodeRow| match node.state {
+    fn is_stable(&self, ctx: &StepContext) -> bool {
+        let healthy = |node: &NodeRow| match node.state {
             NodeState::Removed => true,
-            // It gets nothing, whatever it says.
-            _ if turn.tables.is_lost(node.copy()) => true,
-            _ => self.is_usable(turn, node.id),
+            // A lost store gets no replicas, whatever its node reports.
+            _ if ctx.tables.is_lost(node.copy()) => true,
+            _ => self.is_usable(ctx, node.id),
         };
-        // A hand-over that just failed would fail again, and holds writes while it is tried.
+        // A hand-over that just failed would fail again, and each attempt blocks writes.
         let mut shards = self.shards.all().map(|(_, shard)| shard);
-        let ill = shards.any(|s| s.no_hand_over_before.is_some() || s.short_since.is_some());
-        !ill && !self.health.outages.any() && turn.tables.nodes().all(well)
+        let unstable = shards.any(|s| s.no_hand_over_before.is_some() || s.short_since.is_some());
+        !unstable && !self.health.outages.any_current() && ctx.tables.nodes().all(healthy)
     }
 
-    /// Whether anything is under way, of this or of anybody else.
+    /// Returns whether any shard is changing, for rebalancing or for another reason.
     fn is_moving(&self) -> bool {
-        let joins = self.index.joining.values().any(|shards| !shards.is_empty());
+        let any_joining = self.index.joining.values().any(|shards| !shards.is_empty());
         let mut shards = self.shards.all().map(|(_, shard)| shard);
-        joins || shards.any(|s| s.is_changing())
+        any_joining || shards.any(|s| s.is_changing())
     }
 
-    /// Copies first; then primaries.
-    fn search(&mut self, turn: &Turn) -> Option<(ShardId, Move)> {
+    /// Finds the next move. Replica moves take priority over primary moves.
+    fn search(&mut self, ctx: &StepContext) -> Option<(ShardId, Move)> {
         let mut last = None;
-        let mut found = None;
-        for (full, empty) in self.ends(turn, |node| self.index.copies_at(node)) {
-            let shards = self.index.copies.get(&full.id);
-            let fits = |shard| self.may_move(turn, shard, full, empty);
-            if let Some(shard) = self.find(shards, &mut last, fits) {
-                found = Some((shard, Move::Copy(empty.copy())));
+        let mut next_move = None;
+        for (source, target) in self.uneven_pairs(ctx, |node| self.index.copies_at(node)) {
+            let shards = self.index.copies.get(&source.id);
+            let fits = |shard| self.may_move(ctx, shard, source, target);
+            if let Some(shard) = self.find_shard(shards, &mut last, fits) {
+                next_move = Some((shard, Move::Copy(target.copy())));
                 break;
             }
         }
-        let primaries = match found {
+        let primaries = match next_move {
             Some(_) => Vec::new(),
-            None => self.ends(turn, |node| self.index.primaries_at(node)),
+            None => self.uneven_pairs(ctx, |node| self.index.primaries_at(node)),
         };
-        for (full, empty) in primaries {
-            let shards = self.index.primaries.get(&full.process());
-            let fits = |shard| self.may_lead(turn, shard, full, empty);
-            if let Some(shard) = self.find(shards.map(|of| &of.shards), &mut last, fits) {
-                found = Some((shard, Move::Primary(empty.copy())));
+        for (source, target) in primaries {
+            let shards = self.index.primaries.get(&source.process());
+            let fits = |shard| self.may_lead(ctx, shard, source, target);
+            if let Some(shard) = self.find_shard(shards.map(|of| &of.shards), &mut last, fits) {
+                next_move = Some((shard, Move::Primary(target.copy())));
                 break;
             }
         }
-        match (&found, last) {
+        match (&next_move, last) {
             (Some((shard, _)), _) => self.balance.cursor = *shard,
             (None, Some(last)) => self.balance.cursor = last,
-            (None, None) => self.balance.fruitless = true,
+            (None, None) => self.balance.exhausted = true,
         }
-        found
+        next_move
     }
 
-    /// The first shard that fits, beginning after the cursor. `last`: up to where was looked, when there are more.
-    fn find(
+    /// Returns the first shard after the cursor that satisfies `fits`. If the scan stops at its limit, `last` is set to
+    /// the last scanned shard.
+    fn find_shard(
         &self,
         shards: Option<&BTreeSet<ShardId>>,
         last: &mut Option<ShardId>,
@@ -167,76 +170,89 @@ impl Leader {
         let shards = shards?;
         let cursor = self.balance.cursor;
         let after = shards.range((Excluded(cursor), Unbounded));
-        let mut looked = after.chain(shards.range(..=cursor)).take(LOOKS_MAX);
+        let mut scanned = after.chain(shards.range(..=cursor)).take(SCAN_MAX);
         let mut end = None;
-        let found = looked.find(|shard| {
+        let found = scanned.find(|shard| {
             end = Some(**shard);
             fits(**shard)
         });
         let found = found.copied();
-        if found.is_none() && shards.len() > LOOKS_MAX {
+        if found.is_none() && shards.len() > SCAN_MAX {
             *last = last.or(end);
         }
         found
     }
 
-    fn may_move(&self, turn: &Turn, shard: ShardId, full: &NodeRow, empty: &NodeRow) -> bool {
-        let Some(row) = turn.tables.shard(shard) else {
+    fn may_move(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        source: &NodeRow,
+        target: &NodeRow,
+    ) -> bool {
+        let Some(row) = ctx.tables.shard(shard) else {
             return false;
         };
-        let movable = is_settled(row) && row.is_secondary(full.copy());
-        let for_writers = self.near_writers.wanted(shard) == Some(full.site.as_str());
-        if !movable || row.names(empty.copy()) || (for_writers && full.site != empty.site) {
+        let movable = is_settled(row) && row.is_secondary(source.copy());
+        let for_writers = self.near_writers.writer_site(shard) == Some(source.site.as_str());
+        if !movable || row.has_copy(target.copy()) || (for_writers && source.site != target.site) {
             return false;
         }
-        let Some(namespace) = turn.tables.namespace(row.namespace) else {
+        let Some(namespace) = ctx.tables.namespace(row.namespace) else {
             return false;
         };
         let settings = &namespace.settings;
-        let rest = row.copies().filter(|copy| *copy != full.copy());
-        let rest: Vec<&NodeRow> = rest.filter_map(|c| turn.tables.node(c.node)).collect();
+        let rest = row.copies().filter(|copy| *copy != source.copy());
+        let rest: Vec<&NodeRow> = rest.filter_map(|c| ctx.tables.node(c.node)).collect();
         let in_site = |site: &str| rest.iter().filter(|node| node.site == site).count();
-        settings.allows_site(&empty.site)
-            && in_site(&empty.site) <= in_site(&full.site)
-            && settings.site_rank(&empty.site) <= settings.site_rank(&full.site)
+        settings.allows_site(&target.site)
+            && in_site(&target.site) <= in_site(&source.site)
+            && settings.site_rank(&target.site) <= settings.site_rank(&source.site)
     }
 
-    /// Whether `empty` may be the primary in place of `full`.
-    fn may_lead(&self, turn: &Turn, shard: ShardId, full: &NodeRow, empty: &NodeRow) -> bool {
-        let Some(row) = turn.tables.shard(shard) else {
+    /// Returns whether the shard's primary may move from `source` to `target`.
+    fn may_lead(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        source: &NodeRow,
+        target: &NodeRow,
+    ) -> bool {
+        let Some(row) = ctx.tables.shard(shard) else {
             return false;
         };
         let rank = |site: &str| {
-            let namespace = turn.tables.namespace(row.namespace)?;
+            let namespace = ctx.tables.namespace(row.namespace)?;
             Some(namespace.settings.site_rank(site))
         };
-        let wanted = self.near_writers.wanted(shard);
-        let away = wanted == Some(full.site.as_str()) && full.site != empty.site;
+        let writer_site = self.near_writers.writer_site(shard);
+        let leaves_writers =
+            writer_site == Some(source.site.as_str()) && source.site != target.site;
         is_settled(row)
-            && !away
-            && self.may_take_over(turn, shard, empty.copy())
-            && rank(&empty.site) <= rank(&full.site)
+            && !leaves_writers
+            && self.may_take_over(ctx, shard, target.copy())
+            && rank(&target.site) <= rank(&source.site)
     }
 
-    /// Pairs of a node with too much and one with too little, by their capacity, the worst first: those for which moving one
-    /// leaves the first still with more.
-    fn ends<'t>(
+    /// Returns pairs of an overloaded and an underloaded node, relative to capacity, most uneven first. A pair
+    /// qualifies only if the first node still has the higher load after one move.
+    fn uneven_pairs<'t>(
         &self,
-        turn: &Turn<'t>,
+        ctx: &StepContext<'t>,
         count: impl Fn(NodeId) -> usize,
     ) -> Vec<(&'t NodeRow, &'t NodeRow)> {
         let share = |node: &NodeRow, count: usize| count * 1_024 / node.capacity.max(1) as usize;
-        let nodes = turn.tables.nodes();
-        let nodes = nodes.filter(|node| self.is_usable(turn, node.id));
+        let nodes = ctx.tables.nodes();
+        let nodes = nodes.filter(|node| self.is_usable(ctx, node.id));
         let mut nodes: Vec<(&NodeRow, usize)> = nodes.map(|n| (n, count(n.id))).collect();
         nodes.sort_by_key(|(node, count)| (share(node, *count), node.id));
         let mut pairs = Vec::new();
-        for (full, most) in nodes.iter().rev() {
-            for (empty, fewest) in &nodes {
-                if share(full, most.saturating_sub(1)) <= share(empty, fewest + 1) {
+        for (source, most) in nodes.iter().rev() {
+            for (target, fewest) in &nodes {
+                if share(source, most.saturating_sub(1)) <= share(target, fewest + 1) {
                     break;
                 }
-                pairs.push((*full, *empty));
+                pairs.push((*source, *target));
             }
         }
         pairs.truncate(PAIRS_MAX);
@@ -244,7 +260,8 @@ impl Leader {
     }
 }
 
-/// Nothing is under way with that shard.
+/// Returns whether the shard has no failover, no joining replica, and no open cut (a failover whose orphans are still
+/// unresolved).
 fn is_settled(row: &ShardRow) -> bool {
     row.begun.is_none() && row.joining.is_empty() && row.open_cuts.is_empty()
 }

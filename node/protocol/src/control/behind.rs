@@ -1,21 +1,24 @@
-//! Which nodes may still go by older tables, as their heartbeats tell: whoever takes a right away wants to know where it still counts.
+//! Finds the nodes that may still use outdated tables, according to their heartbeats. An operator who revokes a
+//! permission needs to know where it still applies.
 
 use super::leader::Leader;
 use crate::tables::{NodeRow, NodeState, Tables};
 use understudy_proto::ids::{NodeId, Revision};
 
 impl Leader {
-    /// Also those that are silent: their processes may run and hear no manager. One that certainly ended reads the tables anew.
-    pub(super) fn behind(&self, tables: &Tables, revision: Revision) -> Vec<NodeId> {
+    /// Returns the nodes that have not confirmed `revision`. Silent nodes are included, because they may be running
+    /// without contact to a manager. A process that is known to have exited is not, because its successor reloads the
+    /// tables.
+    pub(super) fn nodes_behind(&self, tables: &Tables, revision: Revision) -> Vec<NodeId> {
         let may_run =
             |node: &&NodeRow| node.state != NodeState::Removed && !tables.has_ended(node.process());
-        let follows = |node: &NodeRow| {
+        let is_current = |node: &NodeRow| {
             let status = self.nodes.status(node.id);
-            status.is_some_and(|it| it.process() == node.process() && it.follows() >= revision)
+            status.is_some_and(|it| it.process() == node.process() && it.revision() >= revision)
         };
         let nodes = tables.nodes().filter(may_run);
         nodes
-            .filter(|node| !follows(node))
+            .filter(|node| !is_current(node))
             .map(|node| node.id)
             .collect()
     }

@@ -1,9 +1,9 @@
-//! The entry to the leader's controllers: one input at a time, at a given time, over the tables as applied here.
+//! The entry point of the leader's control logic. It processes one input at a time, against the locally applied tables.
 //!
-//! A manager has one from its start. It does nothing but refuse heartbeats until it is elected, and forgets everything
-//! when it steps down. Inputs may come late, twice and in any order.
+//! Every manager has a controller from startup. The controller only rejects heartbeats until the manager is elected,
+//! and drops all its state when the manager steps down. Inputs may be late, duplicated and reordered.
 
-use super::features::MembersKnow;
+use super::features::MemberLevels;
 use super::health::Degradation;
 use super::lag::Lags;
 use super::leader::Leader;
@@ -11,62 +11,65 @@ use super::message::{
     ExitReport, FailoverProgress, HandOverAnswer, HandOverRequest, HeartbeatAnswer,
     HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, RestartRequest, SealAnswer, SealRequest,
 };
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::features::FeatureLevel;
 use crate::tables::{Command, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
 
-/// How eager a leader is; nothing here touches safety.
+/// The leader's timing and rate limits. None of them affects safety.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlSettings {
-    /// This manager's own maximum; waits use the longer one of this and the tables'. Grants use the shorter.
+    /// This manager's maximum election timeout. Waits use the longer of this and the value in the tables; grants use
+    /// the shorter.
     pub election_timeout_max: Duration,
-    /// After so long without effect a proposal is made again.
-    pub propose_again: Duration,
-    /// After so long without an answer a seal or hand-over is asked again.
-    pub ask_again: Duration,
-    /// How long a primary may hold requests for a hand-over.
+    /// The time after which a proposal without effect is repeated.
+    pub proposal_retry: Duration,
+    /// The time after which a seal or hand-over request without a response is resent.
+    pub request_retry: Duration,
+    /// The maximum time for which a primary may block requests during a hand-over.
     pub hand_over_limit: Duration,
-    /// Shards that one process hands over at a time.
+    /// The maximum number of concurrent hand-overs from one process.
     pub hand_overs_max: usize,
-    /// So long nothing commits in an in_sync shard though enough copies are up, and one of them takes over.
-    pub standstill_max: Duration,
+    /// The time after which an in_sync shard fails over if it commits nothing although enough replicas are up.
+    pub stall_max: Duration,
     /// A link between two nodes that is silent for this long, and for two leases at least, counts as broken.
     pub degraded_after: Duration,
-    /// A lazy primary that reaches no copy for this long, and for three leases at least, is replaced.
+    /// A lazy primary that reaches no replica for this long, and for three leases at least, is replaced.
     pub isolation_max: Duration,
-    /// Copies that join at one node at a time, apart from first placements.
+    /// The maximum number of replicas that join one node concurrently. First placements are exempt.
     pub joins_max: usize,
-    /// How long a first placement waits for more nodes when there are too few.
-    pub placement_patience: Duration,
-    /// How often the tables' clock is raised.
+    /// The time that a first placement waits for more nodes if there are too few.
+    pub placement_timeout: Duration,
+    /// The interval at which the tables' clock is raised.
     pub clock_interval: Duration,
-    /// How far a new leader's wall clock may be from the median of the nodes' for a step.
+    /// A new leader steps the tables' clock only if its wall clock is this close to the nodes' median.
     pub clock_skew_limit: Duration,
-    /// How often session activity is written.
+    /// The interval at which session activity is written to the tables.
     pub renewal_interval: Duration,
-    /// Shards that are planned in one step; the others wait for the next.
+    /// The maximum number of shards that are planned in one step.
     pub plans_per_step: usize,
-    /// After so long down, or with a store that takes no writes, the agent is asked to restart a process; again after twice that, four times, and so on.
+    /// The time after which the leader requests the restart of a process that is down or cannot write. The interval
+    /// doubles with each request.
     pub restart_after: Duration,
-    /// So many exits and restarts, and a node that is down is not waited for any more: its copies go elsewhere.
+    /// After this many exits and restarts, the replicas of a node that is down are replaced without waiting.
     pub restarts_max: u32,
-    /// After so long without another one, exits and restarts are forgotten.
-    pub restart_forgets: Duration,
-    /// After so long with every node up and every shard whole, copies and primaries are moved to where there are fewer; zero: never.
+    /// A node's exit count is reset after this long without another exit.
+    pub exits_reset_after: Duration,
+    /// Rebalancing starts after all nodes have been up and all shards complete for this long. Zero disables it.
     pub balance_after: Duration,
-    /// Between two such moves at least.
+    /// The minimum time between two rebalancing moves.
     pub balance_pause: Duration,
-    /// Where the primary follows its writers: a site leads with so many per cent of the updates at least,
+    /// For primaries that follow their writers: the minimum percentage of all updates that must come from the target
+    /// site.
     pub near_writers_share: u32,
-    /// and so many per cent of all more than the primary's site has.
+    /// The percentage points by which the target site must exceed the primary's site.
     pub near_writers_margin: u32,
-    /// When it has led for so long, the primary goes there.
+    /// The time for which a site must have met both conditions before the primary moves there.
     pub near_writers_after: Duration,
-    /// Not before so long after the shard's last change of primary, whatever made it.
-    pub near_writers_calm: Duration,
+    /// The minimum time between any change of a shard's primary and a move towards its writers.
+    pub near_writers_cooldown: Duration,
 }
 
 impl Default for ControlSettings {
@@ -74,54 +77,54 @@ impl Default for ControlSettings {
         let ms = Duration::from_millis;
         ControlSettings {
             election_timeout_max: ms(300),
-            propose_again: ms(500),
-            ask_again: ms(200),
+            proposal_retry: ms(500),
+            request_retry: ms(200),
             hand_over_limit: ms(1_000),
             hand_overs_max: 256,
-            standstill_max: ms(5_000),
+            stall_max: ms(5_000),
             degraded_after: ms(2_000),
             isolation_max: ms(5_000),
             joins_max: 16,
-            placement_patience: ms(1_000),
+            placement_timeout: ms(1_000),
             clock_interval: ms(1_000),
             clock_skew_limit: ms(60_000),
             renewal_interval: ms(5_000),
             plans_per_step: 4_096,
             restart_after: ms(2_000),
             restarts_max: 5,
-            restart_forgets: ms(60_000),
+            exits_reset_after: ms(60_000),
             balance_after: ms(60_000),
             balance_pause: ms(1_000),
             near_writers_share: 50,
             near_writers_margin: 20,
             near_writers_after: ms(60_000),
-            near_writers_calm: ms(300_000),
+            near_writers_cooldown: ms(300_000),
         }
     }
 }
 
-/// What happens to a manager, as far as the controllers care.
+/// An event that the controller processes.
 #[derive(Clone, Debug)]
 #[allow(
     clippy::large_enum_variant,
     reason = "the largest variant is also the most frequent one"
 )]
 pub enum Input {
-    /// It leads in that term. The waits for its predecessors' leases start here.
+    /// This manager won the election for `term`. The waits for earlier leaders' leases start now.
     Elected {
         term: u64,
     },
-    /// The first entry of that own term is applied to the tables given.
+    /// The first entry of this leader's term has been applied to the given tables.
     OwnTermApplied {
         term: u64,
     },
-    /// A quorum acknowledged an append that this leader sent then. A single voter says `now`.
+    /// A quorum acknowledged an append that this leader sent at `sent`. A single voter passes the current time.
     QuorumAcked {
         sent: Instant,
     },
-    /// Before leadership is transferred: nothing is answered any more until it is elected again.
+    /// Leadership is about to be transferred. The controller stops responding until it is elected again.
     TransferringLeadership,
-    /// It does not lead any more; who does, when known.
+    /// This manager is no longer the leader. `leader` is the new one, if known.
     SteppedDown {
         leader: Option<NodeId>,
     },
@@ -129,45 +132,45 @@ pub enum Input {
     SealAnswer(SealAnswer),
     HandOverAnswer(HandOverAnswer),
     ExitReport(ExitReport),
-    /// A person wants that copy to be primary.
-    TransferWanted {
+    /// The operator requested that `target` become the primary.
+    TransferRequested {
         shard: ShardId,
         target: CopyId,
     },
-    /// What each manager's version knows, this one's included, as they just said; `None`: it did not answer.
-    ManagersKnow(BTreeMap<NodeId, Option<FeatureLevel>>),
-    /// The tables changed.
+    /// The feature level that each manager, including this one, has just reported. `None` if it did not respond.
+    ManagerLevels(BTreeMap<NodeId, Option<FeatureLevel>>),
     TablesChanged,
-    /// Several times in a heartbeat interval; with this machine's wall clock.
+    /// A timer tick with this machine's wall clock, several times per heartbeat interval.
     Tick {
         wall_ms: u64,
     },
 }
 
-/// What the driver is to do, in order.
+/// An action for the driver. Actions must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Under a request id of the driver's. It may fail or get lost: what still matters is proposed again.
+    /// Propose the command under a request id that the driver chooses. The proposal may fail or be lost; the controller
+    /// repeats it if it is still needed.
     Propose(Command),
-    /// To the heartbeat of that process and sequence.
+    /// Respond to the heartbeat with the given process and sequence.
     AnswerHeartbeat(HeartbeatAnswer),
     Seal(SealRequest),
     HandOver(HandOverRequest),
     Warn(Warning),
-    /// To the agent named in it. Asked again later if it had no effect.
+    /// Send the request to the agent that it names. The controller repeats a request that had no effect.
     Restart(RestartRequest),
 }
 
-/// What people should know.
+/// A condition to report to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// This leader's wall clock is too far from the nodes': the tables' clock is not stepped.
+    /// This leader's wall clock is too far from the nodes' median, so the tables' clock is not stepped.
     ClockFar { wall_ms: u64, median_ms: u64 },
-    /// The store of that process takes no writes any more: it needs a restart, or its machine another disk.
+    /// The process's store no longer accepts writes. It needs a restart or a new disk.
     StoreFailed { process: ProcessId },
 }
 
-/// The controllers of one manager.
+/// The control logic of one manager.
 #[derive(Debug)]
 pub struct Controller {
     settings: ControlSettings,
@@ -188,12 +191,12 @@ impl Controller {
         }
     }
 
-    /// Whether this manager leads and decides; until then it takes no requests.
-    pub fn acts(&self) -> bool {
-        matches!(&self.role, Role::Leading(leader) if leader.acts())
+    /// Returns whether this manager is the leader and ready to make decisions. Until then it accepts no requests.
+    pub fn is_active(&self) -> bool {
+        matches!(&self.role, Role::Leading(leader) if leader.is_active())
     }
 
-    /// How many orphan records each node told of. `None`: this manager does not lead.
+    /// Returns the number of orphan records that each node has reported, or `None` if this manager is not the leader.
     pub fn orphans(&self) -> Option<BTreeMap<NodeId, u64>> {
         match &self.role {
             Role::Following { .. } => None,
@@ -201,8 +204,8 @@ impl Controller {
         }
     }
 
-    /// Where the updates come from, of each of these shards whose primary follows its writers and told of them lately, by site
-    /// in thousandths. `None`: this manager does not lead.
+    /// Returns each site's share of the updates, in thousandths, for those `shards` whose primary follows its writers
+    /// and has reported recently. Returns `None` if this manager is not the leader.
     pub fn writers(
         &self,
         shards: impl Iterator<Item = ShardId>,
@@ -210,11 +213,15 @@ impl Controller {
         let Role::Leading(leader) = &self.role else {
             return None;
         };
-        let told = shards.filter_map(|shard| leader.near_writers.shares(shard));
-        Some(told.map(|told| (told.shard, told.sites.clone())).collect())
+        let shares = shards.filter_map(|shard| leader.near_writers.shares(shard));
+        Some(
+            shares
+                .map(|shares| (shares.shard, shares.sites.clone()))
+                .collect(),
+        )
     }
 
-    /// How far the copies are behind their primaries. `None`: this manager does not lead.
+    /// Returns how far replicas lag behind their primaries, or `None` if this manager is not the leader.
     pub fn lags(&self, tables: &Tables) -> Option<Lags> {
         match &self.role {
             Role::Following { .. } => None,
@@ -222,33 +229,34 @@ impl Controller {
         }
     }
 
-    /// The copies to which replication makes no progress although their nodes are up. `None`: this manager does not lead.
+    /// Returns the replicas to which replication makes no progress although their nodes are up, or `None` if this
+    /// manager is not the leader.
     pub fn degradations(&self, now: Instant, tables: &Tables) -> Option<Vec<Degradation>> {
         let Role::Leading(leader) = &self.role else {
             return None;
         };
-        let mut nothing = Vec::new();
-        let turn = Turn::new(now, tables, &self.settings, &mut nothing);
-        Some(leader.degradations(&turn))
+        let mut no_actions = Vec::new();
+        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
+        Some(leader.degradations(&ctx))
     }
 
-    /// What the members know. `None`: this manager does not lead.
-    pub fn members_know(&self, tables: &Tables) -> Option<MembersKnow> {
+    /// Returns the feature level that each member supports, or `None` if this manager is not the leader.
+    pub fn member_levels(&self, tables: &Tables) -> Option<MemberLevels> {
         match &self.role {
             Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.members_know(tables)),
+            Role::Leading(leader) => Some(leader.member_levels(tables)),
         }
     }
 
-    /// Nodes that may still go by tables before that revision. `None`: this manager does not lead.
+    /// Returns the nodes that may still use tables older than `revision`, or `None` if this manager is not the leader.
     pub fn behind(&self, tables: &Tables, revision: Revision) -> Option<Vec<NodeId>> {
         match &self.role {
             Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.behind(tables, revision)),
+            Role::Leading(leader) => Some(leader.nodes_behind(tables, revision)),
         }
     }
 
-    /// `tables` are those of this manager, at least as new as in the last call.
+    /// Processes one input. `tables` are this manager's tables, and must be at least as new as in the previous call.
     pub fn step(&mut self, now: Instant, tables: &Tables, input: Input, out: &mut Vec<Action>) {
         match &input {
             Input::Elected { term } => self.on_elected(now, *term),
@@ -258,9 +266,9 @@ impl Controller {
         match &mut self.role {
             Role::Following { leader } => refuse(input, *leader, out),
             Role::Leading(leader) => {
-                let mut turn = Turn::new(now, tables, &self.settings, out);
-                leader.step(&mut turn, input);
-                turn.finish(leader.term());
+                let mut ctx = StepContext::new(now, tables, &self.settings, out);
+                leader.step(&mut ctx, input);
+                ctx.finish(leader.term());
             }
         }
     }
@@ -275,7 +283,7 @@ impl Controller {
         }
     }
 
-    /// Whether it leads and may grant leases at that time.
+    /// Returns whether this manager is the leader and may grant leases at `now`.
     pub fn may_grant(&self, now: Instant, tables: &Tables) -> bool {
         match &self.role {
             Role::Leading(leader) => leader.may_grant(now, tables, &self.settings),
@@ -283,7 +291,7 @@ impl Controller {
         }
     }
 
-    /// What a copy last said of itself to this leader; `None` when nothing is known.
+    /// Returns the latest report that this leader has received about the replica.
     pub fn report(&self, shard: ShardId, copy: CopyId) -> Option<&super::message::CopyReport> {
         match &self.role {
             Role::Leading(leader) => leader.nodes.report(shard, copy),
@@ -291,7 +299,8 @@ impl Controller {
         }
     }
 
-    /// What the shard's failover waits for. `None`: none is under way, or this manager does not lead.
+    /// Returns the progress of the shard's failover, or `None` if none is in progress or this manager is not the
+    /// leader.
     pub fn failover(
         &self,
         now: Instant,
@@ -301,14 +310,14 @@ impl Controller {
         match &self.role {
             Role::Following { .. } => None,
             Role::Leading(leader) => {
-                let mut nothing = Vec::new();
-                let turn = Turn::new(now, tables, &self.settings, &mut nothing);
-                leader.progress(&turn, shard)
+                let mut no_actions = Vec::new();
+                let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
+                leader.progress(&ctx, shard)
             }
         }
     }
 
-    /// The shards whose failover this leader knows to be under way: none of them gets a lease.
+    /// Returns the shards for which this leader has a failover in progress. They get no leases.
     pub fn latched(&self) -> Vec<ShardId> {
         match &self.role {
             Role::Leading(leader) => leader.latched().collect(),

@@ -1,58 +1,61 @@
-//! Whether a damaged store can be spared: its node then begins with an empty one, which is filled from the copies of others.
+//! Decides whether a damaged store can be discarded. Its node then starts with an empty store, which is filled from
+//! other replicas.
 //!
-//! Several stores may be damaged at once, and none may go because of another that goes as well. So each process first has its row
-//! say that its store is damaged, and decides by tables that show that; and nobody counts on a copy whose node's row says so. Of all
-//! copies of a shard that are on damaged stores, the one whose row said so last then finds nobody to count on, and stays.
+//! Several stores may be damaged at once, and they must not all be discarded by relying on each other. So each process
+//! first marks its store as damaged in its node's row in the managers' tables, and decides only on tables that show
+//! this mark. Replicas on marked stores do not count as fallbacks. If all replicas of a shard are on damaged stores,
+//! the store that was marked last finds no fallback, and is kept.
 
 use crate::tables::{NodeRow, NodeState, ShardRow};
 use std::fmt;
 use understudy_proto::ids::{CopyId, NodeId, ProcessId, ShardId};
 
-/// Why a store cannot be spared yet.
+/// The reason why a damaged store cannot be discarded yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StillNeeded {
-    /// The tables that this is judged by do not say that it is damaged.
-    NotTold,
-    /// The primary is there.
-    Leads(ShardId),
-    /// A failover is under way, or an open cut waits for what the store may have.
+    /// The tables do not mark the store as damaged yet.
+    NotMarked,
+    /// The store holds the shard's primary.
+    Primary(ShardId),
+    /// A failover is in progress, or an open cut (an unresolved failover) waits for orphans that the store may hold.
     Unsettled(ShardId),
-    /// Another copy is being filled.
-    Fills(ShardId),
-    /// No other copy is complete, up, and on a sound store.
+    /// Another replica of the shard is being filled.
+    Filling(ShardId),
+    /// No other replica is complete, up, and on an undamaged store.
     Alone(ShardId),
 }
 
-/// Judges by one state of the tables. `None`: it can be spared, if it has no orphans.
+/// Returns why the store is still needed, according to one snapshot of the tables. `None` means that it can be
+/// discarded if it holds no orphans.
 pub fn still_needed<'a>(
     me: ProcessId,
     rows: impl IntoIterator<Item = (ShardId, &'a ShardRow)>,
     node: impl Fn(NodeId) -> Option<&'a NodeRow>,
 ) -> Option<StillNeeded> {
-    let told = node(me.node).is_some_and(|row| row.process() == me && row.store_damaged);
-    if !told {
-        return Some(StillNeeded::NotTold);
+    let marked = node(me.node).is_some_and(|row| row.process() == me && row.store_damaged);
+    if !marked {
+        return Some(StillNeeded::NotMarked);
     }
     let is_up = |copy: &CopyId| node(copy.node).is_some_and(|row| is_up(row, *copy));
     let is_sound = |copy: &CopyId| node(copy.node).is_some_and(|row| !row.store_damaged);
     let me = me.copy();
     rows.into_iter().find_map(|(shard, row)| {
-        if row.cut_lists(me) {
+        if row.is_in_open_cut(me) {
             return Some(StillNeeded::Unsettled(shard));
         }
-        if !row.names(me) {
+        if !row.has_copy(me) {
             return None;
         }
         let others = |copy: &CopyId| *copy != me && is_up(copy);
-        let fills = row.joining.difference(&row.leaving).any(others);
-        let counts = |copy: CopyId| others(&copy) && is_sound(&copy);
+        let is_filling = row.joining.difference(&row.leaving).any(others);
+        let is_fallback = |copy: CopyId| others(&copy) && is_sound(&copy);
         if row.primary.map(ProcessId::copy) == Some(me) {
-            Some(StillNeeded::Leads(shard))
+            Some(StillNeeded::Primary(shard))
         } else if row.begun.is_some() {
             Some(StillNeeded::Unsettled(shard))
-        } else if fills {
-            Some(StillNeeded::Fills(shard))
-        } else if !row.candidates().any(counts) {
+        } else if is_filling {
+            Some(StillNeeded::Filling(shard))
+        } else if !row.candidates().any(is_fallback) {
             Some(StillNeeded::Alone(shard))
         } else {
             None
@@ -67,17 +70,19 @@ fn is_up(row: &NodeRow, copy: CopyId) -> bool {
 impl fmt::Display for StillNeeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StillNeeded::NotTold => {
+            StillNeeded::NotMarked => {
                 write!(f, "the managers' tables do not say yet that it is damaged")
             }
-            StillNeeded::Leads(shard) => write!(f, "shard {shard} has its primary there"),
+            StillNeeded::Primary(shard) => write!(f, "shard {shard} has its primary there"),
             StillNeeded::Unsettled(shard) => {
                 write!(
                     f,
-                    "shard {shard} has a failover to end, or waits for what it may have"
+                    "shard {shard} is failing over, or waits for records that the store may hold"
                 )
             }
-            StillNeeded::Fills(shard) => write!(f, "another copy of shard {shard} is being filled"),
+            StillNeeded::Filling(shard) => {
+                write!(f, "another copy of shard {shard} is being filled")
+            }
             StillNeeded::Alone(shard) => {
                 write!(
                     f,

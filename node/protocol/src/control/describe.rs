@@ -1,7 +1,9 @@
-//! What a person is shown before a forced promotion: where every copy of the shard ends, and what the chosen one lacks.
+//! Collects the data that the operator sees before a forced promotion: the end of each replica's log, and the requests
+//! that the chosen replica lacks.
 //!
-//! The managers ask each copy; nothing is changed by it. What a copy answers is of the moment. So the person's word names a
-//! token of all that was shown, and is refused when any of it is different by then.
+//! The managers query each replica, which changes nothing. The responses can become outdated, so the operator's
+//! confirmation includes a token that covers everything that was displayed. The promotion is rejected if any of it has
+//! changed.
 
 use super::message::encode;
 use crate::record::Record;
@@ -14,24 +16,24 @@ use std::fmt;
 use std::str::FromStr;
 use understudy_proto::ids::{CopyId, Epoch, LogPosition, ProcessId, RequestId, Revision, ShardId};
 
-/// Requests in one answer, at most.
+/// The maximum number of requests in one response.
 pub const LACKING_MAX: usize = 1_000;
-/// Bytes of records that a copy reads for one answer; more only when there is no request in them.
+/// The bytes of records that a replica reads for one response. It reads more only if they contain no request.
 const READ_BYTES: usize = 4 * 1024 * 1024;
 
-/// Where a log ends, and which epochs it holds.
+/// The last position of a log, and the first position of each of its epochs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
     pub last: LogPosition,
     pub epoch_starts: Vec<LogPosition>,
 }
 
-/// Asks a process what its copy of a shard is.
+/// A request for the state of a process's replica of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeRequest {
     pub to: ProcessId,
     pub shard: ShardId,
-    /// Tell what lies beyond that log, after this log position and at most so many requests.
+    /// If set, the response lists the requests that this other log lacks: at most `limit`, starting after `after`.
     pub beside: Option<LogEnd>,
     pub after: Option<LogPosition>,
     pub limit: u32,
@@ -40,39 +42,39 @@ pub struct DescribeRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeAnswer {
     pub from: ProcessId,
-    /// `None`: it has no copy of the shard, or one that cannot be read.
+    /// `None` if the process has no readable replica of the shard.
     pub copy: Option<DescribedCopy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribedCopy {
     pub log: LogEnd,
-    /// Promised to a failover.
+    /// The highest epoch that the replica has promised to a failover.
     pub promise: Epoch,
-    /// Not broken, and not rebuilt at the moment.
+    /// True if the replica has not failed and is not being rebuilt.
     pub complete: bool,
-    /// Records in its orphan log.
+    /// The number of records in the replica's orphan log.
     pub orphans: u64,
     pub beyond: Option<Beyond>,
 }
 
-/// What a copy has beyond another log.
+/// The part of a replica's log that another log lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Beyond {
-    /// The last record that both have.
+    /// The divergence point: the last record that both logs have.
     pub cut: LogPosition,
-    /// Records after it, those included that nobody asked for.
+    /// The number of records after `cut`, including those that are not client requests.
     pub records: u64,
-    /// The requests, in the log's order.
+    /// The client requests after `cut`, in log order.
     pub requests: Vec<(LogPosition, RequestId)>,
-    /// There may be more after the last of these.
+    /// True if more requests may follow the last listed one.
     pub more: bool,
-    /// The log was trimmed beyond the cut: requests before that are not told.
+    /// True if the log was trimmed past `cut`. The trimmed requests are not listed.
     pub trimmed: bool,
 }
 
-/// At a node: what this log has beyond another.
-pub fn beyond(
+/// Lists the part of the local log that the log in `request.beside` lacks. Runs on a node.
+pub fn list_beyond(
     stored: &dyn Stored,
     shard: ShardId,
     generation: u32,
@@ -83,19 +85,20 @@ pub fn beyond(
     let Some(other) = &request.beside else {
         return Ok(None);
     };
-    let cut = branch::cut(
+    let cut = branch::divergence_point(
         &mine.epoch_starts,
         mine.last,
         &other.epoch_starts,
         other.last,
     );
     let limit = (request.limit as usize).min(LACKING_MAX);
-    // A position to go on after may lie on the branch of another copy: only the order of log positions tells what comes after it.
+    // The page cursor may be on another replica's branch, so only the order of log positions can determine what follows
+    // it.
     let after = request.after.unwrap_or(cut);
     let before = branch::end_before(&mine.epoch_starts, mine.last, after).min(after);
     let mut next = cut.max(base).max(before).version;
     let (mut requests, mut read) = (Vec::new(), 0);
-    // Who wants none listed does not wait for the reading.
+    // With a limit of zero, skip reading the log.
     while limit > 0 && next < mine.last.version && requests.len() <= limit {
         let enough = read >= READ_BYTES && !requests.is_empty();
         if enough {
@@ -103,19 +106,19 @@ pub fn beyond(
         }
         let records = stored.records(shard, generation, next.next(), READ_BYTES)?;
         let Some(last) = records.last() else { break };
-        next = last.pair.version;
+        next = last.position.version;
         read += records.iter().map(|r| r.bytes.len()).sum::<usize>();
-        for encoded in records.iter().filter(|record| record.pair <= mine.last) {
+        for encoded in records.iter().filter(|record| record.position <= mine.last) {
             let decoded = Record::decode(&encoded.bytes);
             let (record, _) = decoded.map_err(|malformed| {
                 StoreError::Corrupt(format!(
                     "shard {shard}: record {}: {malformed}",
-                    encoded.pair
+                    encoded.position
                 ))
             })?;
             let id = record.request_id();
-            let id = id.filter(|_| record.pair > after && !record.is_own());
-            requests.extend(id.map(|id| (record.pair, id)));
+            let id = id.filter(|_| record.position > after && !record.is_internal());
+            requests.extend(id.map(|id| (record.position, id)));
         }
     }
     let more = requests.len() > limit || next < mine.last.version;
@@ -129,7 +132,7 @@ pub fn beyond(
     }))
 }
 
-/// A request that the chosen copy lacks, and who has it.
+/// A request that the chosen replica lacks, and the replicas that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LackingRequest {
     pub pair: LogPosition,
@@ -137,86 +140,100 @@ pub struct LackingRequest {
     pub at: BTreeSet<CopyId>,
 }
 
-/// All that copies told, in the order of the log positions: the first so many, and whether there are more.
-pub fn lacking(told: &BTreeMap<CopyId, Beyond>, limit: usize) -> (Vec<LackingRequest>, bool) {
+/// Merges the replicas' responses in log position order. Returns the first `limit` requests, and whether there are
+/// more.
+pub fn merge_lacking(
+    tails: &BTreeMap<CopyId, Beyond>,
+    limit: usize,
+) -> (Vec<LackingRequest>, bool) {
     let mut all: BTreeMap<(LogPosition, RequestId), BTreeSet<CopyId>> = BTreeMap::new();
-    // Beyond the end of a page that goes on nobody knows what that copy has.
-    let ends = told.values().filter(|beyond| beyond.more);
+    // Stop at the earliest end of a partial page, because that replica's later requests are unknown.
+    let ends = tails.values().filter(|beyond| beyond.more);
     let end = ends
-        .filter_map(|b| b.requests.last().map(|(pair, _)| *pair))
+        .filter_map(|b| b.requests.last().map(|(position, _)| *position))
         .min();
     let mut more = end.is_some();
-    for (copy, beyond) in told {
+    for (copy, beyond) in tails {
         for request in &beyond.requests {
             all.entry(*request).or_default().insert(*copy);
         }
     }
-    let within = |pair: &LogPosition| end.is_none_or(|end| *pair <= end);
+    let within = |position: &LogPosition| end.is_none_or(|end| *position <= end);
     let mut list = Vec::new();
-    for ((pair, request), at) in all {
-        if list.len() == limit || !within(&pair) {
+    for ((position, request), at) in all {
+        if list.len() == limit || !within(&position) {
             more = true;
             break;
         }
-        list.push(LackingRequest { pair, request, at });
+        list.push(LackingRequest {
+            pair: position,
+            request,
+            at,
+        });
     }
     (list, more)
 }
 
-/// Stands for what was shown: the row, the choice, and where each copy that answered ended. As text `revision-position-digest`.
+/// A token for the state that the operator saw: the shard's row, the chosen replica, and the log end of each replica
+/// that responded. Its text form is `revision-position-digest`.
 ///
-/// The command is made of this and the person's word alone, so that the same call again makes the same command.
+/// The promotion command depends only on this token and the operator's confirmation, so a retried call produces the
+/// same command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShownState {
-    /// Of the row.
+pub struct StateToken {
+    /// The revision of the shard's row.
     pub revision: Revision,
-    /// The end of the chosen copy's log.
-    pub least: LogPosition,
+    /// The end of the chosen replica's log.
+    pub chosen_end: LogPosition,
     digest: u64,
 }
 
-impl ShownState {
-    /// `None`: the chosen copy told nothing.
-    pub fn of(
+impl StateToken {
+    /// Computes the token. Returns `None` if the chosen replica did not report its log end.
+    pub fn compute(
         shard: ShardId,
         row: &ShardRow,
         chosen: CopyId,
         ends: &BTreeMap<CopyId, Option<LogPosition>>,
-    ) -> Option<ShownState> {
-        let shown = (shard, row.revision, row.primary, chosen, ends);
-        Some(ShownState {
+    ) -> Option<StateToken> {
+        let state = (shard, row.revision, row.primary, chosen, ends);
+        Some(StateToken {
             revision: row.revision,
-            least: ends.get(&chosen).copied().flatten()?,
-            digest: xxhash_rust::xxh3::xxh3_64(&encode(&shown)),
+            chosen_end: ends.get(&chosen).copied().flatten()?,
+            digest: xxhash_rust::xxh3::xxh3_64(&encode(&state)),
         })
     }
 }
 
-impl fmt::Display for ShownState {
+impl fmt::Display for StateToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{:016x}", self.revision, self.least, self.digest)
+        write!(
+            f,
+            "{}-{}-{:016x}",
+            self.revision, self.chosen_end, self.digest
+        )
     }
 }
 
-impl FromStr for ShownState {
+impl FromStr for StateToken {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<ShownState, &'static str> {
+    fn from_str(text: &str) -> Result<StateToken, &'static str> {
         let wrong = "a state is what the command showed, as 217-1.57-9f3c0a55b1e2d4c8";
         let mut parts = text.splitn(3, '-');
         let mut part = || parts.next().ok_or(wrong);
         let revision = part()?.parse().map_err(|_| wrong)?;
         let (epoch, version) = part()?.split_once('.').ok_or(wrong)?;
         let number = |text: &str| text.parse::<u64>().map_err(|_| wrong);
-        let least = LogPosition::new(number(epoch)?, number(version)?);
+        let chosen_end = LogPosition::new(number(epoch)?, number(version)?);
         let digest = part()?;
         let digest = match digest.len() {
             16 => u64::from_str_radix(digest, 16).map_err(|_| wrong)?,
             _ => return Err(wrong),
         };
-        Ok(ShownState {
+        Ok(StateToken {
             revision: Revision(revision),
-            least,
+            chosen_end,
             digest,
         })
     }
@@ -255,12 +272,12 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_read_back_and_differs_with_all_that_was_shown() {
+    fn state_token_round_trips_and_covers_the_displayed_state() {
         let mut row = ShardRow::new(understudy_proto::ids::NamespaceId(1), None);
         row.revision = Revision(217);
         let ends = BTreeMap::from([(copy(1), Some(LogPosition::new(1, 57))), (copy(2), None)]);
         let of = |row: &ShardRow, chosen, ends: &BTreeMap<_, _>| {
-            ShownState::of(ShardId(3), row, chosen, ends)
+            StateToken::compute(ShardId(3), row, chosen, ends)
         };
         let state = of(&row, copy(1), &ends).unwrap();
         let text = state.to_string();
@@ -280,17 +297,17 @@ mod tests {
             "217-1.57-9f",
             "x-1.57-9f3c0a55b1e2d4c8",
         ] {
-            assert!(wrong.parse::<ShownState>().is_err(), "{wrong}");
+            assert!(wrong.parse::<StateToken>().is_err(), "{wrong}");
         }
     }
 
-    /// A log of 100 requests, of which as many as asked for are listed, after a log position.
+    /// Lists up to `limit` requests after `after`, from a log of 100 requests that diverges at version 10.
     fn listed(after: Option<LogPosition>, limit: u32) -> (Vec<u64>, bool) {
         let shard = ShardId(1);
         let mut store = MemoryStore::new();
         let mut changes = Vec::new();
         for n in 1..=100 {
-            let (pair, id) = request(n);
+            let (position, id) = request(n);
             let body = RequestBody {
                 id,
                 fingerprint: 0,
@@ -303,7 +320,7 @@ mod tests {
             let record = Record {
                 format: Format::default(),
                 shard,
-                pair,
+                position,
                 previous: LogPosition::ZERO,
                 previous_epoch_start: LogPosition::ZERO,
                 previous_checksum: 0,
@@ -327,7 +344,7 @@ mod tests {
             last,
             epoch_starts: vec![LogPosition::new(1, 1)],
         };
-        let asked = DescribeRequest {
+        let describe = DescribeRequest {
             to: ProcessId {
                 node: NodeId(1),
                 store: StoreId(1),
@@ -339,15 +356,15 @@ mod tests {
             limit,
         };
         let mine = log(LogPosition::new(1, 100));
-        let told = super::beyond(&store, shard, 0, LogPosition::ZERO, &mine, &asked);
-        let told = told.unwrap().unwrap();
-        assert_eq!((told.cut, told.records), (LogPosition::new(1, 10), 90));
-        let versions = told.requests.iter().map(|(pair, _)| pair.version.0);
-        (versions.collect(), told.more)
+        let tail = super::list_beyond(&store, shard, 0, LogPosition::ZERO, &mine, &describe);
+        let tail = tail.unwrap().unwrap();
+        assert_eq!((tail.cut, tail.records), (LogPosition::new(1, 10), 90));
+        let versions = tail.requests.iter().map(|(position, _)| position.version.0);
+        (versions.collect(), tail.more)
     }
 
     #[test]
-    fn what_lies_beyond_is_listed_from_where_the_last_page_ended() {
+    fn listing_resumes_after_the_previous_page() {
         assert_eq!(listed(None, 3), (vec![11, 12, 13], true));
         assert_eq!(
             listed(Some(LogPosition::new(1, 13)), 2),
@@ -357,27 +374,27 @@ mod tests {
             listed(Some(LogPosition::new(1, 98)), 3),
             (vec![99, 100], false)
         );
-        // A page that ended on the longer branch of another copy: only what comes after it in the order of log positions.
+        // The previous page ended on another replica's longer branch. Only higher log positions are listed.
         assert_eq!(listed(Some(LogPosition::new(1, 300)), 3), (vec![], false));
-        // Who wants none listed is told only how much there is.
+        // With a limit of zero, only the count is returned.
         assert_eq!(listed(None, 0), (vec![], true));
     }
 
     #[test]
-    fn what_copies_told_is_one_list_without_holes() {
-        let told = BTreeMap::from([
+    fn merged_list_has_no_gaps() {
+        let tails = BTreeMap::from([
             (copy(1), beyond(3..=6, true)),
             (copy(2), beyond(3..=8, false)),
         ]);
-        let (list, more) = lacking(&told, 100);
-        let pairs: Vec<u64> = list.iter().map(|l| l.pair.version.0).collect();
-        // Whether the first copy has 1.7 is not known before its next page.
-        assert_eq!((pairs, more), (vec![3, 4, 5, 6], true));
+        let (list, more) = merge_lacking(&tails, 100);
+        let versions: Vec<u64> = list.iter().map(|l| l.pair.version.0).collect();
+        // Whether the first replica has 1.7 is unknown until its next page.
+        assert_eq!((versions, more), (vec![3, 4, 5, 6], true));
         assert!(list.iter().all(|l| l.at.len() == 2));
-        let (list, more) = lacking(&told, 2);
+        let (list, more) = merge_lacking(&tails, 2);
         assert_eq!((list.len(), more), (2, true));
-        let told = BTreeMap::from([(copy(2), beyond(3..=8, false))]);
-        let (list, more) = lacking(&told, 100);
+        let tails = BTreeMap::from([(copy(2), beyond(3..=8, false))]);
+        let (list, more) = merge_lacking(&tails, 100);
         assert_eq!((list.len(), more), (6, false));
     }
 }

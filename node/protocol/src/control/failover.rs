@@ -1,67 +1,70 @@
-//! The state of one shard's failover: which copies were asked to promise its epoch, and how far each came.
+//! The state of one shard's failover: the seal requests that were sent to each replica, and their results.
 //!
-//! One entry for each copy, which changes in [`Failover::on_answer`] and nowhere else. It knows neither tables nor nodes:
-//! `latch.rs` says when a failover is under way, `promotion.rs` what follows from its state.
+//! A replica that is sealed for an epoch *promises* to accept no records from earlier epochs, like a Raft vote.
+//! Responses take effect only through [`Failover::on_answer`]. This file knows nothing about tables or nodes:
+//! `latch.rs` starts and ends a failover, and `promotion.rs` acts on its state.
 
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, Epoch, LogPosition, ProcessId};
 
-/// One shard's failover as this leader conducts it.
+/// One shard's failover, as run by this leader.
 #[derive(Debug)]
 pub(super) struct Failover {
     old_epoch: Epoch,
     epoch: Epoch,
     preferred: Option<CopyId>,
     primary: ProcessId,
-    answered: Option<Instant>,
-    /// That copy is no candidate up to that time.
-    passed_over: Option<(CopyId, Instant)>,
-    /// The candidates, the witnesses and the old primary, as far as they were asked or answered.
+    /// The time of this leader's last heartbeat response to the old primary, from which its lease is counted.
+    last_grant_at: Option<Instant>,
+    /// A replica that is excluded from promotion, and the end of the exclusion.
+    excluded: Option<(CopyId, Instant)>,
+    /// The candidates, witnesses and old primary that were sent a seal request or have responded.
     copies: BTreeMap<CopyId, PromiseRequest>,
 }
 
-/// A copy that is to promise the epoch.
+/// The state of the seal request to one replica.
 #[derive(Debug, Default)]
 struct PromiseRequest {
-    /// When it was last asked, and whether it was told then that the old primary's leases are over.
+    /// The time of the last request, and whether that request said that the old primary's leases had ended.
     last: Option<(Instant, bool)>,
     promise: Promise,
-    /// It said that it has nothing to promote: it is asked again, and not waited for.
+    /// True if the replica reported that it is missing or incomplete. The leader keeps retrying, but does not wait for
+    /// it.
     unfit: bool,
 }
 
-/// How far a copy is with its promise. What an answer brought is taken back by a raise of the epoch only.
+/// The progress of a replica's promise. It is reset only when the failover's epoch is raised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Promise {
     #[default]
     Awaited,
-    /// As primary it acts no more, as witness it answers no beacon.
+    /// The replica no longer acts as primary, and as a witness it no longer responds to lease requests (beacons).
     Given,
-    /// Besides, it will not go on from that last record by itself: it may be promoted.
+    /// In addition, the replica's log is frozen at `last`, so it may be promoted.
     Sealed { last: LogPosition, since: Instant },
 }
 
-/// What a copy says to the epoch that it is to promise.
+/// A replica's response to a seal request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PromiseAnswer {
-    /// It has no copy, and promised nothing.
+    /// The process has no replica, and promised nothing.
     NoCopy,
-    /// It promised. Its copy is not complete.
+    /// The replica promised, but is not complete.
     Incomplete,
-    /// It promised. Where its log ends does not matter, for it is no candidate.
+    /// The replica promised. It is not a candidate, so its log end is irrelevant.
     Promised,
-    /// It promised, and may be promoted with that last record.
+    /// The replica promised, and may be promoted with its log ending at `last`.
     Sealed { last: LogPosition },
 }
 
 impl Failover {
-    /// From `old_epoch`, which `primary` had, to `epoch`. `answered`: when this leader last answered the primary before; none of
-    /// its later answers covers the shard.
+    /// Starts a failover from `primary` in `old_epoch` to `epoch`. `last_grant_at` is the time of this leader's last
+    /// heartbeat response to the primary. Later responses grant no lease for the shard.
     pub(super) fn new(
         (old_epoch, epoch): (Epoch, Epoch),
         primary: ProcessId,
-        answered: Option<Instant>,
+        last_grant_at: Option<Instant>,
         preferred: Option<CopyId>,
     ) -> Failover {
         assert!(epoch > old_epoch, "a failover from {old_epoch} to {epoch}");
@@ -70,46 +73,47 @@ impl Failover {
             epoch,
             preferred,
             primary,
-            answered,
-            passed_over: None,
+            last_grant_at,
+            excluded: None,
             copies: BTreeMap::new(),
         }
     }
 
-    /// The epoch that ends with it.
+    /// Returns the epoch that this failover ends.
     pub(super) fn old_epoch(&self) -> Epoch {
         self.old_epoch
     }
 
-    /// The epoch that copies are sealed for.
+    /// Returns the epoch for which replicas are sealed.
     pub(super) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Who was primary in the old epoch.
+    /// Returns the primary of the old epoch.
     pub(super) fn primary(&self) -> ProcessId {
         self.primary
     }
 
-    pub(super) fn answered(&self) -> Option<Instant> {
-        self.answered
+    pub(super) fn last_grant_at(&self) -> Option<Instant> {
+        self.last_grant_at
     }
 
     pub(super) fn preferred(&self) -> Option<CopyId> {
         self.preferred
     }
 
-    /// One of the others is to be promoted, if any of them promises by then.
-    pub(super) fn pass_over(&mut self, copy: CopyId, until: Instant) {
-        self.passed_over = Some((copy, until));
+    /// Excludes `copy` from promotion until `until`, so that another replica that promises by then is promoted instead.
+    pub(super) fn exclude(&mut self, copy: CopyId, until: Instant) {
+        self.excluded = Some((copy, until));
     }
 
-    pub(super) fn is_passed_over(&self, copy: CopyId, now: Instant) -> bool {
-        self.passed_over
-            .is_some_and(|(passed, until)| passed == copy && now < until)
+    pub(super) fn is_excluded(&self, copy: CopyId, now: Instant) -> bool {
+        self.excluded
+            .is_some_and(|(excluded, until)| excluded == copy && now < until)
     }
 
-    /// A higher promise was met: what was answered for less counts no more. False: it was not higher.
+    /// Raises the epoch after a higher promise was found, and discards all responses for the lower epoch. Returns false
+    /// if `epoch` is not higher.
     pub(super) fn raise(&mut self, epoch: Epoch) -> bool {
         let higher = epoch > self.epoch;
         if higher {
@@ -119,32 +123,34 @@ impl Failover {
         higher
     }
 
-    /// Whether that copy is to be asked now, `again` after the last time; then it counts as asked. `over`: it is told that the old
-    /// primary's leases are over.
-    pub(super) fn ask(
+    /// Returns true and records the request if a seal request to `copy` is due. Requests repeat every `retry`.
+    /// `leases_ended` means that the request says that the old primary's leases have ended.
+    pub(super) fn try_request(
         &mut self,
         copy: CopyId,
         candidate: bool,
-        over: bool,
+        leases_ended: bool,
         now: Instant,
-        again: Duration,
+        retry: Duration,
     ) -> bool {
-        let asked = self.copies.entry(copy).or_default();
-        let done = match asked.promise {
+        let request = self.copies.entry(copy).or_default();
+        let done = match request.promise {
             Promise::Awaited => false,
             Promise::Given => !candidate,
             Promise::Sealed { .. } => true,
         };
-        // Whoever waits out its grace has to wait no more once the old primary is known to be over.
-        let due = |(at, told): (Instant, bool)| now.since(at) >= again || (over && !told);
-        let ask = !done && asked.last.is_none_or(due);
-        if ask {
-            asked.last = Some((now, over));
+        // Resend at once when the leases are known to have ended, so that a witness can stop waiting out its grace
+        // period.
+        let due =
+            |(at, was_over): (Instant, bool)| now.since(at) >= retry || (leases_ended && !was_over);
+        let send = !done && request.last.is_none_or(due);
+        if send {
+            request.last = Some((now, leases_ended));
         }
-        ask
+        send
     }
 
-    /// What a process answered for `epoch`. Answers come late, twice and in any order.
+    /// Records a process's response for `epoch`. Responses may be late, duplicated and reordered.
     pub(super) fn on_answer(
         &mut self,
         epoch: Epoch,
@@ -155,31 +161,32 @@ impl Failover {
         if epoch != self.epoch {
             return;
         }
-        // What a process promised before it was primary does not bind it as primary.
+        // A promise from an earlier incarnation does not bind the old primary.
         let binds = !self.is_earlier(from);
-        let asked = self.copies.entry(from.copy()).or_default();
+        let request = self.copies.entry(from.copy()).or_default();
         match answer {
-            PromiseAnswer::NoCopy => asked.unfit = true,
+            PromiseAnswer::NoCopy => request.unfit = true,
             PromiseAnswer::Incomplete => {
-                asked.unfit = true;
-                asked.promised(binds);
+                request.unfit = true;
+                request.on_promised(binds);
             }
-            PromiseAnswer::Promised => asked.promised(binds),
-            // A last record of an epoch between the row's and the failover's counts: recovered tables may have an older row than
-            // a copy that was not asked for its inventory, and then nobody else might ever be promoted.
+            PromiseAnswer::Promised => request.on_promised(binds),
+            // Accept a last record from any epoch below the failover's, even one above the row's. Recovered tables may
+            // be older than a replica whose inventory was not collected, and otherwise no replica might ever be
+            // promoted.
             PromiseAnswer::Sealed { last } if binds && last.epoch < epoch => {
-                asked.sealed(last, now)
+                request.on_sealed(last, now)
             }
             PromiseAnswer::Sealed { .. } => {}
         }
     }
 
-    /// A process of the old primary's copy from before it was primary.
+    /// Returns whether `from` is an earlier incarnation of the old primary.
     fn is_earlier(&self, from: ProcessId) -> bool {
         from.copy() == self.primary.copy() && from.incarnation < self.primary.incarnation
     }
 
-    /// The last record of a copy that may be promoted.
+    /// Returns the replica's last log position if it is sealed and may be promoted.
     pub(super) fn sealed(&self, copy: CopyId) -> Option<LogPosition> {
         match self.copies.get(&copy)?.promise {
             Promise::Sealed { last, .. } => Some(last),
@@ -187,44 +194,44 @@ impl Failover {
         }
     }
 
-    /// When the first copy was sealed.
+    /// Returns the time at which the first replica was sealed.
     pub(super) fn first_sealed(&self) -> Option<Instant> {
-        let since = |asked: &PromiseRequest| match asked.promise {
+        let since = |request: &PromiseRequest| match request.promise {
             Promise::Sealed { since, .. } => Some(since),
             Promise::Awaited | Promise::Given => None,
         };
         self.copies.values().filter_map(since).min()
     }
 
-    /// Whether the copy promised, whatever it has.
+    /// Returns whether the replica has promised, complete or not.
     pub(super) fn promised(&self, copy: CopyId) -> bool {
-        let asked = self.copies.get(&copy);
-        asked.is_some_and(|asked| asked.promise != Promise::Awaited)
+        let request = self.copies.get(&copy);
+        request.is_some_and(|request| request.promise != Promise::Awaited)
     }
 
-    /// Whether the copy promised and is complete.
-    pub(super) fn promised_whole(&self, copy: CopyId) -> bool {
+    /// Returns whether the replica has promised and is complete.
+    pub(super) fn promised_complete(&self, copy: CopyId) -> bool {
         self.promised(copy) && !self.is_unfit(copy)
     }
 
-    /// Whether a candidate may still be sealed, if it can be reached.
-    pub(super) fn is_open(&self, candidate: CopyId) -> bool {
+    /// Returns whether the candidate is not sealed yet, but could be if it is reachable.
+    pub(super) fn is_sealable(&self, candidate: CopyId) -> bool {
         self.sealed(candidate).is_none() && !self.is_unfit(candidate)
     }
 
     fn is_unfit(&self, copy: CopyId) -> bool {
-        self.copies.get(&copy).is_some_and(|asked| asked.unfit)
+        self.copies.get(&copy).is_some_and(|request| request.unfit)
     }
 }
 
 impl PromiseRequest {
-    fn promised(&mut self, binds: bool) {
+    fn on_promised(&mut self, binds: bool) {
         if binds && self.promise == Promise::Awaited {
             self.promise = Promise::Given;
         }
     }
 
-    fn sealed(&mut self, last: LogPosition, now: Instant) {
+    fn on_sealed(&mut self, last: LogPosition, now: Instant) {
         let since = match self.promise {
             Promise::Sealed { since, .. } => since,
             Promise::Awaited | Promise::Given => now,
@@ -239,7 +246,7 @@ mod tests {
     use super::*;
     use understudy_proto::ids::{Incarnation, NodeId, StoreId};
 
-    const AGAIN: Duration = Duration::from_millis(200);
+    const RETRY: Duration = Duration::from_millis(200);
 
     fn process(n: u64, incarnation: u64) -> ProcessId {
         ProcessId {
@@ -253,7 +260,7 @@ mod tests {
         Instant::ZERO + Duration::from_millis(ms)
     }
 
-    /// From epoch 1, which the second process of node 1 had, to epoch 2.
+    /// Returns a failover from epoch 1, whose primary was node 1's second incarnation, to epoch 2.
     fn failover() -> Failover {
         Failover::new((Epoch(1), Epoch(2)), process(1, 2), None, None)
     }
@@ -264,33 +271,33 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_silent_is_asked_again_and_at_once_when_the_old_primary_is_over() {
+    fn seal_is_retried_after_the_interval_or_when_the_old_leases_end() {
         let mut failover = failover();
         let copy = process(2, 1).copy();
-        let mut ask = |ms, over| failover.ask(copy, true, over, at(ms), AGAIN);
-        let asked = [
+        let mut request = |ms, over| failover.try_request(copy, true, over, at(ms), RETRY);
+        let sent = [
             (0, false),
             (199, false),
             (200, false),
             (201, true),
             (202, true),
         ];
-        let asked = asked.map(|(ms, over)| ask(ms, over));
-        assert_eq!(asked, [true, false, true, true, false]);
+        let sent = sent.map(|(ms, over)| request(ms, over));
+        assert_eq!(sent, [true, false, true, true, false]);
     }
 
     #[test]
-    fn a_promise_is_enough_of_a_witness_and_a_candidate_is_asked_for_the_end_of_its_log() {
+    fn witness_needs_only_a_promise_but_candidate_must_report_its_log_end() {
         let mut failover = failover();
         let witness = process(2, 1);
         failover.on_answer(Epoch(2), witness, PromiseAnswer::Promised, at(0));
         assert!(failover.promised(witness.copy()));
-        assert!(!failover.ask(witness.copy(), false, false, at(1), AGAIN));
-        assert!(failover.ask(witness.copy(), true, false, at(1), AGAIN));
+        assert!(!failover.try_request(witness.copy(), false, false, at(1), RETRY));
+        assert!(failover.try_request(witness.copy(), true, false, at(1), RETRY));
     }
 
     #[test]
-    fn answers_in_any_order_leave_a_copy_sealed_since_the_first() {
+    fn reordered_responses_keep_the_first_seal_time() {
         let mut failover = failover();
         let from = process(2, 1);
         for (answer, ms) in [
@@ -304,22 +311,22 @@ mod tests {
         let copy = from.copy();
         assert_eq!(failover.sealed(copy), Some(LogPosition::new(1, 5)));
         assert_eq!(failover.first_sealed(), Some(at(2)));
-        assert!(failover.promised_whole(copy) && !failover.is_open(copy));
+        assert!(failover.promised_complete(copy) && !failover.is_sealable(copy));
     }
 
     #[test]
-    fn what_was_answered_for_less_than_the_raised_epoch_counts_no_more() {
+    fn raising_the_epoch_discards_earlier_responses() {
         let mut failover = failover();
         let from = process(2, 1);
         failover.on_answer(Epoch(2), from, sealed(5), at(1));
         assert!(!failover.raise(Epoch(2)));
         assert!(failover.raise(Epoch(4)));
         failover.on_answer(Epoch(2), from, sealed(5), at(2));
-        assert!(!failover.promised(from.copy()) && failover.is_open(from.copy()));
+        assert!(!failover.promised(from.copy()) && failover.is_sealable(from.copy()));
     }
 
     #[test]
-    fn the_old_primary_is_not_bound_by_what_its_node_promised_before() {
+    fn promise_of_an_earlier_incarnation_does_not_bind_the_old_primary() {
         let mut failover = failover();
         failover.on_answer(Epoch(2), process(1, 1), sealed(5), at(1));
         assert!(!failover.promised(process(1, 2).copy()));

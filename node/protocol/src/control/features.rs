@@ -1,38 +1,40 @@
-//! When the cluster's feature level rises: as soon as every member that counts knows more.
+//! Raises the cluster's feature level as soon as every relevant member supports a higher one.
 //!
-//! Every manager counts, since each applies the whole log; one that does not answer holds the level. So does every node but one that
-//! is down and has nothing that may be needed again: should it come back with too old a version, it is refused, and nobody misses it.
-//! One that is down and may be needed is waited for, whatever it knew: a person may be about to start it with the old version.
+//! Every manager is relevant, because each applies the whole log. A manager that does not respond blocks the raise.
+//! Every node is relevant too, unless it is down and holds no data that may be needed: if it returns with too old a
+//! version, it is rejected at no loss. A node that is down and may be needed blocks the raise whatever it last
+//! reported, because the operator may be about to start it with the old version.
 
 use super::leader::Leader;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::features::FeatureLevel;
 use crate::tables::{Command, NodeRow, NodeState, Tables};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use understudy_proto::ids::NodeId;
 
-/// What the members that count know, as the leader heard it. `None`: it does not answer.
+/// The highest feature level that each relevant member supports, as reported to the leader. `None` for a member that
+/// does not respond.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MembersKnow {
+pub struct MemberLevels {
     pub managers: BTreeMap<NodeId, Option<FeatureLevel>>,
     pub nodes: BTreeMap<NodeId, Option<FeatureLevel>>,
 }
 
-impl MembersKnow {
-    /// What all of them know. `None`: that cannot be told.
-    pub fn together(&self) -> Option<FeatureLevel> {
-        self.least()
+impl MemberLevels {
+    /// Returns the highest level that all members support, or `None` if that is unknown.
+    pub fn common(&self) -> Option<FeatureLevel> {
+        self.lowest()
     }
 
-    fn least(&self) -> Option<FeatureLevel> {
+    fn lowest(&self) -> Option<FeatureLevel> {
         let managers = *self.managers.values().min()?;
         let nodes = self.nodes.values().min().copied();
         managers.min(nodes.unwrap_or(managers))
     }
 
-    /// What the newest version among them knows.
+    /// Returns the highest level that any member supports.
     pub fn newest(&self) -> Option<FeatureLevel> {
         let all = self.managers.values().chain(self.nodes.values());
         all.max().copied().flatten()
@@ -40,44 +42,45 @@ impl MembersKnow {
 }
 
 impl Leader {
-    /// Decides at once, by what they say now: it may be another version a moment later.
-    pub(super) fn on_managers_know(
+    /// Raises the feature level if possible. The decision is made at once, because a manager may run another version a
+    /// moment later.
+    pub(super) fn on_manager_levels(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut StepContext,
         levels: BTreeMap<NodeId, Option<FeatureLevel>>,
     ) {
-        self.managers_know = levels;
-        let tables = turn.tables;
+        self.manager_levels = levels;
+        let tables = ctx.tables;
         let level = tables.feature_level();
-        // Most of the time there is nothing to rise to, and the nodes need no look.
-        let newest = self.managers_know.values().max().copied().flatten();
+        // Usually no manager supports a higher level, so the nodes need not be checked.
+        let newest = self.manager_levels.values().max().copied().flatten();
         if newest <= Some(level) {
             return;
         }
         let max = tables.feature_level_max();
-        let known = self.members_know(tables).together();
-        let to = known.map(|known| known.min(max.unwrap_or(known)));
+        let common = self.member_levels(tables).common();
+        let to = common.map(|common| common.min(max.unwrap_or(common)));
         if let Some(to) = to.filter(|to| *to > level) {
             let membership = tables.membership_revision();
-            turn.propose(Command::RaiseFeatureLevel { to, membership });
+            ctx.propose(Command::RaiseFeatureLevel { to, membership });
         }
     }
 
-    pub(super) fn members_know(&self, tables: &Tables) -> MembersKnow {
-        let counts = |node: &&NodeRow| match node.state {
+    pub(super) fn member_levels(&self, tables: &Tables) -> MemberLevels {
+        let is_relevant = |node: &&NodeRow| match node.state {
             NodeState::Removed => false,
             NodeState::Down => self.may_be_needed(tables, node.id),
             _ => true,
         };
-        let knows = |node: &NodeRow| {
+        let level_of = |node: &NodeRow| {
             let status = self.nodes.status(node.id)?;
             let newest = status.process() == node.process() && node.state != NodeState::Down;
-            newest.then(|| status.knows())
+            newest.then(|| status.feature_level())
         };
-        let nodes = tables.nodes().filter(counts);
-        MembersKnow {
-            managers: self.managers_know.clone(),
-            nodes: nodes.map(|node| (node.id, knows(node))).collect(),
+        let nodes = tables.nodes().filter(is_relevant);
+        MemberLevels {
+            managers: self.manager_levels.clone(),
+            nodes: nodes.map(|node| (node.id, level_of(node))).collect(),
         }
     }
 

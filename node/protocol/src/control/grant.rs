@@ -1,46 +1,49 @@
-//! Heartbeats: who is alive, what its copies are, and which of its claims get a lease.
+//! Handles heartbeats on the leader: records liveness and replica reports, processes assignment requests, and grants
+//! leases. A *claim* is a shard and epoch for which a process wants a primary's lease. A shard is *latched* while this
+//! leader runs a failover for it, and then gets no lease. Shards in `dirty` are planned again.
 //!
-//! The answer counts as a lease from when the heartbeat was SENT; this side counts from `now`, when it answers. So the
-//! lease can only end earlier than this side believes.
+//! The node counts a lease from when it *sent* the heartbeat, and the leader from when it responds. So the lease always
+//! ends earlier than the leader assumes.
 
 use super::controller::{Action, Warning};
 use super::leader::Leader;
 use super::message::{
-    AcceptedHeartbeat, Ask, Claim, ClaimDigest, Condition, CopyReport, Grants, HeartbeatAnswer,
-    HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest,
+    AcceptedHeartbeat, AssignmentRequest, Claim, ClaimDigest, Condition, CopyReport, Grants,
+    HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest,
 };
 use super::process_status::ProcessStatus;
 use super::shard_index::ProcessPrimaries;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::tables::{NodeState, RowOp, ShardRow};
 use understudy_proto::ids::{Epoch, ProcessId, Revision, ShardId};
 
 impl Leader {
-    /// A leader that may not grant is silent, so that the node asks the others: one of them may lead.
-    pub(super) fn on_heartbeat(&mut self, turn: &mut Turn, request: HeartbeatRequest) {
-        if !self.may_grant(turn.now, turn.tables, turn.settings) {
+    /// Responds to a heartbeat. A leader that may not grant leases stays silent, so that the node tries the other
+    /// managers, one of which may be the new leader.
+    pub(super) fn on_heartbeat(&mut self, ctx: &mut StepContext, request: HeartbeatRequest) {
+        if !self.may_grant(ctx.now, ctx.tables, ctx.settings) {
             return;
         }
         let (process, sequence) = (request.process, request.sequence);
-        let outcome = match self.refusal(turn, &request) {
+        let outcome = match self.refusal(ctx, &request) {
             Some(why) => HeartbeatOutcome::Refused(why),
-            None => HeartbeatOutcome::Taken(self.take(turn, request)),
+            None => HeartbeatOutcome::Taken(self.accept_heartbeat(ctx, request)),
         };
-        turn.out.push(Action::AnswerHeartbeat(HeartbeatAnswer {
+        ctx.out.push(Action::AnswerHeartbeat(HeartbeatAnswer {
             process,
             sequence,
             outcome,
         }));
     }
 
-    fn refusal(&self, turn: &Turn, request: &HeartbeatRequest) -> Option<HeartbeatRefusal> {
+    fn refusal(&self, ctx: &StepContext, request: &HeartbeatRequest) -> Option<HeartbeatRefusal> {
         let process = request.process;
-        let node = match turn.tables.node(process.node) {
+        let node = match ctx.tables.node(process.node) {
             Some(node) if node.state != NodeState::Removed => node,
             _ => return Some(HeartbeatRefusal::Unknown),
         };
-        // One that was cut off for so long that nobody waited for it.
-        let outdated = request.knows < turn.tables.feature_level();
+        // The node was unreachable for so long that the feature level was raised without it.
+        let outdated = request.knows < ctx.tables.feature_level();
         if node.process() != process || node.has_ended(process) || outdated {
             return Some(HeartbeatRefusal::Superseded);
         }
@@ -50,35 +53,40 @@ impl Leader {
         stale.then_some(HeartbeatRefusal::Stale)
     }
 
-    fn take(&mut self, turn: &mut Turn, request: HeartbeatRequest) -> AcceptedHeartbeat {
+    fn accept_heartbeat(
+        &mut self,
+        ctx: &mut StepContext,
+        request: HeartbeatRequest,
+    ) -> AcceptedHeartbeat {
         let process = request.process;
-        let full = self.update_status(turn, &request);
-        let knows = request.term == self.term();
-        self.clock.told(request.process, &request.active, knows);
+        let needs_full_report = self.update_status(ctx, &request);
+        let knows_leader = request.term == self.term();
+        self.clock
+            .on_activity(request.process, &request.active, knows_leader);
         for report in &request.reports {
-            self.on_report(turn, process, *report);
+            self.on_report(ctx, process, *report);
         }
-        for ask in &request.asks {
-            self.on_ask(turn, process, *ask);
+        for change in &request.asks {
+            self.on_assignment_request(ctx, process, *change);
         }
         for shares in request.writers.iter().cloned() {
-            self.on_writers(turn, process, shares);
+            self.on_writers(ctx, process, shares);
         }
-        // After the asks and reports: a failover that they began has its latch before anything is granted.
-        let (grants, wanted) = self.grants(process, &request);
-        self.nodes.answer(process, turn.now);
-        let settings = turn.tables.settings();
+        // Grant last, so that any failover that the requests and reports began already blocks its shard's lease.
+        let (grants, list_needed) = self.grants(process, &request);
+        self.nodes.on_granted(process, ctx.now);
+        let settings = ctx.tables.settings();
         AcceptedHeartbeat {
             term: self.term(),
             grants,
             lease: settings.lease(),
             heartbeat_interval: settings.heartbeat_interval,
-            claim_list_wanted: wanted,
-            full_report_wanted: full,
-            tables_revision: turn.tables.revision(),
-            registration_floor_ms: turn.tables.registration_floor_ms(),
-            broken_links: self.health.outages.of(process.node),
-            store_lost: turn.tables.is_lost(process.copy()),
+            claim_list_wanted: list_needed,
+            full_report_wanted: needs_full_report,
+            tables_revision: ctx.tables.revision(),
+            registration_floor_ms: ctx.tables.registration_floor_ms(),
+            broken_links: self.health.outages.links_of(process.node),
+            store_lost: ctx.tables.is_lost(process.copy()),
             deletable: self
                 .nodes
                 .status(process.node)
@@ -86,16 +94,16 @@ impl Leader {
         }
     }
 
-    /// Whether the node believes that it told this leader everything, and did not.
-    fn update_status(&mut self, turn: &mut Turn, request: &HeartbeatRequest) -> bool {
+    /// Updates the process's status. Returns true if a full report is needed, because the node wrongly assumes that
+    /// this leader has its earlier reports.
+    fn update_status(&mut self, ctx: &mut StepContext, request: &HeartbeatRequest) -> bool {
         let process = request.process;
-        let news = self.nodes.on_heartbeat(request, turn.now);
-        if news.store_failed {
-            turn.out
-                .push(Action::Warn(Warning::StoreFailed { process }));
+        let changes = self.nodes.on_heartbeat(request, ctx.now);
+        if changes.store_failed {
+            ctx.out.push(Action::Warn(Warning::StoreFailed { process }));
         }
-        if news.turned {
-            // Its primaries may have to move, and its disk may have no room for what no row names.
+        if changes.condition_changed {
+            // The node's primaries may have to move, and its disk may be too full to keep unassigned replicas.
             let status = self.nodes.status(process.node).into_iter();
             let reports = status.flat_map(|status| status.reports());
             self.dirty.extend(reports.map(|report| report.shard));
@@ -103,86 +111,93 @@ impl Leader {
             self.dirty
                 .extend(primaries.flat_map(|of| of.shards.iter().copied()));
         }
-        if news.first {
-            self.welcome(turn, process);
+        if changes.first {
+            self.on_first_heartbeat(ctx, process);
         }
         if request.condition == Condition::StoreFailed {
-            self.begin_for(turn, process);
+            self.fail_over_process(ctx, process);
         }
-        news.first && request.term == self.term()
+        changes.first && request.term == self.term()
     }
 
-    /// The first sign of a process: it is up at once, and shards that lack copies look at it.
-    fn welcome(&mut self, turn: &mut Turn, process: ProcessId) {
+    /// Handles a process's first heartbeat: marks the node as up at once, and replans the shards that lack replicas.
+    fn on_first_heartbeat(&mut self, ctx: &mut StepContext, process: ProcessId) {
         self.dirty.extend(self.shards.short());
-        let Some(node) = turn.tables.node(process.node) else {
+        let Some(node) = ctx.tables.node(process.node) else {
             return;
         };
         if node.state != node.alive_state() {
-            self.propose_node_state(turn, node, node.alive_state());
+            self.propose_node_state(ctx, node, node.alive_state());
         }
     }
 
-    fn on_report(&mut self, turn: &mut Turn, process: ProcessId, report: CopyReport) {
+    fn on_report(&mut self, ctx: &mut StepContext, process: ProcessId, report: CopyReport) {
         let shard = report.shard;
         let status = self.nodes.status_mut(process.node);
-        if status.is_some_and(|status| status.take_report(report)) {
+        if status.is_some_and(|status| status.on_report(report)) {
             self.dirty.insert(shard);
         }
-        // A promise above the row's epoch means a failover that was begun and is to be finished.
-        let Some(row) = turn.tables.shard(shard) else {
+        // A promise above the row's epoch means that a failover was begun and must be finished.
+        let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
-        let full = row.full_copies().any(|c| c == process.copy());
-        if full && report.promised > row.epoch {
-            self.begin(turn, shard, report.promised, None);
+        let is_complete = row.complete_copies().any(|c| c == process.copy());
+        if is_complete && report.promised > row.epoch {
+            self.begin_failover(ctx, shard, report.promised, None);
         }
     }
 
-    fn on_ask(&mut self, turn: &mut Turn, process: ProcessId, ask: Ask) {
-        let shard = ask.shard();
-        let Some(row) = turn.tables.shard(shard) else {
+    fn on_assignment_request(
+        &mut self,
+        ctx: &mut StepContext,
+        process: ProcessId,
+        request: AssignmentRequest,
+    ) {
+        let shard = request.shard();
+        let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
-        // What the tables refuse would stand in the way of everything else that is asked about the row.
-        let gone = ask
-            .enters()
-            .is_some_and(|copy| !turn.tables.is_present(copy));
-        if row.primary != Some(process) || gone {
+        // Skip a request that the tables would reject, because its proposal would block all other changes of the row.
+        let is_gone = request
+            .added_copy()
+            .is_some_and(|copy| !ctx.tables.is_present(copy));
+        if row.primary != Some(process) || is_gone {
             return;
         }
-        match ask {
-            Ask::NewEpoch {
+        match request {
+            AssignmentRequest::NewEpoch {
                 epoch, at_least, ..
-            } if epoch == row.epoch => self.begin(turn, shard, at_least, None),
-            Ask::Complete {
+            } if epoch == row.epoch => self.begin_failover(ctx, shard, at_least, None),
+            AssignmentRequest::Complete {
                 epoch,
                 revision,
                 copy,
                 ..
             } if epoch == row.epoch
-                && is_of(revision, row)
+                && is_current(revision, row)
                 && row.joining.contains(&copy)
                 && !row.leaving.contains(&copy) =>
             {
-                self.change(turn, shard, row, RowOp::Complete { epoch, copy });
+                self.propose_change(ctx, shard, row, RowOp::Complete { epoch, copy });
             }
-            // Not in a failover: who promised its epoch is silent for that, and may be the one that is promoted.
-            Ask::MarkJoining {
+            // Not during a failover: a replica that has promised the new epoch is silent for that reason, and may be
+            // the one to promote.
+            AssignmentRequest::MarkJoining {
                 epoch,
                 revision,
                 copy,
                 ..
             } if epoch == row.epoch
-                && is_of(revision, row)
+                && is_current(revision, row)
                 && row.is_secondary(copy)
                 && row.can_spare(copy)
                 && !self.is_latched(shard) =>
             {
-                self.change(turn, shard, row, RowOp::MarkJoining { copy });
+                self.propose_change(ctx, shard, row, RowOp::MarkJoining { copy });
             }
-            // At exactly that revision: what the primary knows now, it may count on as answered when it sees a newer one.
-            Ask::AddInSync {
+            // The revision must match exactly, so that the primary can treat the request as settled once it sees a
+            // newer revision.
+            AssignmentRequest::AddInSync {
                 epoch,
                 revision,
                 copy,
@@ -192,9 +207,9 @@ impl Leader {
                 && row.is_secondary(copy)
                 && !row.in_sync.contains(&copy) =>
             {
-                self.change(turn, shard, row, RowOp::AddInSync { epoch, copy });
+                self.propose_change(ctx, shard, row, RowOp::AddInSync { epoch, copy });
             }
-            Ask::DropInSync {
+            AssignmentRequest::DropInSync {
                 epoch,
                 revision,
                 copy,
@@ -204,9 +219,9 @@ impl Leader {
                 && row.in_sync.contains(&copy)
                 && !self.is_latched(shard) =>
             {
-                self.change(turn, shard, row, RowOp::DropInSync { epoch, copy });
+                self.propose_change(ctx, shard, row, RowOp::DropInSync { epoch, copy });
             }
-            Ask::AddWitness {
+            AssignmentRequest::AddWitness {
                 epoch,
                 revision,
                 copy,
@@ -217,10 +232,11 @@ impl Leader {
                 && !row.witnesses.contains(&copy)
                 && !self.is_latched(shard) =>
             {
-                self.change(turn, shard, row, RowOp::AddWitness { epoch, copy });
+                self.propose_change(ctx, shard, row, RowOp::AddWitness { epoch, copy });
             }
-            // At that revision the primary knows whether it is the last one, and gave the lease up.
-            Ask::DropWitness {
+            // At this revision the primary knew whether the witness is the last one, and if so has released the witness
+            // lease.
+            AssignmentRequest::DropWitness {
                 epoch,
                 revision,
                 copy,
@@ -230,27 +246,27 @@ impl Leader {
                 && row.witnesses.contains(&copy)
                 && !self.is_latched(shard) =>
             {
-                let op = match row.is_bound(copy) {
+                let op = match row.is_last_witness(copy) {
                     true => RowOp::DropLastWitness { epoch, copy },
                     false => RowOp::DropWitness { copy },
                 };
-                self.change(turn, shard, row, op);
+                self.propose_change(ctx, shard, row, op);
             }
-            Ask::HandOver { epoch, to, .. }
+            AssignmentRequest::HandOver { epoch, to, .. }
                 if epoch == row.epoch && self.shards.of(shard).no_hand_over_before.is_none() =>
             {
-                self.start_hand_over(turn, shard, to);
+                self.start_hand_over(ctx, shard, to);
             }
             _ => {}
         }
     }
 
-    /// The leases for what the heartbeat claims, and whether its list of claims is wanted.
+    /// Returns the leases for the heartbeat's claims, and whether the node must send its full claim list.
     fn grants(&self, process: ProcessId, request: &HeartbeatRequest) -> (Grants, bool) {
-        let nothing = ProcessPrimaries::default();
-        let named = self.index.primaries.get(&process).unwrap_or(&nothing);
-        if request.claims == named.digest {
-            let except = self.latched_of(named).collect();
+        let empty = ProcessPrimaries::default();
+        let assigned = self.index.primaries.get(&process).unwrap_or(&empty);
+        if request.claims == assigned.digest {
+            let except = self.latched_claims(assigned).collect();
             return (Grants::AllClaimed { except }, false);
         }
         let list = request.claim_list.as_ref().filter(|list| {
@@ -269,9 +285,9 @@ impl Leader {
         }
     }
 
-    fn latched_of(&self, named: &ProcessPrimaries) -> impl Iterator<Item = Claim> {
+    fn latched_claims(&self, assigned: &ProcessPrimaries) -> impl Iterator<Item = Claim> {
         let latched = self.shards.failing_over();
-        let latched = latched.filter(|(shard, _)| named.shards.contains(shard));
+        let latched = latched.filter(|(shard, _)| assigned.shards.contains(shard));
         latched.map(|(shard, failover)| Claim {
             shard,
             epoch: failover.old_epoch(),
@@ -280,15 +296,15 @@ impl Leader {
 
     fn is_granted(&self, process: ProcessId, claim: Claim) -> bool {
         let latched = self.is_latched(claim.shard);
-        self.named_epoch(process, claim.shard) == Some(claim.epoch) && !latched
+        self.assigned_epoch(process, claim.shard) == Some(claim.epoch) && !latched
     }
 
-    fn named_epoch(&self, process: ProcessId, shard: ShardId) -> Option<Epoch> {
+    fn assigned_epoch(&self, process: ProcessId, shard: ShardId) -> Option<Epoch> {
         self.index.claim(shard, process).map(|c| c.epoch)
     }
 }
 
-/// Whether a primary asked upon the row as it is. Some older versions do not tell upon which.
-fn is_of(revision: Revision, row: &ShardRow) -> bool {
+/// Returns whether a request was based on the row's current revision. Some older versions send no revision.
+fn is_current(revision: Revision, row: &ShardRow) -> bool {
     revision == Revision::ZERO || revision == row.revision
 }

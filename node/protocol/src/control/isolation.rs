@@ -1,41 +1,49 @@
-//! A lazy primary that reaches the managers but none of its copies is replaced, because each write that it acknowledges is on one disk.
+//! Replaces the primary of a lazy shard if it reaches the managers but none of its replicas. A lazy primary
+//! acknowledges writes before it replicates them, so these writes (the *tail* of its log) are on one disk only.
 //!
 //! # The unreplicated tail
 //!
-//! A clean hand-over waits until its target has the whole log, which a broken link prevents. So the leader begins an ordinary failover in
-//! which the old primary is not a candidate. Nothing else differs, so the invariants hold as in any failover:
+//! A graceful hand-over waits until its target has the whole log, which a broken link prevents. So the leader begins an
+//! ordinary failover in which the old primary is not a candidate. Nothing else differs, so the invariants hold as in
+//! any failover:
 //!
-//! 1. The new primary is promoted only after the old one has promised or both of its leases have ended (I2). If the leader cannot reach
-//!    the old primary, the latch ends its lease from the managers. Its witnesses then stop responding to it, and can be sealed.
-//! 2. The old primary is not among the sealed copies of the promotion, even if it has promised. So an open cut names its store (I7), and
-//!    the promoted copy is the most advanced of the others (I14).
-//! 3. The old primary keeps its tail, and the row keeps naming its store. When the link works again, the tail becomes orphans, which the
-//!    new primary applies or turns into conflicts (I8). Only then does the cut close. Until then the status shows the cut and the link.
+//! 1. A primary can hold two leases: the managers' and the witnesses'. The new primary is promoted only after the old
+//!    one has promised the new epoch, or both leases have ended (I2). If the leader cannot reach the old primary, it
+//!    stops renewing the managers' lease. The witnesses then stop responding to the primary, and can be sealed.
+//! 2. The promotion does not count the old primary as sealed, even if it has promised. So an open cut lists its store
+//!    as one that may hold orphans (I7). The promoted replica is the most advanced of the others (I14).
+//! 3. The old primary keeps its tail, and the shard's row keeps naming its store. When the link works again, the tail
+//!    becomes orphans, which the new primary applies or turns into conflicts (I8). Only then does the cut close. Until
+//!    then the status shows the cut and the link.
 //!
-//! The tail is unreadable in between, and it grows as long as the leader waits. If the leader did nothing, it would grow without a bound.
+//! The tail is unreadable in between, and it grows as long as the leader waits. If the leader did nothing, it would
+//! grow without bound.
 //!
-//! An `in_sync` shard has no acknowledged tail. Its set falls below the minimum, and `standstill.rs` takes over. With a minimum of one the
-//! primary commits alone, no other copy is a candidate, and the copies are only reported as degraded.
+//! An `in_sync` shard has no acknowledged tail. Its in-sync set falls below the minimum, and `stall.rs` takes
+//! over. With a minimum of one the primary commits alone, no other replica is a candidate, and the replicas are only
+//! reported as degraded.
 //!
 //! # When a failover helps
 //!
 //! A failover interrupts the shard and hides the tail. So the leader begins one only if
 //!
-//! - the namespace keeps orphans. With the policy `discard` the failover would destroy writes that the repaired link would replicate;
-//! - a candidate has another running copy to replicate to, and no link between the two is known to be broken. This also prevents
-//!   ping-pong, because the links of each isolated primary are remembered as broken (`outages.rs`);
-//! - every secondary has reported its position, even one that is down, and that candidate has everything that any of them has. So only
-//!   writes on one disk are cut off;
-//! - that candidate, and a process that can end the lease from the witnesses, have just responded to the leader. Heartbeats go the other
-//!   way, and a failover whose seals do not arrive would leave the shard without a primary.
+//! - the namespace keeps orphans. With the policy `discard` the failover would destroy writes that the repaired link
+//!   would replicate;
+//! - a candidate has another running replica to replicate to, and no link between the two is known to be broken. This
+//!   also prevents ping-pong, because the links of each isolated primary are remembered as broken (`outages.rs`);
+//! - every secondary has reported its position, even one that is down, and that candidate has everything that any of
+//!   them has. So only writes that are on one disk are orphaned;
+//! - that candidate, and a process that can end the witness lease, have just responded to the leader. Heartbeats go the
+//!   other way, and a failover whose seals do not arrive would leave the shard without a primary.
 //!
-//! If the shard's primary is isolated again before it has reached a copy, the wait doubles.
+//! The leader acts only after the isolation has lasted for a while (`isolation_wait`). This wait doubles each time that
+//! the shard's new primary is also isolated before it has reached a replica.
 
 use super::controller::Action;
 use super::failover::Failover;
 use super::leader::Leader;
 use super::message::SealRequest;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::policy::ConflictPolicy;
 use crate::tables::ShardRow;
@@ -43,12 +51,14 @@ use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 
-/// Doublings of the wait: at last about an hour and a half.
+/// The maximum number of times that the isolation wait doubles, which gives about an hour and a half.
 const DOUBLINGS_MAX: u32 = 10;
-/// A response counts if it came at most this long before the shard's previous check. Another shard may have caused the probe.
+/// A probe response still counts if it arrived up to this long before the shard's previous check. Probes are per node,
+/// so the check of another shard may have sent the probe earlier.
 const PROBE_SLACK: Duration = Duration::from_millis(1_000);
 
-/// Whether the leader reaches the internal ports of nodes. A probe is a seal request without seals, to which all versions respond.
+/// Tracks whether the leader reaches the nodes' internal ports. A probe is an empty seal request, to which all versions
+/// respond.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
     sent: BTreeMap<NodeId, Instant>,
@@ -65,7 +75,9 @@ struct Responses {
 
 impl Probes {
     pub(super) fn on_response(&mut self, process: ProcessId, now: Instant) {
-        let first = self.of(process).map_or(now, |responses| responses.first);
+        let first = self
+            .responses_of(process)
+            .map_or(now, |responses| responses.first);
         let responses = Responses {
             process,
             first,
@@ -74,81 +86,93 @@ impl Probes {
         self.responded.insert(process.node, responses);
     }
 
-    fn of(&self, process: ProcessId) -> Option<Responses> {
+    fn responses_of(&self, process: ProcessId) -> Option<Responses> {
         let responses = self.responded.get(&process.node).copied();
         responses.filter(|responses| responses.process == process)
     }
 }
 
 impl Leader {
-    /// Begins a failover if the shard's primary is isolated and another one would do better. `checked`: the shard's previous check.
+    /// Begins a failover if the shard's primary is isolated and another replica would do better. `last_check` is the
+    /// time of the shard's previous check.
     pub(super) fn end_isolation(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut StepContext,
         shard: ShardId,
         row: &ShardRow,
-        checked: Instant,
+        last_check: Instant,
     ) {
         let Some(primary) = row.primary.filter(|_| !row.is_in_sync()) else {
             return;
         };
-        let namespace = turn.tables.namespace(row.namespace);
+        let namespace = ctx.tables.namespace(row.namespace);
         if namespace.is_none_or(|namespace| namespace.settings.conflicts == ConflictPolicy::Discard)
         {
             return;
         }
         let followers = row.copies().filter(|copy| {
-            *copy != primary.copy() && !row.leaving.contains(copy) && self.is_running(turn, *copy)
+            *copy != primary.copy() && !row.leaving.contains(copy) && self.is_running(ctx, *copy)
         });
         let followers: Vec<CopyId> = followers.collect();
-        if !self.is_isolation_overdue(turn, shard, &followers)
+        if !self.check_isolation_overdue(ctx, shard, &followers)
             || self.shards.of(shard).is_changing()
         {
             return;
         }
-        // A secondary that has lost only the managers may still replicate, and its last report says nothing about that.
+        // A secondary whose heartbeats are missing may be partitioned only from the managers, and still replicate. So
+        // do nothing unless the primary reports that it receives nothing from that secondary.
         let mut unobserved = row
             .secondaries
             .iter()
-            .filter(|copy| self.liveness(turn, copy.node) != Liveness::Alive);
-        let at_primary = self.link_report(turn, primary.node);
-        if unobserved.any(|copy| at_primary.is_none_or(|report| report.heard.contains(&copy.node)))
-        {
+            .filter(|copy| self.liveness(ctx, copy.node) != Liveness::Alive);
+        let links = self.link_report(ctx, primary.node);
+        if unobserved.any(|copy| links.is_none_or(|report| report.heard.contains(&copy.node))) {
             return;
         }
-        let successors = self.successors(turn, shard, row, &followers);
+        let successors = self.successors(ctx, shard, row, &followers);
         if successors.is_empty() {
             return;
         }
-        row.full_copies().for_each(|copy| self.probe(turn, copy));
+        row.complete_copies().for_each(|copy| self.probe(ctx, copy));
         let responses = |copy: &CopyId| {
-            let responses = self.health.probes.of(turn.tables.process_of(*copy)?);
-            responses.filter(|responses| responses.last >= checked - PROBE_SLACK)
+            let responses = self
+                .health
+                .probes
+                .responses_of(ctx.tables.process_of(*copy)?);
+            responses.filter(|responses| responses.last >= last_check - PROBE_SLACK)
         };
         let responds = |copy: &CopyId| responses(copy).is_some();
-        // A witness refuses seals for the longest lease after the start of its process.
-        let grace = turn.tables.settings().lease_ever;
+        // After its process starts, a witness refuses seals for the longest lease that was ever configured
+        // (`lease_ever`).
+        let grace = ctx.tables.settings().lease_ever;
         let can_promise =
-            |copy: &CopyId| responses(copy).is_some_and(|it| turn.now.since(it.first) >= grace);
+            |copy: &CopyId| responses(copy).is_some_and(|it| ctx.now.since(it.first) >= grace);
         let lease_can_end = row.witnesses.is_empty()
             || row.witnesses.iter().any(can_promise)
             || responds(&primary.copy());
         if !lease_can_end || !successors.iter().any(responds) {
             return;
         }
-        self.begin(turn, shard, Epoch::ZERO, None);
-        // Long enough for the old primary's lease, one lease of beacons without a lease, and the witnesses' grace.
-        let leases = turn.tables.settings().lease_longest.scale(4, 1);
-        let until = turn.now + turn.isolation_wait().max(leases);
+        self.begin_failover(ctx, shard, Epoch::ZERO, None);
+        // Exclude the old primary long enough for its lease, one more lease in which it still sends beacons, and the
+        // witnesses' grace period. `lease_longest` is the longest lease that may currently be valid.
+        let leases = ctx.tables.settings().lease_longest.scale(4, 1);
+        let until = ctx.now + ctx.isolation_wait().max(leases);
         self.shards
-            .change_failover(shard, |failover| failover.pass_over(primary.copy(), until));
+            .change_failover(shard, |failover| failover.exclude(primary.copy(), until));
         if let Some(health) = self.health.shards.get_mut(&shard) {
             health.failovers += 1;
         }
     }
 
-    /// Whether all these copies have been unreachable for the whole wait.
-    fn is_isolation_overdue(&mut self, turn: &Turn, shard: ShardId, followers: &[CopyId]) -> bool {
+    /// Returns whether all `followers` have been unreachable for the whole isolation wait. Resets the doubling if one
+    /// is reachable.
+    fn check_isolation_overdue(
+        &mut self,
+        ctx: &StepContext,
+        shard: ShardId,
+        followers: &[CopyId],
+    ) -> bool {
         let Some(health) = self.health.shards.get_mut(&shard) else {
             return false;
         };
@@ -158,25 +182,24 @@ impl Leader {
                 health.failovers = 0;
                 return false;
             };
-            let lasted = turn.now.since(unreachable.since);
+            let lasted = ctx.now.since(unreachable.since);
             shortest = Some(shortest.map_or(lasted, |other| lasted.min(other)));
         }
         let factor = 1 << health.failovers.min(DOUBLINGS_MAX);
-        shortest >= Some(turn.isolation_wait().scale(factor, 1))
+        shortest >= Some(ctx.isolation_wait().scale(factor, 1))
     }
 
-    /// The secondaries that could replicate as primary, and lack nothing that another secondary has.
+    /// Returns the secondaries that could replicate as primary, and lack nothing that another secondary has.
     fn successors(
         &self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         row: &ShardRow,
         followers: &[CopyId],
     ) -> Vec<CopyId> {
         let position = |copy: &CopyId| self.nodes.report(shard, *copy).map(|report| report.last);
-        let exists = |copy: &&CopyId| {
-            turn.tables.process_of(**copy).is_some() && !turn.tables.is_lost(**copy)
-        };
+        let exists =
+            |copy: &&CopyId| ctx.tables.process_of(**copy).is_some() && !ctx.tables.is_lost(**copy);
         let positions: Option<Vec<_>> = row
             .secondaries
             .iter()
@@ -190,27 +213,29 @@ impl Leader {
             let mut others = followers.iter().filter(|other| *other != copy);
             others.any(|other| self.health.outages.between(copy.node, other.node).is_none())
         };
-        let fits = |copy: &&CopyId| {
+        // A successor must be undamaged (sound), and its node must be up, serving and not draining (usable).
+        let qualifies = |copy: &&CopyId| {
             row.is_secondary(**copy)
                 && self.is_sound(shard, **copy)
-                && self.is_usable(turn, copy.node)
+                && self.is_usable(ctx, copy.node)
                 && position(copy) == Some(furthest)
                 && has_partner(copy)
         };
-        followers.iter().filter(fits).copied().collect()
+        followers.iter().filter(qualifies).copied().collect()
     }
 
-    /// Whether the failover replaces an isolated primary, and one of the `unsealed` secondaries has more than every sealed one. The
-    /// wait for that secondary ends when it stops responding, or when the old primary becomes a candidate again.
+    /// Returns whether the failover replaces an isolated primary, and one of the `unsealed` secondaries is ahead of
+    /// every sealed one. The wait for that secondary ends when it stops responding, or when the old primary becomes a
+    /// candidate again.
     pub(super) fn lacks_best_successor(
         &self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         failover: &Failover,
         row: &ShardRow,
         unsealed: &[CopyId],
     ) -> bool {
-        if row.is_in_sync() || !failover.is_passed_over(failover.primary().copy(), turn.now) {
+        if row.is_in_sync() || !failover.is_excluded(failover.primary().copy(), ctx.now) {
             return false;
         }
         let sealed = row
@@ -219,11 +244,11 @@ impl Leader {
             .filter_map(|copy| failover.sealed(*copy))
             .max();
         let responds = |copy: &CopyId| {
-            let responses = turn
+            let responses = ctx
                 .tables
                 .process_of(*copy)
-                .and_then(|process| self.health.probes.of(process));
-            responses.is_some_and(|responses| turn.now.since(responses.last) <= PROBE_SLACK)
+                .and_then(|process| self.health.probes.responses_of(process));
+            responses.is_some_and(|responses| ctx.now.since(responses.last) <= PROBE_SLACK)
         };
         let unsealed = unsealed
             .iter()
@@ -232,18 +257,18 @@ impl Leader {
         reports.any(|report| Some(report.last) > sealed)
     }
 
-    fn probe(&mut self, turn: &mut Turn, copy: CopyId) {
+    fn probe(&mut self, ctx: &mut StepContext, copy: CopyId) {
         let sent = self.health.probes.sent.get(&copy.node);
-        let is_due = sent.is_none_or(|at| turn.now.since(*at) >= turn.settings.ask_again);
-        let Some(to) = turn.tables.process_of(copy).filter(|_| is_due) else {
+        let is_due = sent.is_none_or(|at| ctx.now.since(*at) >= ctx.settings.request_retry);
+        let Some(to) = ctx.tables.process_of(copy).filter(|_| is_due) else {
             return;
         };
-        self.health.probes.sent.insert(copy.node, turn.now);
-        turn.out.push(Action::Seal(SealRequest {
+        self.health.probes.sent.insert(copy.node, ctx.now);
+        ctx.out.push(Action::Seal(SealRequest {
             to,
             term: self.term(),
             seals: Vec::new(),
-            longest: turn.tables.settings().lease_ever,
+            longest: ctx.tables.settings().lease_ever,
         }));
     }
 }

@@ -1,14 +1,15 @@
-//! How far the copies are behind their primaries, for people.
+//! Computes the replication lag that is shown to operators.
 //!
-//! Both ends are what the nodes last reported, a heartbeat ago or two. So copies of a shard that is written to all the time always
-//! seem some records behind; one that follows does not fall further back.
+//! Both positions come from the nodes' latest reports, which are one or two heartbeats old. So the replicas of a busy
+//! shard always appear to lag by a few records. For a healthy replica this lag does not grow.
 
 use super::leader::Leader;
 use crate::tables::{ShardRow, Tables};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{NodeId, ShardId};
 
-/// Records that copies lack, by shard and node. A copy that has everything is left out, and one that this leader never heard of.
+/// The number of missing records, by shard and node. Replicas that are up to date or have not reported to this leader
+/// are omitted.
 pub type Lags = BTreeMap<ShardId, BTreeMap<NodeId, u64>>;
 
 impl Leader {
@@ -28,7 +29,7 @@ impl Leader {
         let others = row.copies().filter(|copy| *copy != primary);
         let lag = |report: &super::message::CopyReport| {
             let missing = newest.version.0.saturating_sub(report.last.version.0);
-            // Of an earlier epoch it lacks at least the record with which this one began.
+            // A replica in an earlier epoch lacks at least the current epoch's first record.
             (report.last < newest).then_some(missing.max(1))
         };
         let lags = others.filter_map(|copy| {

@@ -1,43 +1,47 @@
-//! When a failover is under way: the latch, and what sets and releases it.
+//! Starts and ends failovers. While its failover is in progress a shard is *latched*: the leader grants no lease for
+//! it.
 //!
-//! Begun is what is in the row: from there on this or a later leader finishes it. The latch holds from the moment that
-//! this leader decides, before anything is recorded, until the row's epoch has reached the failover's.
+//! The latch is set as soon as this leader decides on a failover, before anything is recorded. It holds until the epoch
+//! in the shard's row reaches the failover's. Once the row records the failover (`begun`), this leader or a later one
+//! will finish it.
 
 use super::failover::Failover;
 use super::leader::Leader;
 use super::shards::ShardActivity;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::tables::ShardRow;
 use understudy_proto::ids::{CopyId, Epoch, ProcessId, ShardId};
 
 impl Leader {
-    /// Every shard whose primary's process is gone, or is not the node's newest any more.
-    pub(super) fn begin_for_lost_primaries(&mut self, turn: &mut Turn) {
+    /// Begins a failover for every shard whose primary has exited, was superseded or is down, or whose store is lost or
+    /// has failed.
+    pub(super) fn fail_over_lost_primaries(&mut self, ctx: &mut StepContext) {
         let lost = |p: &&ProcessId| {
-            turn.tables.has_ended(**p)
-                || turn.tables.process_of(p.copy()) != Some(**p)
-                || turn.tables.is_lost(p.copy())
+            ctx.tables.has_ended(**p)
+                || ctx.tables.process_of(p.copy()) != Some(**p)
+                || ctx.tables.is_lost(p.copy())
                 || self.nodes.store_failed_since(**p).is_some()
-                || self.liveness(turn, p.node) == Liveness::Down
+                || self.liveness(ctx, p.node) == Liveness::Down
         };
         let lost: Vec<ProcessId> = self.index.primaries.keys().filter(lost).copied().collect();
         for process in lost {
-            self.begin_for(turn, process);
+            self.fail_over_process(ctx, process);
         }
     }
 
-    pub(super) fn begin_for(&mut self, turn: &mut Turn, process: ProcessId) {
+    /// Begins a failover for every shard whose primary is `process`.
+    pub(super) fn fail_over_process(&mut self, ctx: &mut StepContext, process: ProcessId) {
         let Some(primaries) = self.index.primaries.get(&process) else {
             return;
         };
         let shards: Vec<ShardId> = primaries.shards.iter().copied().collect();
         for shard in shards {
-            self.begin(turn, shard, Epoch::ZERO, None);
+            self.begin_failover(ctx, shard, Epoch::ZERO, None);
         }
     }
 
-    /// No process gets a lease for a shard whose failover is under way.
+    /// Returns whether the shard's failover is in progress, in which case no process gets a lease for it.
     pub(super) fn is_latched(&self, shard: ShardId) -> bool {
         self.shards.of(shard).failover.is_some()
     }
@@ -46,27 +50,28 @@ impl Leader {
         self.shards.failing_over().map(|(shard, _)| shard)
     }
 
-    /// Sets the latch and starts, or raises the epoch of what is under way.
-    pub(super) fn begin(
+    /// Latches the shard and starts its failover, or raises the epoch of a failover in progress.
+    pub(super) fn begin_failover(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut StepContext,
         shard: ShardId,
         at_least: Epoch,
         preferred: Option<CopyId>,
     ) {
-        if self.latch(turn, shard, at_least, preferred) {
-            self.drive_failover(turn, shard);
+        if self.latch(ctx, shard, at_least, preferred) {
+            self.drive_failover(ctx, shard);
         }
     }
 
+    /// Latches the shard, or raises the epoch of its failover. Returns whether the failover needs to be driven.
     fn latch(
         &mut self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         at_least: Epoch,
         preferred: Option<CopyId>,
     ) -> bool {
-        let Some(row) = turn.tables.shard(shard) else {
+        let Some(row) = ctx.tables.shard(shard) else {
             return false;
         };
         let Some(primary) = row.primary else {
@@ -74,39 +79,46 @@ impl Leader {
         };
         let recorded = row.begun.map_or(Epoch::ZERO, |b| b.epoch);
         let epoch = at_least.max(row.epoch.next()).max(recorded);
-        let answered = self.nodes.last_answered(primary);
+        let last_grant = self.nodes.last_granted(primary);
         self.shards.change(shard, |it| {
             if let Some(failover) = &mut it.failover {
                 return failover.raise(epoch);
             }
-            let handing = it.hand_over.as_ref().map(|h| h.target);
+            let target = it.hand_over.as_ref().map(|h| h.target);
             let recorded = row.begun.and_then(|b| b.preferred);
-            let preferred = preferred.or(handing).or(recorded);
-            let failover = Failover::new((row.epoch, epoch), primary, answered, preferred);
+            let preferred = preferred.or(target).or(recorded);
+            let failover = Failover::new((row.epoch, epoch), primary, last_grant, preferred);
             it.failover = Some(failover);
             true
         })
     }
 
-    /// Keeps the latch in step with the row: takes over what a predecessor began, lets go of what has ended.
-    pub(super) fn follow_row(&mut self, turn: &mut Turn, shard: ShardId, row: Option<&ShardRow>) {
+    /// Synchronizes the latch with the shard's row: resumes a failover that an earlier leader began, and releases one
+    /// that has finished.
+    pub(super) fn sync_latch(
+        &mut self,
+        ctx: &mut StepContext,
+        shard: ShardId,
+        row: Option<&ShardRow>,
+    ) {
         let Some(row) = row else {
             self.shards
                 .change(shard, |it| *it = ShardActivity::default());
             return;
         };
-        let ended = self.shards.change(shard, |it| {
+        let finished = self.shards.change(shard, |it| {
             it.hand_over.take_if(|h| h.epoch < row.epoch);
             it.failover.take_if(|f| f.old_epoch() < row.epoch)
         });
-        if let Some(failover) = ended
+        if let Some(failover) = finished
             && failover.epoch() > row.epoch
         {
-            // A predecessor's promotion to a lower epoch came first; the higher promise still has to be met.
-            self.latch(turn, shard, failover.epoch(), None);
+            // An earlier leader's promotion to a lower epoch was applied first. Replicas may have promised this
+            // failover's higher epoch, so another failover is needed.
+            self.latch(ctx, shard, failover.epoch(), None);
         }
         if let Some(begun) = row.begun {
-            self.latch(turn, shard, begun.epoch, begun.preferred);
+            self.latch(ctx, shard, begun.epoch, begun.preferred);
         }
     }
 }

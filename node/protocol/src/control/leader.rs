@@ -1,6 +1,6 @@
-//! What a leader knows beyond the tables, and the order in which it looks at an input.
+//! The leader's in-memory state, and the order in which it processes an input.
 //!
-//! All of it is soft: a new leader starts empty and waits out what it cannot know.
+//! None of this state is persisted. A new leader starts empty, and waits out any leases that it cannot know about.
 
 use super::balance::Balance;
 use super::clock::Clock;
@@ -11,8 +11,8 @@ use super::nodes::Nodes;
 use super::plan::Dirty;
 use super::shard_index::ShardIndex;
 use super::shards::{Proposed, Shards};
-use super::standstill::Standstill;
-use super::turn::Turn;
+use super::stall::Stall;
+use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::features::FeatureLevel;
 use crate::tables::{Command, NodeRow, NodeState, RowOp, ShardRow, Tables};
@@ -25,6 +25,7 @@ pub(super) struct Leader {
     term: u64,
     pub(super) elected_at: Instant,
     own_term_applied: bool,
+    /// The send time of the latest Raft message that a quorum acknowledged.
     quorum_sent: Option<Instant>,
     transferring: bool,
     pub(super) index: ShardIndex,
@@ -32,12 +33,13 @@ pub(super) struct Leader {
     pub(super) shards: Shards,
     pub(super) dirty: Dirty,
     pub(super) clock: Clock,
-    lease_seen: Option<(Revision, Instant)>,
+    /// The revision of the settings, and the time since which `lower_lease` has waited under it.
+    lease_wait: Option<(Revision, Instant)>,
     pub(super) balance: Balance,
     pub(super) near_writers: NearWriters,
     pub(super) health: Health,
-    /// As they said last; `None`: no answer.
-    pub(super) managers_know: BTreeMap<NodeId, Option<FeatureLevel>>,
+    /// The feature level that each manager last reported. `None` if it did not respond.
+    pub(super) manager_levels: BTreeMap<NodeId, Option<FeatureLevel>>,
 }
 
 impl Leader {
@@ -53,11 +55,11 @@ impl Leader {
             shards: Shards::default(),
             dirty: Dirty::default(),
             clock: Clock::default(),
-            lease_seen: None,
+            lease_wait: None,
             balance: Balance::default(),
             near_writers: NearWriters::default(),
             health: Health::default(),
-            managers_know: BTreeMap::new(),
+            manager_levels: BTreeMap::new(),
         }
     }
 
@@ -65,45 +67,47 @@ impl Leader {
         self.term
     }
 
-    pub(super) fn step(&mut self, turn: &mut Turn, input: Input) {
+    pub(super) fn step(&mut self, ctx: &mut StepContext, input: Input) {
         match &input {
             Input::OwnTermApplied { term } if *term == self.term => self.own_term_applied = true,
             Input::QuorumAcked { sent } => {
-                let sent = (*sent).min(turn.now);
+                let sent = (*sent).min(ctx.now);
                 self.quorum_sent = self.quorum_sent.max(Some(sent));
             }
             Input::TransferringLeadership => self.transferring = true,
             _ => {}
         }
-        self.catch_up(turn);
+        self.catch_up(ctx);
         if let Input::Heartbeat(request) = input {
-            // Answered or not answered: grants have their own conditions.
-            self.on_heartbeat(turn, request);
-        } else if self.acts() {
-            self.on_input(turn, input);
+            // Heartbeats have their own conditions for a response, in `may_grant`.
+            self.on_heartbeat(ctx, request);
+        } else if self.is_active() {
+            self.on_input(ctx, input);
         }
-        if self.acts() {
-            self.plan_dirty(turn);
+        if self.is_active() {
+            self.plan_dirty(ctx);
         }
     }
 
-    fn on_input(&mut self, turn: &mut Turn, input: Input) {
+    fn on_input(&mut self, ctx: &mut StepContext, input: Input) {
         match input {
-            Input::SealAnswer(answer) => self.on_seal_answer(turn, answer),
-            Input::HandOverAnswer(answer) => self.on_hand_over_answer(turn, answer),
-            Input::ExitReport(report) => self.on_exit_report(turn, report),
-            Input::TransferWanted { shard, target } => self.start_hand_over(turn, shard, target),
-            Input::ManagersKnow(levels) => self.on_managers_know(turn, levels),
-            Input::Tick { wall_ms } => self.on_tick(turn, wall_ms),
+            Input::SealAnswer(answer) => self.on_seal_answer(ctx, answer),
+            Input::HandOverAnswer(answer) => self.on_hand_over_answer(ctx, answer),
+            Input::ExitReport(report) => self.on_exit_report(ctx, report),
+            Input::TransferRequested { shard, target } => self.start_hand_over(ctx, shard, target),
+            Input::ManagerLevels(levels) => self.on_manager_levels(ctx, levels),
+            Input::Tick { wall_ms } => self.on_tick(ctx, wall_ms),
             _ => {}
         }
     }
 
-    /// Before it applied its own term's first entry the tables may be old; while it transfers it starts nothing.
-    pub(super) fn acts(&self) -> bool {
+    /// Returns whether the leader may make decisions. Its tables may be stale until it has applied its term's first
+    /// entry, and it starts nothing during a leadership transfer.
+    pub(super) fn is_active(&self) -> bool {
         self.own_term_applied && !self.transferring
     }
 
+    /// Returns whether the leader may grant leases. A quorum must have confirmed it within the last election timeout.
     pub(super) fn may_grant(&self, now: Instant, tables: &Tables, own: &ControlSettings) -> bool {
         let window = tables
             .settings()
@@ -113,85 +117,85 @@ impl Leader {
         self.own_term_applied && fresh && !self.transferring
     }
 
-    /// Takes in what the tables say now, before anything is decided.
-    fn catch_up(&mut self, turn: &mut Turn) {
-        let news = self.index.catch_up(turn.tables);
-        for shard in news.shards {
+    /// Processes the changes of the tables. Must run before any decision.
+    fn catch_up(&mut self, ctx: &mut StepContext) {
+        let changes = self.index.catch_up(ctx.tables);
+        for shard in changes.shards {
             self.dirty.insert(shard);
-            self.on_row(turn, shard);
+            self.on_row(ctx, shard);
         }
-        for node in &news.nodes {
-            self.on_node(turn, *node);
+        for node in &changes.nodes {
+            self.on_node(ctx, *node);
         }
-        if !news.nodes.is_empty() {
+        if !changes.nodes.is_empty() {
             self.dirty.extend(self.shards.short());
         }
     }
 
-    fn on_row(&mut self, turn: &mut Turn, shard: ShardId) {
+    fn on_row(&mut self, ctx: &mut StepContext, shard: ShardId) {
         self.balance.row_changed();
-        let row = turn.tables.shard(shard);
-        self.near_writers.row_changed(shard, row, turn.now);
+        let row = ctx.tables.shard(shard);
+        self.near_writers.row_changed(shard, row, ctx.now);
         let revision = row.map(|e| e.revision);
-        let made = |proposed: &mut Proposed| Some(proposed.revision) != revision;
+        let outdated = |proposed: &mut Proposed| Some(proposed.revision) != revision;
         self.shards.change(shard, |it| {
-            it.proposed.take_if(made);
-            it.standstill = Standstill::follow(it.standstill, row, turn.now);
+            it.proposed.take_if(outdated);
+            it.stall = Stall::update(it.stall, row, ctx.now);
         });
-        self.follow_row(turn, shard, row);
+        self.sync_latch(ctx, shard, row);
     }
 
-    fn on_node(&mut self, turn: &mut Turn, node: NodeId) {
-        let Some(row) = turn.tables.node(node) else {
+    fn on_node(&mut self, ctx: &mut StepContext, node: NodeId) {
+        let Some(row) = ctx.tables.node(node) else {
             return;
         };
-        self.nodes.follow(row, turn.now);
+        self.nodes.on_row(row, ctx.now);
         self.balance.node_changed();
         let shards = self.index.copies.get(&node).into_iter().flatten();
         self.dirty.extend(shards.copied());
-        // And the copies there that no row names.
+        // Also replan the node's unassigned replicas.
         let status = self.nodes.status(node).into_iter();
         let reports = status.flat_map(|status| status.reports());
         self.dirty.extend(reports.map(|report| report.shard));
     }
 
-    fn on_tick(&mut self, turn: &mut Turn, wall_ms: u64) {
-        self.judge_nodes(turn);
-        self.begin_for_lost_primaries(turn);
+    fn on_tick(&mut self, ctx: &mut StepContext, wall_ms: u64) {
+        self.update_node_states(ctx);
+        self.fail_over_lost_primaries(ctx);
         let shards: Vec<ShardId> = self.latched().collect();
         for shard in shards {
-            self.drive_failover(turn, shard);
+            self.drive_failover(ctx, shard);
         }
-        self.drive_hand_overs(turn);
-        self.check_health(turn);
-        self.end_standstills(turn);
-        self.ask_agents(turn);
-        self.look_again(turn);
-        self.balance(turn);
-        self.follow_writers(turn);
-        self.lower_lease(turn);
-        self.keep_clock(turn, wall_ms);
-        let longest = turn.tables.settings().lease_longest;
-        self.nodes.forget_answers(longest, turn.now);
+        self.drive_hand_overs(ctx);
+        self.check_health(ctx);
+        self.end_stalls(ctx);
+        self.request_restarts(ctx);
+        self.mark_due_shards(ctx);
+        self.balance(ctx);
+        self.follow_writers(ctx);
+        self.lower_lease(ctx);
+        self.update_clock(ctx, wall_ms);
+        let longest = ctx.tables.settings().lease_longest;
+        self.nodes.forget_grants(longest, ctx.now);
     }
 
-    /// What waits for time to pass and not for a change.
-    fn look_again(&mut self, turn: &mut Turn) {
-        let away = self.nodes.away();
-        let given_up = away.filter(|node| self.is_given_up(turn, *node));
-        let given_up: Vec<NodeId> = given_up.collect();
-        for node in given_up {
+    /// Marks for replanning the shards whose next change depends on time, not on an event.
+    fn mark_due_shards(&mut self, ctx: &mut StepContext) {
+        let unavailable = self.nodes.unavailable();
+        let abandoned = unavailable.filter(|node| self.is_abandoned(ctx, *node));
+        let abandoned: Vec<NodeId> = abandoned.collect();
+        for node in abandoned {
             let shards = self.index.copies.get(&node).into_iter().flatten();
             self.dirty.extend(shards.copied());
         }
         for (process, primaries) in &self.index.primaries {
-            if self.is_emptying(turn.tables, process.node) {
+            if self.is_emptying(ctx.tables, process.node) {
                 self.dirty.extend(primaries.shards.iter().copied());
             }
         }
         self.dirty.extend(self.shards.short().take(1_024));
-        let again = turn.settings.propose_again;
-        let stuck = |proposed: &Proposed| turn.now.since(proposed.at) >= again;
+        let retry = ctx.settings.proposal_retry;
+        let stuck = |proposed: &Proposed| ctx.now.since(proposed.at) >= retry;
         let stuck = self
             .shards
             .all()
@@ -199,9 +203,9 @@ impl Leader {
         self.dirty.extend(stuck.map(|(shard, _)| shard));
     }
 
-    fn judge_nodes(&mut self, turn: &mut Turn) {
-        for node in turn.tables.nodes() {
-            let wanted = match (self.liveness(turn, node.id), node.state) {
+    fn update_node_states(&mut self, ctx: &mut StepContext) {
+        for node in ctx.tables.nodes() {
+            let target = match (self.liveness(ctx, node.id), node.state) {
                 (_, NodeState::Removed) => continue,
                 (_, NodeState::Down) if node.ended >= node.incarnation => continue,
                 (Liveness::Down, _) => NodeState::Down,
@@ -209,21 +213,26 @@ impl Leader {
                 (Liveness::Alive, _) if self.nodes.status(node.id).is_some() => node.alive_state(),
                 _ => continue,
             };
-            if wanted != node.state {
-                self.propose_node_state(turn, node, wanted);
+            if target != node.state {
+                self.propose_node_state(ctx, node, target);
             }
         }
     }
 
-    pub(super) fn liveness(&self, turn: &Turn, node: NodeId) -> Liveness {
-        self.nodes.liveness(node, turn.now, turn.tables.settings())
+    pub(super) fn liveness(&self, ctx: &StepContext, node: NodeId) -> Liveness {
+        self.nodes.liveness(node, ctx.now, ctx.tables.settings())
     }
 
-    pub(super) fn propose_node_state(&mut self, turn: &mut Turn, row: &NodeRow, state: NodeState) {
-        let again = turn.settings.propose_again;
-        if self.nodes.propose(row, turn.now, again) {
+    pub(super) fn propose_node_state(
+        &mut self,
+        ctx: &mut StepContext,
+        row: &NodeRow,
+        state: NodeState,
+    ) {
+        let retry = ctx.settings.proposal_retry;
+        if self.nodes.try_propose(row, ctx.now, retry) {
             let (node, revision) = (row.id, row.revision);
-            turn.propose(Command::SetNodeState {
+            ctx.propose(Command::SetNodeState {
                 node,
                 revision,
                 state,
@@ -231,55 +240,62 @@ impl Leader {
         }
     }
 
-    /// A shorter lease is waited out only when every longer one, also of a predecessor, has certainly passed.
-    fn lower_lease(&mut self, turn: &mut Turn) {
-        let s = turn.tables.settings();
+    /// Lowers the lease length that failovers wait for, but only after every longer lease has expired, including those
+    /// of earlier leaders.
+    fn lower_lease(&mut self, ctx: &mut StepContext) {
+        let s = ctx.tables.settings();
         if s.lease_longest == s.lease() {
-            self.lease_seen = None;
+            self.lease_wait = None;
             return;
         }
-        let seen = match self.lease_seen {
+        let wait_start = match self.lease_wait {
             Some((revision, at)) if revision == s.revision => at,
-            _ => turn.now,
+            _ => ctx.now,
         };
-        let granted = seen.max(self.elected_at + self.election_timeout(turn));
-        if turn.now < granted + s.lease_longest {
-            self.lease_seen = Some((s.revision, seen));
+        let last_grant = wait_start.max(self.elected_at + self.election_timeout(ctx));
+        if ctx.now < last_grant + s.lease_longest {
+            self.lease_wait = Some((s.revision, wait_start));
             return;
         }
-        // Asked again only after another such wait: rare enough to need no further bookkeeping.
-        self.lease_seen = Some((s.revision, turn.now));
-        turn.propose(Command::LowerLeaseLongest {
+        // The proposal is repeated only after another full wait. This is rare enough to need no further bookkeeping.
+        self.lease_wait = Some((s.revision, ctx.now));
+        ctx.propose(Command::LowerLeaseLongest {
             revision: s.revision,
             to: s.lease(),
         });
     }
 
-    pub(super) fn election_timeout(&self, turn: &Turn) -> Duration {
-        let own = turn.settings.election_timeout_max;
-        turn.tables.settings().election_timeout_max.max(own)
+    pub(super) fn election_timeout(&self, ctx: &StepContext) -> Duration {
+        let own = ctx.settings.election_timeout_max;
+        ctx.tables.settings().election_timeout_max.max(own)
     }
 
-    /// Whether a proposal about that row is still under way.
-    pub(super) fn is_pending(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> bool {
-        let again = turn.settings.propose_again;
+    /// Returns whether a proposal for this row is still in flight.
+    pub(super) fn is_pending(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> bool {
+        let retry = ctx.settings.proposal_retry;
         let proposed = self.shards.of(shard).proposed.as_ref();
-        proposed.is_some_and(|p| p.revision == row.revision && turn.now.since(p.at) < again)
+        proposed.is_some_and(|p| p.revision == row.revision && ctx.now.since(p.at) < retry)
     }
 
-    /// A proposal without effect is given up: what is still wanted is proposed anew.
-    pub(super) fn settle(&mut self, shard: ShardId) {
+    /// Forgets a proposal that had no effect. The change is proposed again if it is still needed.
+    pub(super) fn clear_proposal(&mut self, shard: ShardId) {
         self.shards.change(shard, |it| it.proposed = None);
     }
 
-    /// Proposes one change of a row, unless one is under way.
-    pub(super) fn change(&mut self, turn: &mut Turn, shard: ShardId, row: &ShardRow, op: RowOp) {
-        if self.is_pending(turn, shard, row) {
+    /// Proposes one change of a shard's row, unless another is in flight.
+    pub(super) fn propose_change(
+        &mut self,
+        ctx: &mut StepContext,
+        shard: ShardId,
+        row: &ShardRow,
+        op: RowOp,
+    ) {
+        if self.is_pending(ctx, shard, row) {
             return;
         }
         let revision = row.revision;
-        let proposed = Proposed::new(revision, turn.now, &op);
+        let proposed = Proposed::new(revision, ctx.now, &op);
         self.shards.change(shard, |it| it.proposed = Some(proposed));
-        turn.change(shard, revision, op);
+        ctx.change(shard, revision, op);
     }
 }

@@ -1,7 +1,7 @@
-//! The holder's side of the manager's lease: for which (shard, epoch) it holds, and until when.
+//! The node's side of the managers' lease: the claims (shard and epoch) that it covers, and when it expires.
 //!
-//! An answer counts from when the answered heartbeat was SENT, less the drift allowance. One length serves all claims
-//! that the answer covers, so that a heartbeat costs the same with ten shards as with ten thousand.
+//! A lease counts from when the heartbeat was *sent*, minus the clock drift allowance. One expiry time serves all
+//! claims that a response covers, so a heartbeat costs the same for ten shards as for ten thousand.
 
 use super::message::{Claim, ClaimDigest, Grants};
 use crate::tables::ClusterSettings;
@@ -12,14 +12,14 @@ use understudy_proto::ids::{Epoch, ShardId};
 #[derive(Clone, Copy, Debug)]
 struct HeldClaim {
     epoch: Epoch,
-    /// The first heartbeat that bears this claim; answers to earlier ones do not cover it.
-    first: u64,
+    /// The sequence of the first heartbeat with this claim. Responses to earlier heartbeats do not cover it.
+    first_sequence: u64,
 }
 
-/// The lease of all claims that are not in `apart`.
+/// The lease shared by all claims that are not in `excluded`.
 #[derive(Clone, Copy, Debug)]
 struct CommonLease {
-    /// The answered heartbeat.
+    /// The sequence of the heartbeat whose response granted the lease.
     sequence: u64,
     until: Instant,
 }
@@ -30,8 +30,8 @@ pub struct LeaseHolder {
     claims: BTreeMap<ShardId, HeldClaim>,
     digest: ClaimDigest,
     common: Option<CommonLease>,
-    /// Claims that the common lease does not cover, with the end of what was granted before, if anything was.
-    apart: BTreeMap<ShardId, Option<Instant>>,
+    /// The claims that the common lease does not cover, each with the expiry of its earlier lease, if any.
+    excluded: BTreeMap<ShardId, Option<Instant>>,
 }
 
 impl LeaseHolder {
@@ -39,29 +39,29 @@ impl LeaseHolder {
         LeaseHolder::default()
     }
 
-    /// Claims the shard in that epoch, from the heartbeat `next` on. An older epoch's claim and lease are gone.
+    /// Adds a claim, starting with heartbeat `next`. Drops the shard's claim and lease for an older epoch.
     pub fn claim(&mut self, claim: Claim, next: u64) {
         let old = self.claims.get(&claim.shard).map(|h| h.epoch);
         if old == Some(claim.epoch) {
             return;
         }
         assert!(old < Some(claim.epoch), "{claim:?} goes back from {old:?}");
-        self.give_up(claim.shard);
+        self.release(claim.shard);
         let held = HeldClaim {
             epoch: claim.epoch,
-            first: next,
+            first_sequence: next,
         };
         self.claims.insert(claim.shard, held);
         self.digest.add(claim);
     }
 
-    /// Not primary any more: nothing is claimed, and no lease is left.
-    pub fn give_up(&mut self, shard: ShardId) {
+    /// Drops the shard's claim and lease, because the process is no longer its primary.
+    pub fn release(&mut self, shard: ShardId) {
         if let Some(held) = self.claims.remove(&shard) {
             let epoch = held.epoch;
-            self.digest.take(Claim { shard, epoch });
+            self.digest.remove(Claim { shard, epoch });
         }
-        self.apart.remove(&shard);
+        self.excluded.remove(&shard);
     }
 
     pub fn digest(&self) -> ClaimDigest {
@@ -75,26 +75,27 @@ impl LeaseHolder {
         })
     }
 
-    /// Whether the manager's lease for that shard and epoch holds now.
+    /// Returns whether the managers' lease for the shard and epoch is valid at `now`.
     pub fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
         self.until(shard, epoch).is_some_and(|until| now < until)
     }
 
-    /// When the lease ends or ended; `None` when there was none for that epoch.
+    /// Returns the lease's expiry time, which may be in the past. Returns `None` if no lease was granted for `epoch`.
     pub fn until(&self, shard: ShardId, epoch: Epoch) -> Option<Instant> {
         let held = self.claims.get(&shard).filter(|h| h.epoch == epoch)?;
-        match self.apart.get(&shard) {
-            Some(apart) => *apart,
+        match self.excluded.get(&shard) {
+            Some(excluded) => *excluded,
             None => self.common_until(held),
         }
     }
 
     fn common_until(&self, held: &HeldClaim) -> Option<Instant> {
         let common = self.common?;
-        (common.sequence >= held.first).then_some(common.until)
+        (common.sequence >= held.first_sequence).then_some(common.until)
     }
 
-    /// Takes the answer to heartbeat `sequence`, sent at `sent`. Answers come here in rising order only.
+    /// Applies the response to heartbeat `sequence`, which was sent at `sent`. Responses must be applied in sequence
+    /// order.
     pub(super) fn grant(&mut self, sequence: u64, sent: Instant, lease: Duration, grants: &Grants) {
         let until = sent + lease.saturating_sub(ClusterSettings::drift_allowance(lease));
         let left_out: Vec<ShardId> = match grants {
@@ -102,8 +103,8 @@ impl LeaseHolder {
             Grants::AllClaimed { except } => except.iter().map(|c| c.shard).collect(),
             Grants::Pairs(granted) => self.claims_without(granted),
         };
-        // What is left out keeps what it was granted before: the leader waits that out.
-        let kept: Vec<(ShardId, Option<Instant>)> = left_out
+        // An omitted claim keeps its earlier lease, which the leader waits out.
+        let old_leases: Vec<(ShardId, Option<Instant>)> = left_out
             .iter()
             .filter_map(|shard| {
                 let held = self.claims.get(shard)?;
@@ -111,9 +112,12 @@ impl LeaseHolder {
             })
             .collect();
         let claims = &self.claims;
-        self.apart
-            .retain(|shard, _| claims.get(shard).is_some_and(|h| h.first > sequence));
-        self.apart.extend(kept);
+        self.excluded.retain(|shard, _| {
+            claims
+                .get(shard)
+                .is_some_and(|h| h.first_sequence > sequence)
+        });
+        self.excluded.extend(old_leases);
         self.common = Some(CommonLease { sequence, until });
     }
 

@@ -1,6 +1,8 @@
-//! What nodes, agents and the manager's leader say to each other, apart from commands to the tables.
+//! The messages between nodes, agents and the managers' leader, apart from commands to the tables.
 //!
-//! Any of these may be lost, repeated, delayed or overtaken; whoever receives one judges by the ids in it.
+//! Any message may be lost, duplicated, delayed or reordered, so the receiver checks the ids in it. Field and variant
+//! names are part of the wire format. A *seal* makes a replica *promise* to reject records from earlier epochs. A
+//! *witness* is a replica that grants its primary a lease by responding to lease requests (beacons).
 
 use crate::features::FeatureLevel;
 use crate::shard::effect::SealedCopy;
@@ -14,27 +16,27 @@ use understudy_proto::ids::{
 
 use crate::tables::LaunchId;
 
-/// Reports in one heartbeat; the others go with the next ones.
+/// The maximum number of replica reports per heartbeat. The rest go with later heartbeats.
 pub const REPORTS_PER_HEARTBEAT_MAX: usize = 4_096;
-/// Client ids in one heartbeat; the others go with the next ones.
+/// The maximum number of client ids per heartbeat. The rest go with later heartbeats.
 pub const CLIENTS_PER_HEARTBEAT_MAX: usize = 1_024;
-/// Asks in one heartbeat; the others go with the next ones.
-pub const ASKS_PER_HEARTBEAT_MAX: usize = 1_024;
-/// Shards of which one heartbeat tells where their updates come from; the others go with the next ones.
+/// The maximum number of assignment requests per heartbeat. The rest go with later heartbeats.
+pub const REQUESTS_PER_HEARTBEAT_MAX: usize = 1_024;
+/// The maximum number of shards with writer statistics per heartbeat. The rest go with later heartbeats.
 pub const WRITERS_PER_HEARTBEAT_MAX: usize = 64;
-/// Shards in one seal or hand-over request.
+/// The maximum number of shards per seal or hand-over request.
 pub const SHARDS_PER_REQUEST_MAX: usize = 1_024;
-/// Shards in one heartbeat answer whose copies may be deleted.
+/// The maximum number of deletable replicas per heartbeat response.
 pub const DELETABLE_PER_ANSWER_MAX: usize = 1_024;
-/// Broken links in one heartbeat answer.
+/// The maximum number of broken links per heartbeat response.
 pub const BROKEN_LINKS_PER_ANSWER_MAX: usize = 16;
 
-/// Bytes of a message: MessagePack with named fields.
+/// Encodes a message as MessagePack with named fields.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    rmp_serde::to_vec_named(message).expect("a message holds nothing that MessagePack cannot")
+    rmp_serde::to_vec_named(message).expect("messages are always encodable as MessagePack")
 }
 
-/// Reads what [`encode`] wrote.
+/// Decodes the output of [`encode`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     rmp_serde::from_slice(bytes).map_err(|e| e.to_string())
 }
@@ -46,11 +48,11 @@ pub struct Claim {
     pub epoch: Epoch,
 }
 
-/// Stands for a set of claims: both ends compute it and send the list only when it differs.
+/// A digest of a set of claims. Both sides compute it, and the list is sent only if the digests differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimDigest {
     pub count: u32,
-    /// The hashes of all claims, combined by exclusive or: adding and taking away cost the same.
+    /// The XOR of all claims' hashes, so that adding and removing a claim are equally cheap.
     pub hash: u64,
 }
 
@@ -60,8 +62,11 @@ impl ClaimDigest {
         self.hash ^= hash(claim);
     }
 
-    pub fn take(&mut self, claim: Claim) {
-        assert!(self.count > 0, "{claim:?} is taken from no claims");
+    pub fn remove(&mut self, claim: Claim) {
+        assert!(
+            self.count > 0,
+            "cannot remove {claim:?} from an empty digest"
+        );
         self.count -= 1;
         self.hash ^= hash(claim);
     }
@@ -82,38 +87,38 @@ fn hash(claim: Claim) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
-/// What a node says about its copy of a shard. Sent when it changed, and again until a leader acknowledged it.
+/// A node's report on its replica of a shard. Sent on each change, and repeated until a leader acknowledges it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyReport {
     pub shard: ShardId,
-    /// False: the copy was deleted, or never was.
+    /// False if the replica was deleted or never existed.
     pub present: bool,
     pub last: LogPosition,
-    /// The highest epoch it promised or saw.
+    /// The highest epoch that the replica has promised or seen.
     pub promised: Epoch,
-    /// The newest epoch whose primary it follows, with all that was cut off moved to the orphan log; at the primary
-    /// its own epoch.
+    /// The newest epoch whose primary the replica follows, after moving all divergent records to its orphan log. A
+    /// primary reports its own epoch.
     pub followed: Epoch,
-    /// Records in its orphan log for the shard.
+    /// The number of records in the replica's orphan log.
     pub orphans: u64,
-    /// It could not go on with its contents: a full copy has to take their place.
+    /// True if the replica's contents are unusable and must be replaced by a full copy.
     #[serde(default)]
     pub damaged: bool,
-    /// Rises while the copy stores a full copy or a delta, or undoes records: then it makes progress although `last` does not rise.
-    /// Zero at other times.
+    /// A counter that rises while the replica stores a full copy or a delta, or undoes records. It shows progress while
+    /// `last` does not rise, and is zero at other times.
     #[serde(default)]
     pub transfer_batches: u64,
 }
 
 impl CopyReport {
-    /// Whether the two reports differ at most in how far the copy has come.
+    /// Returns whether the two reports differ at most in the replica's progress.
     pub fn differs_only_in_progress(&self, other: &CopyReport) -> bool {
-        let moved = CopyReport {
+        let aligned = CopyReport {
             last: other.last,
             transfer_batches: other.transfer_batches,
             ..*self
         };
-        moved == *other
+        aligned == *other
     }
 }
 
@@ -129,21 +134,24 @@ pub struct Link {
 pub struct LinkReport {
     /// The nodes from which any bytes have arrived.
     pub heard: BTreeSet<NodeId>,
-    /// Those of `heard` from which no complete message has arrived: a large one is in transit.
+    /// The nodes in `heard` from which no complete message has arrived, because a large one is in transit.
     pub partial: BTreeSet<NodeId>,
 }
 
-/// What a primary asks of the manager. Sent again until the row shows it.
+/// A primary's request to the managers to change its shard's assignment. Repeated until the shard's row shows the
+/// change.
+///
+/// A request with a `revision` applies only if the row still has that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Ask {
-    /// It can or may not go on in this epoch (it restarted, or met a higher promise): `at_least` is what it needs.
+pub enum AssignmentRequest {
+    /// The primary needs an epoch of `at_least` or higher, because it restarted or found a higher promise.
     NewEpoch {
         shard: ShardId,
         epoch: Epoch,
         at_least: Epoch,
     },
-    /// That joining copy holds everything, and the primary keeps for it what it keeps for secondaries: one of them, if the row still
-    /// has that revision. Zero comes from a version that tells none.
+    /// Makes a joining replica a secondary. The replica has everything, and the primary retains its log for it as for a
+    /// secondary. Older versions send revision zero.
     Complete {
         shard: ShardId,
         epoch: Epoch,
@@ -151,7 +159,8 @@ pub enum Ask {
         revision: Revision,
         copy: CopyId,
     },
-    /// That copy rebuilds, or lacks records that have to be trimmed. As above.
+    /// Demotes a secondary to joining, because it is being rebuilt or lacks records that must be trimmed. Older
+    /// versions send revision zero.
     MarkJoining {
         shard: ShardId,
         epoch: Epoch,
@@ -159,37 +168,38 @@ pub enum Ask {
         revision: Revision,
         copy: CopyId,
     },
-    /// That copy has everything that is committed, and the primary demands its acknowledgements: a member, if the row still has
-    /// that revision.
+    /// Adds a replica to the in-sync set. It has all committed records, and the primary already requires its
+    /// acknowledgements.
     AddInSync {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// That member acknowledges nothing.
+    /// Removes a replica that sends no acknowledgements from the in-sync set.
     DropInSync {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// That secondary answers beacons, and the primary demands its answers: a witness, if the row still has that revision.
+    /// Makes a secondary a witness. It responds to beacons, and the primary already requires its responses.
     AddWitness {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// That witness answers nothing, or is no secondary; the lease from the last one was given up. If the row still has that
-    /// revision.
+    /// Removes a witness that does not respond or is not a secondary. If it is the last one, the primary has released
+    /// the witness lease.
     DropWitness {
         shard: ShardId,
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// The primary found that it has other objects than copies that agree with each other: it is to hand over to that one.
+    /// Hands the shard over to `to`, because the primary's objects differ from those of replicas that agree with each
+    /// other.
     HandOver {
         shard: ShardId,
         epoch: Epoch,
@@ -197,99 +207,102 @@ pub enum Ask {
     },
 }
 
-impl Ask {
+impl AssignmentRequest {
     pub fn shard(&self) -> ShardId {
         match self {
-            Ask::NewEpoch { shard, .. }
-            | Ask::Complete { shard, .. }
-            | Ask::MarkJoining { shard, .. }
-            | Ask::AddInSync { shard, .. }
-            | Ask::DropInSync { shard, .. }
-            | Ask::AddWitness { shard, .. }
-            | Ask::DropWitness { shard, .. }
-            | Ask::HandOver { shard, .. } => *shard,
+            AssignmentRequest::NewEpoch { shard, .. }
+            | AssignmentRequest::Complete { shard, .. }
+            | AssignmentRequest::MarkJoining { shard, .. }
+            | AssignmentRequest::AddInSync { shard, .. }
+            | AssignmentRequest::DropInSync { shard, .. }
+            | AssignmentRequest::AddWitness { shard, .. }
+            | AssignmentRequest::DropWitness { shard, .. }
+            | AssignmentRequest::HandOver { shard, .. } => *shard,
         }
     }
 
-    /// The copy that is to get a role for which its store has to be there.
-    pub fn enters(&self) -> Option<CopyId> {
+    /// Returns the replica that would gain a role for which its store must be present.
+    pub fn added_copy(&self) -> Option<CopyId> {
         match self {
-            Ask::Complete { copy, .. }
-            | Ask::AddInSync { copy, .. }
-            | Ask::AddWitness { copy, .. } => Some(*copy),
+            AssignmentRequest::Complete { copy, .. }
+            | AssignmentRequest::AddInSync { copy, .. }
+            | AssignmentRequest::AddWitness { copy, .. } => Some(*copy),
             _ => None,
         }
     }
 }
 
-/// How a node is, as it says itself.
+/// A node's self-reported state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     #[default]
     Serving,
-    /// It was told to stop: its primaries move away.
+    /// The node is shutting down. Its primaries move away.
     Stopping,
-    /// Its store takes no writes (full), or is damaged: its primaries move away and it gets no new ones.
+    /// The store is full or damaged. The node's primaries move away, and it gets no new ones.
     StoreUnwell,
-    /// Its store takes no writes any more. This process acts as primary no more, whatever leases it has: nobody waits for them.
+    /// The store no longer accepts writes. The process has stopped acting as primary, so failovers need not wait for
+    /// its leases.
     StoreFailed,
 }
 
-/// From a node's process to the manager that it believes to lead.
+/// A heartbeat from a node's process to the manager that it believes to be the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatRequest {
     pub process: ProcessId,
-    /// From 1, rising with each one sent.
+    /// Starts at 1, and rises with each heartbeat.
     pub sequence: u64,
-    /// The node's wall clock; only for the median by which a new leader checks its own.
+    /// The node's wall clock. Only used for the median against which a new leader checks its own clock.
     pub wall_ms: u64,
     pub condition: Condition,
     pub claims: ClaimDigest,
-    /// Only after an answer that wanted it.
+    /// The full list of claims. Only sent if a response requested it.
     pub claim_list: Option<Vec<Claim>>,
-    /// The term of the leader that last answered: what it acknowledged is not reported again.
+    /// The term of the last leader that responded. Reports that it acknowledged are not repeated.
     pub term: u64,
     pub reports: Vec<CopyReport>,
-    pub asks: Vec<Ask>,
-    /// Sessions that were active since the last acknowledged report of them.
+    /// The pending assignment requests.
+    pub asks: Vec<AssignmentRequest>,
+    /// The sessions that were active since they were last reported and acknowledged.
     pub active: Vec<ClientId>,
-    /// Of shards that the process claims, in turn.
+    /// Writer statistics for claimed shards, in round-robin order.
     #[serde(default)]
     pub writers: Vec<WriterShares>,
-    /// What the process's version knows.
+    /// The highest feature level that the process supports.
     #[serde(default)]
     pub knows: FeatureLevel,
-    /// Of the tables by which the process goes.
+    /// The revision of the tables that the process uses.
     #[serde(default)]
     pub follows: Revision,
-    /// Sent twice in a lease, and never by earlier versions.
+    /// Sent twice per lease. Earlier versions never send it.
     #[serde(default)]
     pub links: Option<LinkReport>,
 }
 
-/// For which claims an answer is a lease.
+/// The claims for which a response grants a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grants {
     Nothing,
-    /// All claims of the answered heartbeat but these.
+    /// All claims of the heartbeat, apart from `except`.
     AllClaimed {
         except: Vec<Claim>,
     },
+    /// Only the listed claims.
     Pairs(Vec<Claim>),
 }
 
-/// The leader's answer to one heartbeat. The lease counts from when that heartbeat was sent.
+/// The leader's response to one heartbeat. The lease counts from when that heartbeat was sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatAnswer {
     pub process: ProcessId,
-    /// Of the answered heartbeat.
+    /// The heartbeat's sequence.
     pub sequence: u64,
     pub outcome: HeartbeatOutcome,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatOutcome {
-    /// From a leader; all reports and sessions of that heartbeat are taken.
+    /// The leader accepted the heartbeat, with all its reports and sessions.
     Taken(AcceptedHeartbeat),
     Refused(HeartbeatRefusal),
 }
@@ -300,18 +313,18 @@ pub struct AcceptedHeartbeat {
     pub grants: Grants,
     pub lease: Duration,
     pub heartbeat_interval: Duration,
-    /// The digest does not fit the tables: the next heartbeat is to carry the list.
+    /// True if the claim digest does not match the tables. The next heartbeat must carry the claim list.
     pub claim_list_wanted: bool,
-    /// This leader knows not all copies: report all of them.
+    /// True if the leader lacks reports. The node must report all its replicas.
     pub full_report_wanted: bool,
-    /// Of the leader's tables: a node that knows less has something to fetch.
+    /// The revision of the leader's tables. A node with an older revision must fetch updates.
     pub tables_revision: Revision,
-    /// Copies that may be deleted, each as long as the node knows no newer row of the shard than this revision.
+    /// The replicas that the node may delete, each provided that it knows no newer revision of the shard's row.
     pub deletable: Vec<(ShardId, Revision)>,
-    /// A person declared the process's store lost.
+    /// True if the operator declared the process's store lost.
     #[serde(default)]
     pub store_lost: bool,
-    /// Up to which client ids cannot be registered any more, at that revision of the tables.
+    /// Client ids up to this timestamp can no longer be registered, as of `tables_revision`.
     #[serde(default)]
     pub registration_floor_ms: u64,
     /// The broken links from and to the node.
@@ -319,37 +332,38 @@ pub struct AcceptedHeartbeat {
     pub broken_links: Vec<Link>,
 }
 
-/// Why a heartbeat has no effect.
+/// The reason why a heartbeat was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatRefusal {
-    /// Ask another manager; this one when it is known.
+    /// This manager is not the leader. Try another one: `leader`, if it is known.
     NotLeading { leader: Option<NodeId> },
-    /// No such node: register.
+    /// The node is unknown, and must register.
     Unknown,
-    /// A later process, or another store, is registered for the node, or the cluster uses what this process does not know: it has
-    /// to end.
+    /// The process must exit. A later process or another store is registered for the node, or the cluster uses a
+    /// feature level that the process does not support.
     Superseded,
-    /// Overtaken by a later heartbeat, or repeated.
+    /// The heartbeat is a duplicate, or a later one arrived first.
     Stale,
 }
 
-/// Asks a node's copies to promise an epoch each. Batched over the shards of one node.
+/// A batch of seals for the replicas on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealRequest {
     pub to: ProcessId,
     pub term: u64,
     pub seals: Vec<Seal>,
-    /// The longest lease that was ever set: for copies whose process started lately.
+    /// The longest lease that was ever configured. A process that has just started waits this long before it promises.
     pub longest: Duration,
 }
 
-/// Asks for one promise.
+/// A request to one replica to promise an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seal {
     pub shard: ShardId,
-    /// To promise.
+    /// The epoch to promise.
     pub epoch: Epoch,
-    /// The old primary's leases are certainly over, because its process ended or it promised: no grace is waited out.
+    /// True if the old primary has exited or promised, so that its leases are void. The replica then skips its grace
+    /// period.
     pub over: bool,
 }
 
@@ -361,7 +375,7 @@ impl Seal {
         }
     }
 
-    /// As in [`crate::shard::effect::Seal`].
+    /// Returns the grace period for a [`crate::shard::effect::Seal`].
     pub fn grace(&self, longest: Duration) -> Option<Duration> {
         (!self.over).then_some(longest)
     }
@@ -373,23 +387,23 @@ pub struct SealAnswer {
     pub seals: Vec<(Claim, SealOutcome)>,
 }
 
-/// What became of one seal.
+/// The result of one seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SealOutcome {
-    /// The promise is durable, and this is the last record of the copy, durable too.
+    /// The promise is durable, and so is `last`, the replica's last record.
     Sealed { last: LogPosition },
-    /// It answered a beacon a short while ago, or its process started a short while ago, and it promised nothing.
+    /// The replica did not promise, because it responded to a beacon or its process started too recently.
     GraceNotOver,
-    /// It promised a higher epoch before.
+    /// The replica has already promised a higher epoch.
     PromisedHigher { epoch: Epoch },
-    /// It has no copy of the shard.
+    /// The node has no replica of the shard.
     NoCopy,
-    /// The promise is durable; the copy is not complete and not to be promoted.
+    /// The promise is durable, but the replica is incomplete and must not be promoted.
     SealedIncomplete,
 }
 
 impl SealOutcome {
-    /// What the managers are told of a seal. `None`: the store has no copy of the shard.
+    /// Converts a replica's seal result for the managers. `None` means that the store has no replica of the shard.
     pub fn of(sealed: Option<SealedCopy>) -> SealOutcome {
         match sealed {
             Some(SealedCopy::Promised {
@@ -405,41 +419,43 @@ impl SealOutcome {
     }
 }
 
-/// A failover that is under way, as the leader sees it.
+/// The leader's view of a failover in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverProgress {
     pub epoch: Epoch,
-    /// Empty: it is carried out at any moment.
+    /// Empty if the promotion is imminent.
     pub waits_for: Vec<Awaited>,
 }
 
-/// What a failover waits for.
+/// A condition that a failover waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Awaited {
-    /// Its beginning is not recorded yet.
+    /// The start of the failover is not recorded in the tables yet.
     TheTables,
-    /// None of those that may be promoted promised the epoch yet.
+    /// None of these candidates has promised the epoch yet.
     OneOfTheCandidates(Vec<CopyId>),
-    /// The copy that a person chose did not promise the epoch yet.
+    /// The replica that the operator chose has not promised the epoch yet.
     Seal(CopyId),
-    /// The copy that a person chose has less than when that person looked.
+    /// The replica that the operator chose has a shorter log than was displayed to the operator.
     AsMuchAsShown {
         have: LogPosition,
         shown: LogPosition,
     },
-    /// None of these promised the epoch, so that the old primary may have a lease from them; or an exit report, or a person's word.
+    /// None of these witnesses has promised the epoch, so the old primary may still have their lease. An exit report or
+    /// a declaration by the operator also ends this wait.
     OneOfTheWitnesses(Vec<CopyId>),
-    /// The managers' lease that the old primary may have, for at most so long.
+    /// The old primary may still have the managers' lease, for at most `left`.
     LeaseOfTheManagers { left: Duration },
 }
 
-/// Asks a primary to hand over: hold new requests, wait until the target has everything, promise the new epoch.
+/// A request to a primary to hand over: block new requests, wait until the target has the whole log, and promise the
+/// new epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandOverRequest {
     pub to: ProcessId,
     pub term: u64,
     pub hand_overs: Vec<HandOver>,
-    /// Without the target's acknowledgement in that time the primary goes on in its epoch and answers `Failed`.
+    /// If the target does not acknowledge within this time, the primary continues in its epoch and responds `Failed`.
     pub limit: Duration,
 }
 
@@ -447,7 +463,7 @@ pub struct HandOverRequest {
 pub struct HandOver {
     pub shard: ShardId,
     pub epoch: Epoch,
-    /// To promise.
+    /// The epoch to promise.
     pub new_epoch: Epoch,
     pub target: CopyId,
 }
@@ -462,7 +478,7 @@ pub struct HandOverAnswer {
 pub enum HandOverOutcome {
     /// The target has everything up to `last`, and the promise is durable.
     Promised { last: LogPosition },
-    /// The primary goes on as before.
+    /// The primary continues in its epoch.
     Failed,
 }
 
@@ -477,20 +493,20 @@ impl HandOverOutcome {
     }
 }
 
-/// From an agent: it saw exactly the process of that launch end.
+/// An agent's report that the process of one specific launch has exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitReport {
-    /// Drawn by the agent for one start of one process, which registered with it.
+    /// The random id that the agent chose for this start of the process, and with which the process registered.
     pub launch: LaunchId,
-    /// As which node and incarnation the process registered, where the agent knows it. It has to fit the launch.
+    /// The node and incarnation as which the process registered, if the agent knows them. They must match the launch.
     pub process: Option<(NodeId, Incarnation)>,
 }
 
-/// To the agent that started a process: it is not heard any more, or its store takes no writes; it is to be started anew.
+/// A request to an agent to restart a process that is silent, or whose store accepts no writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartRequest {
     pub process: ProcessId,
-    /// By which the agent knows it; a later start of the process is left alone.
+    /// The id by which the agent knows the process. A later launch is left alone.
     pub launch: LaunchId,
     /// host:port of the agent.
     pub agent: String,

@@ -1,5 +1,8 @@
-//! Mutant hooks for the managers' leader (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Mutant hooks for the managers' leader (see [`crate::mutant`]). Each hook returns its first argument, the correct
+//! value, unless its mutant is active.
+//!
+//! The plain comment above a hook tells the mutant build where to insert the call. It quotes the source file, with the
+//! hook's arguments in backticks, separated by semicolons.
 
 use crate::mutant::Mutant;
 use crate::time::Instant;
@@ -7,7 +10,7 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, LogPosition};
 
 /// Returns the time at which all leases granted by earlier leaders have expired.
-// in promotion.rs: let predecessors = `self.elected_at + self.election_timeout(turn) + longest; turn.now`;
+// in promotion.rs: let predecessors = `self.elected_at + self.election_timeout(ctx) + longest; ctx.now`;
 pub fn earlier_leases_end(end: Instant, now: Instant) -> Instant {
     match Mutant::NewLeaderDoesNotWait.on() {
         true => now,
@@ -29,13 +32,13 @@ pub fn promoted(
 }
 
 /// Returns whether the operator has declared a placement target's store lost.
-// in placement.rs: && !`turn.tables.is_lost(row.copy())`
+// in placement.rs: && !`ctx.tables.is_lost(row.copy())`
 pub fn is_lost(is_lost: bool) -> bool {
     is_lost && !Mutant::PlaceOnLostStores.on()
 }
 
 /// Returns whether a store that an open cut lists has returned and submitted all its orphans.
-// in plan.rs: if `back` {
+// in plan.rs: if `resolved` {
 pub fn has_returned(has_returned: bool) -> bool {
     has_returned || Mutant::CloseCutsEarly.on()
 }

@@ -1,23 +1,25 @@
-//! What the managers' leader decides, and its counterpart in every node.
+//! The control plane: the decisions of the managers' leader, and their counterpart in each node.
 //!
-//! [`Controller`] takes elections, heartbeats, answers and ticks, looks at the tables, and proposes commands; what it knows
-//! beyond the tables is in memory only, and gone with its leadership. [`NodeControl`] builds a node's heartbeats and keeps its
-//! leases. Neither sends anything nor has a clock: whoever drives them does both.
+//! [`Controller`] takes elections, heartbeats, responses and ticks, reads the tables (the cluster metadata that the
+//! managers replicate with Raft), and proposes commands. Its other state is in memory only, and is lost with the
+//! leadership. [`NodeControl`] builds a node's heartbeats and tracks its leases. Neither does I/O or reads a clock: the
+//! driver does both.
 //!
-//! - `controller` is the way in, `leader` has the order in which an input is looked at, `turn` is one such look.
-//! - `grant` answers heartbeats: who is alive, and who gets a lease. `node` and `lease` are the node's side of that.
-//! - `latch` begins failovers, `failover` knows which copies were asked, `promotion` promotes one. `hand_over` is a clean
-//!   change of primary, `standstill` one without the old primary's help, `describe` what a person is shown before a forced one.
-//!   `leaving` is how a node stops.
-//! - `health` finds degraded copies from what nodes receive (`arrivals`), `outages` remembers broken links, and `isolation` replaces a
-//!   primary that reaches no copy.
-//! - `plan` finds what a shard needs next, `placement` where copies go. `balance` and `near_writers` move what could be
-//!   elsewhere, and `damaged_store` says when a damaged store may go.
-//! - `agents` has processes restarted, `clock` is the tables' time, `features` raises the cluster's feature level,
-//!   `behind` says who has older tables.
-//! - `nodes`, `process_status`, `shards` and `shard_index` are what the leader remembers, `lag` what of it people are shown,
-//!   `message` is what is sent.
-//! - `mistakes` are built in on purpose.
+//! - `controller` is the entry point, `leader` sets the order in which an input is processed, and `step_context` holds the
+//!   arguments and output of one step.
+//! - `grant` responds to heartbeats and grants leases. `node` and `lease` are the node's side.
+//! - `latch` begins failovers, `failover` tracks the replicas' promises, and `promotion` promotes one replica.
+//!   `hand_over` changes the primary gracefully, and `stall` replaces a primary that cannot commit. `describe`
+//!   collects the data that the operator sees before a forced promotion. `leaving` is a node's graceful shutdown.
+//! - `health` finds degraded replicas from the traffic that nodes receive (`arrivals`), `outages` remembers broken
+//!   links, and `isolation` replaces a primary that reaches no replica.
+//! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
+//!   replicas and primaries to better nodes. `damaged_store` decides when a damaged store may be discarded.
+//! - `agents` requests process restarts, `clock` advances the tables' clock, `features` raises the cluster's feature
+//!   level, and `behind` finds nodes with outdated tables.
+//! - `nodes`, `process_status`, `shards` and `shard_index` hold the leader's in-memory state. `lag` reports replication
+//!   lag, and `message` defines the messages.
+//! - `mistakes` lists the mutants: deliberate bugs that the tests must catch.
 
 mod agents;
 mod arrivals;
@@ -51,12 +53,12 @@ mod process_status;
 mod promotion;
 mod shard_index;
 mod shards;
-mod standstill;
-mod turn;
+mod stall;
+mod step_context;
 
 pub use arrivals::Arrival;
 pub use controller::{Action, ControlSettings, Controller, Input, Warning};
-pub use features::MembersKnow;
+pub use features::MemberLevels;
 pub use health::{Degradation, DegradationCause};
 pub use lag::Lags;
 pub use lease::LeaseHolder;

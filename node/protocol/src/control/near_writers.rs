@@ -1,212 +1,229 @@
-//! Where a namespace wants it, the primary goes to the site where most updates come from.
+//! Moves a shard's primary to the site from which most updates come, in namespaces that enable this.
 //!
-//! What the primaries report of their writers is in memory only: it is forgotten when they report it no more, and when the
-//! leader changes. A move is a hand-over, as after `cluster transfer`. It waits until a site led for long and the last change
-//! of primary is long past, and comes after everything else: failovers, drains, what a person wants.
+//! A site's *share* is its fraction of the shard's updates, as the primary reports it. The reports are kept in memory
+//! only. They are dropped when they stop arriving, and when the leader changes. A move is a hand-over, as with `cluster
+//! transfer`. It waits until one site has dominated for a while and the last change of primary is long past. Failovers,
+//! drains and operator requests take priority.
 
 use super::leader::Leader;
 use super::message::WRITERS_PER_HEARTBEAT_MAX;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
-use crate::writers::{WHOLE, WriterShares};
+use crate::writers::{FULL_SHARE, WriterShares};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 
-/// What was told is forgotten after so long, or after so many heartbeat intervals for each heartbeat's worth of shards.
-const FORGOTTEN_AFTER: Duration = Duration::from_millis(15_000);
-const FORGOTTEN_INTERVALS: u64 = 4;
-/// Shards that are handed over at a time, whatever for, while one more may begin for its writers' sake.
-const AT_A_TIME: usize = 16;
+/// A report expires after this time, or after `REPORT_TTL_INTERVALS` heartbeat intervals per heartbeat's worth of
+/// shards, whichever is longer.
+const REPORT_TTL: Duration = Duration::from_millis(15_000);
+const REPORT_TTL_INTERVALS: u64 = 4;
+/// No move starts while this many hand-overs are in progress, for whatever reason.
+const HAND_OVERS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct NearWriters {
-    told: BTreeMap<ShardId, ReportedShares>,
-    /// The site that had enough of the updates when it was last told, and when that was: kept over a pause of the writers.
-    wanted: BTreeMap<ShardId, (String, Instant)>,
-    /// The epoch of each row, and when this leader saw it change.
-    moved: BTreeMap<ShardId, (Epoch, Option<Instant>)>,
+    /// The latest report for each shard.
+    reports: BTreeMap<ShardId, ReportedShares>,
+    /// The site that last had the required share of the updates, and the time of that report. Kept while the writers
+    /// pause.
+    writer_sites: BTreeMap<ShardId, (String, Instant)>,
+    /// Each shard's epoch, and when this leader saw it change.
+    epochs: BTreeMap<ShardId, (Epoch, Option<Instant>)>,
 }
 
 #[derive(Debug)]
 struct ReportedShares {
     at: Instant,
     shares: WriterShares,
-    /// The site with enough of the updates where the primary is not and has less by the margin, and since when that was told
-    /// without a break.
-    leads: Option<(String, Instant)>,
+    /// The site that has the required share and exceeds the primary's site by the margin, and since when this has held
+    /// continuously.
+    dominant: Option<(String, Instant)>,
 }
 
 impl NearWriters {
     pub(super) fn row_changed(&mut self, shard: ShardId, row: Option<&ShardRow>, now: Instant) {
         let Some(row) = row else {
-            self.told.remove(&shard);
-            self.wanted.remove(&shard);
-            self.moved.remove(&shard);
+            self.reports.remove(&shard);
+            self.writer_sites.remove(&shard);
+            self.epochs.remove(&shard);
             return;
         };
-        let known = self.moved.get(&shard).copied();
+        let known = self.epochs.get(&shard).copied();
         match known {
             Some((epoch, _)) if epoch == row.epoch => {}
-            // The first placement is nobody's choice.
+            // The first placement does not count as a move.
             None | Some((Epoch::ZERO, _)) => {
-                self.moved.insert(shard, (row.epoch, None));
+                self.epochs.insert(shard, (row.epoch, None));
             }
             Some(_) => {
-                self.told.remove(&shard);
-                self.moved.insert(shard, (row.epoch, Some(now)));
+                self.reports.remove(&shard);
+                self.epochs.insert(shard, (row.epoch, Some(now)));
             }
         }
     }
 
-    /// The site where enough of the shard's updates come from, as far as is known, whether the primary is there or not. Writers who
-    /// pause are expected back for a while.
-    pub(super) fn wanted(&self, shard: ShardId) -> Option<&str> {
-        let (site, _) = self.wanted.get(&shard)?;
+    /// Returns the site that has the required share of the shard's updates, whether or not the primary is there. The
+    /// site is remembered for a while after its writers pause.
+    pub(super) fn writer_site(&self, shard: ShardId) -> Option<&str> {
+        let (site, _) = self.writer_sites.get(&shard)?;
         Some(site)
     }
 
-    /// It holds writes while it is tried: the wait begins anew.
-    pub(super) fn failed(&mut self, shard: ShardId, now: Instant) {
-        let leads = self
-            .told
+    /// Restarts the wait after a failed hand-over, because each attempt blocks writes.
+    pub(super) fn on_hand_over_failed(&mut self, shard: ShardId, now: Instant) {
+        let dominant = self
+            .reports
             .get_mut(&shard)
-            .and_then(|told| told.leads.as_mut());
-        if let Some((_, since)) = leads {
+            .and_then(|report| report.dominant.as_mut());
+        if let Some((_, since)) = dominant {
             *since = now;
         }
     }
 
     pub(super) fn shares(&self, shard: ShardId) -> Option<&WriterShares> {
-        self.told.get(&shard).map(|told| &told.shares)
+        self.reports.get(&shard).map(|report| &report.shares)
     }
 }
 
 impl Leader {
-    pub(super) fn on_writers(&mut self, turn: &Turn, process: ProcessId, shares: WriterShares) {
+    pub(super) fn on_writers(
+        &mut self,
+        ctx: &StepContext,
+        process: ProcessId,
+        shares: WriterShares,
+    ) {
         let shard = shares.shard;
-        let Some(row) = turn.tables.shard(shard) else {
+        let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
         if row.primary != Some(process) || row.epoch != shares.epoch {
             return;
         }
-        let before = self.near_writers.told.remove(&shard);
-        let follows = turn.tables.namespace(row.namespace);
-        if shares.sites.is_empty() || !follows.is_some_and(|n| n.settings.primary_near_writers) {
+        let previous = self.near_writers.reports.remove(&shard);
+        let namespace = ctx.tables.namespace(row.namespace);
+        if shares.sites.is_empty() || !namespace.is_some_and(|n| n.settings.primary_near_writers) {
             return;
         }
-        let here = site(turn, process.node).to_string();
-        let wanted = most(&shares, turn.settings.near_writers_share);
-        let of = |site: &str| shares.sites.get(site).copied().unwrap_or(0);
-        let margin = per_cent(turn.settings.near_writers_margin);
-        let leads = wanted.as_ref().filter(|site| **site != here);
-        let leads = leads.filter(|site| of(site) >= of(&here) + margin);
-        let since = before.and_then(|told| told.leads);
-        let since = since.filter(|(site, _)| Some(site) == leads);
-        let leads = leads.map(|site| (site.clone(), since.map_or(turn.now, |(_, at)| at)));
-        let known: u32 = shares.sites.values().sum();
-        match wanted {
-            Some(site) => drop(self.near_writers.wanted.insert(shard, (site, turn.now))),
-            // A primary that has just begun to count: that no site has enough yet says nothing, and what is forgotten now is moved
-            // away from its writers by the next who evens out the nodes.
-            None if known < per_cent(turn.settings.near_writers_share) => {}
-            None => drop(self.near_writers.wanted.remove(&shard)),
+        let here = site(ctx, process.node).to_string();
+        let writer_site = top_site(&shares, ctx.settings.near_writers_share);
+        let share = |site: &str| shares.sites.get(site).copied().unwrap_or(0);
+        let margin = to_share(ctx.settings.near_writers_margin);
+        let dominant = writer_site.as_ref().filter(|site| **site != here);
+        let dominant = dominant.filter(|site| share(site) >= share(&here) + margin);
+        let since = previous.and_then(|report| report.dominant);
+        let since = since.filter(|(site, _)| Some(site) == dominant);
+        let dominant = dominant.map(|site| (site.clone(), since.map_or(ctx.now, |(_, at)| at)));
+        let total: u32 = shares.sites.values().sum();
+        match writer_site {
+            Some(site) => drop(
+                self.near_writers
+                    .writer_sites
+                    .insert(shard, (site, ctx.now)),
+            ),
+            // The primary has only just begun to count, so the lack of a dominant site means nothing yet. Forgetting
+            // the site now would let rebalancing move the primary away from its writers.
+            None if total < to_share(ctx.settings.near_writers_share) => {}
+            None => drop(self.near_writers.writer_sites.remove(&shard)),
         };
-        let told = ReportedShares {
-            at: turn.now,
+        let report = ReportedShares {
+            at: ctx.now,
             shares,
-            leads,
+            dominant,
         };
-        self.near_writers.told.insert(shard, told);
+        self.near_writers.reports.insert(shard, report);
     }
 
-    pub(super) fn follow_writers(&mut self, turn: &mut Turn) {
-        let interval = turn.tables.settings().heartbeat_interval;
-        let now = turn.now;
-        let (told, wanted) = (&mut self.near_writers.told, &mut self.near_writers.wanted);
-        let heartbeats = 1 + (told.len() / WRITERS_PER_HEARTBEAT_MAX) as u64;
-        let lasts = FORGOTTEN_AFTER.max(interval.scale(FORGOTTEN_INTERVALS * heartbeats, 1));
-        told.retain(|_, told| now.since(told.at) < lasts);
-        let known = wanted.len();
-        let expected = turn.settings.near_writers_calm.max(FORGOTTEN_AFTER);
-        wanted.retain(|_, (_, at)| now.since(*at) < expected);
-        if wanted.len() < known {
-            // What was kept where it is may be moved.
+    pub(super) fn follow_writers(&mut self, ctx: &mut StepContext) {
+        let interval = ctx.tables.settings().heartbeat_interval;
+        let now = ctx.now;
+        let (reports, writer_sites) = (
+            &mut self.near_writers.reports,
+            &mut self.near_writers.writer_sites,
+        );
+        let heartbeats = 1 + (reports.len() / WRITERS_PER_HEARTBEAT_MAX) as u64;
+        let ttl = REPORT_TTL.max(interval.scale(REPORT_TTL_INTERVALS * heartbeats, 1));
+        reports.retain(|_, report| now.since(report.at) < ttl);
+        let old_len = writer_sites.len();
+        let site_ttl = ctx.settings.near_writers_cooldown.max(REPORT_TTL);
+        writer_sites.retain(|_, (_, at)| now.since(*at) < site_ttl);
+        if writer_sites.len() < old_len {
+            // Shards that were pinned to a site may now be rebalanced.
             self.balance.row_changed();
         }
-        let told = &self.near_writers.told;
-        let after = turn.settings.near_writers_after;
-        let led = |told: &ReportedShares| {
-            let leads = told.leads.as_ref();
+        let reports = &self.near_writers.reports;
+        let after = ctx.settings.near_writers_after;
+        let is_due = |report: &ReportedShares| {
+            let leads = report.dominant.as_ref();
             leads.is_some_and(|(_, since)| now.since(*since) >= after)
         };
-        let led = told.iter().filter(|(_, told)| led(told));
-        let led: Vec<ShardId> = led.map(|(shard, _)| *shard).collect();
-        for shard in led {
-            if self.shards.handing_over().count() >= AT_A_TIME {
+        let due = reports.iter().filter(|(_, report)| is_due(report));
+        let due: Vec<ShardId> = due.map(|(shard, _)| *shard).collect();
+        for shard in due {
+            if self.shards.handing_over().count() >= HAND_OVERS_MAX {
                 return;
             }
-            if let Some(target) = self.near_the_writers(turn, shard) {
-                self.start_hand_over(turn, shard, target);
+            if let Some(target) = self.target_near_writers(ctx, shard) {
+                self.start_hand_over(ctx, shard, target);
             }
         }
     }
 
-    /// The copy that takes the primary's place; `None`: nothing is to be moved now.
-    fn near_the_writers(&self, turn: &Turn, shard: ShardId) -> Option<CopyId> {
-        let row = turn.tables.shard(shard)?;
+    /// Returns the replica to hand over to, or `None` if the primary should not move now.
+    fn target_near_writers(&self, ctx: &StepContext, shard: ShardId) -> Option<CopyId> {
+        let row = ctx.tables.shard(shard)?;
         let primary = row.primary?;
-        let settings = &turn.tables.namespace(row.namespace)?.settings;
-        let (wanted, _) = self.near_writers.told.get(&shard)?.leads.as_ref()?;
+        let settings = &ctx.tables.namespace(row.namespace)?.settings;
+        let (writer_site, _) = self.near_writers.reports.get(&shard)?.dominant.as_ref()?;
         let under_way = row.begun.is_some()
             || self.is_latched(shard)
             || self.shards.of(shard).hand_over.is_some()
-            || self.is_pending(turn, shard, row);
-        // Whoever empties a node chooses where its primaries go; and what just failed would fail again.
-        let later = self.is_emptying(turn.tables, primary.node)
+            || self.is_pending(ctx, shard, row);
+        // A drain chooses its own targets, and a hand-over that just failed would fail again.
+        let must_wait = self.is_emptying(ctx.tables, primary.node)
             || self.shards.of(shard).no_hand_over_before.is_some()
-            || !self.is_calm_since_its_last_move(turn, shard);
-        let allowed = settings.primary_near_writers && settings.allows_site(wanted);
-        if under_way || later || !allowed {
+            || !self.is_cooled_down(ctx, shard);
+        let allowed = settings.primary_near_writers && settings.allows_site(writer_site);
+        if under_way || must_wait || !allowed {
             return None;
         }
         let follows = |copy: &CopyId| {
             let report = self.nodes.report(shard, *copy);
             report.is_some_and(|r| r.followed == row.epoch && r.orphans == 0)
         };
-        let there = row.secondaries.iter().copied();
-        let there = there.filter(|copy| site(turn, copy.node) == wanted);
-        there
-            .filter(|copy| self.may_take_over(turn, shard, *copy) && follows(copy))
+        let local = row.secondaries.iter().copied();
+        let local = local.filter(|copy| site(ctx, copy.node) == writer_site);
+        local
+            .filter(|copy| self.may_take_over(ctx, shard, *copy) && follows(copy))
             .min_by_key(|copy| {
-                let load = self.load(turn.tables, copy.node, 0) + self.handing_to(copy.node);
-                let has = self.nodes.report(shard, *copy).map(|report| report.last);
-                (load, Reverse(has), copy.node)
+                let load = self.load(ctx.tables, copy.node, 0) + self.hand_overs_to(copy.node);
+                let position = self.nodes.report(shard, *copy).map(|report| report.last);
+                (load, Reverse(position), copy.node)
             })
     }
 
-    /// A leader that did not see the last one waits as if it was just before its election.
-    fn is_calm_since_its_last_move(&self, turn: &Turn, shard: ShardId) -> bool {
-        let moved = self.near_writers.moved.get(&shard);
-        let moved = moved.and_then(|(_, at)| *at).unwrap_or(self.elected_at);
-        turn.now.since(moved) >= turn.settings.near_writers_calm
+    /// Returns whether the cooldown since the last change of primary has passed. A leader that saw no change counts
+    /// from its election.
+    fn is_cooled_down(&self, ctx: &StepContext, shard: ShardId) -> bool {
+        let moved_at = self.near_writers.epochs.get(&shard);
+        let moved_at = moved_at.and_then(|(_, at)| *at).unwrap_or(self.elected_at);
+        ctx.now.since(moved_at) >= ctx.settings.near_writers_cooldown
     }
 }
 
-fn site<'t>(turn: &Turn<'t>, node: NodeId) -> &'t str {
-    turn.tables.node(node).map_or("", |n| n.site.as_str())
+fn site<'t>(ctx: &StepContext<'t>, node: NodeId) -> &'t str {
+    ctx.tables.node(node).map_or("", |n| n.site.as_str())
 }
 
-fn per_cent(of: u32) -> u32 {
-    of.saturating_mul(WHOLE) / 100
+fn to_share(percent: u32) -> u32 {
+    percent.saturating_mul(FULL_SHARE) / 100
 }
 
-/// The site with the most, if that is enough.
-fn most(shares: &WriterShares, share: u32) -> Option<String> {
+/// Returns the site with the most updates, if it has at least `share` per cent.
+fn top_site(shares: &WriterShares, share: u32) -> Option<String> {
     let enough = shares.sites.iter();
-    let enough = enough.filter(|(_, of)| **of >= per_cent(share).max(1));
-    let most = enough.max_by_key(|(site, of)| (**of, Reverse(*site)));
+    let enough = enough.filter(|(_, part)| **part >= to_share(share).max(1));
+    let most = enough.max_by_key(|(site, part)| (**part, Reverse(*site)));
     most.map(|(site, _)| site.clone())
 }

@@ -1,14 +1,16 @@
-//! A node's side of the heartbeats: what to send, to which manager, when; and what an answer means.
+//! The node's side of the heartbeat protocol: builds heartbeats, chooses the manager and the time to send them, and
+//! processes the responses.
 //!
-//! Answers that were overtaken or repeated have no effect. What a leader did not acknowledge is sent again; a new
-//! leader is told everything anew.
+//! Duplicate and outdated responses have no effect. Data that a leader did not acknowledge is resent, and a new leader
+//! gets everything again. A *claim* is a shard and epoch for which this process wants a primary's lease. A *beacon* is
+//! a primary's lease request to a witness, a replica that can also grant a lease.
 
 use super::arrivals::{Arrival, Arrivals};
 use super::lease::LeaseHolder;
 use super::message::{
-    ASKS_PER_HEARTBEAT_MAX, AcceptedHeartbeat, Ask, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition,
-    CopyReport, HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, Link,
-    LinkReport, REPORTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
+    AcceptedHeartbeat, AssignmentRequest, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition, CopyReport,
+    HeartbeatAnswer, HeartbeatOutcome, HeartbeatRefusal, HeartbeatRequest, Link, LinkReport,
+    REPORTS_PER_HEARTBEAT_MAX, REQUESTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
 };
 use crate::features::FeatureLevel;
 use crate::time::{Duration, Instant};
@@ -17,46 +19,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use understudy_proto::ids::{ClientId, Epoch, NodeId, ProcessId, Revision, ShardId};
 
-/// Heartbeats of which an answer is still expected; beyond it the oldest is given up.
+/// The maximum number of heartbeats that await a response. Beyond it, the oldest is considered lost.
 const OUTSTANDING_MAX: usize = 64;
-/// A position that moved and nothing else is reported at every so many heartbeats only.
+/// A report in which only the log position changed is sent only in every n-th heartbeat. This is n.
 const POSITION_EVERY: u64 = 10;
-/// Clients whose activity waits to be reported; beyond it the activity of further ones is not told.
+/// The maximum number of clients whose activity waits to be reported. The activity of further clients is dropped.
 const ACTIVE_MAX: usize = 100_000;
 
 #[derive(Debug)]
 struct ReportState {
     report: CopyReport,
-    /// Which content this is, counted over all reports of this process.
+    /// The number of this edition of the report, from a counter shared by all reports of the process.
     edition: u64,
-    /// Whether the leader of the present term acknowledged this content.
+    /// True if the current leader has acknowledged this edition.
     acknowledged: bool,
-    /// Only the position differs from what was acknowledged.
+    /// True if only the log position differs from the acknowledged edition.
     position_only: bool,
 }
 
 #[derive(Debug)]
 struct SentHeartbeat {
     at: Instant,
-    /// The reports that it bore, by shard and edition.
+    /// The shard and edition of each report in the heartbeat.
     reports: Vec<(ShardId, u64)>,
     active: Vec<ClientId>,
 }
 
-/// What the driver does after an answer.
+/// The driver's tasks after a heartbeat response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatFollowUp {
-    /// Copies that may be deleted by tables that this process has followed, each only while no newer row than that revision is known.
+    /// The replicas that may be deleted according to tables that this process has applied. Each entry is valid only
+    /// while no newer revision of the shard's row is known.
     pub deletable: Vec<(ShardId, Revision)>,
-    /// The leader's tables; a node that knows less fetches.
+    /// The revision of the leader's tables. A node with an older revision must fetch updates.
     pub tables_revision: Option<Revision>,
-    /// The node is unknown: register anew.
+    /// True if the managers do not know the node, so it must register again.
     pub register: bool,
-    /// A later process is registered: this one has to end.
+    /// True if a later process is registered, so this one must exit.
     pub superseded: bool,
-    /// Whether a person declared the store lost, where a leader said either.
+    /// Whether the operator declared the store lost. `None` unless a leader accepted the heartbeat.
     pub store_lost: Option<bool>,
-    /// As in [`AcceptedHeartbeat`].
+    /// Client ids up to this timestamp can no longer be registered. Copied from [`AcceptedHeartbeat`].
     pub registration_floor_ms: u64,
 }
 
@@ -64,75 +67,82 @@ pub struct HeartbeatFollowUp {
 #[derive(Debug)]
 pub struct NodeControl {
     process: ProcessId,
-    knows: FeatureLevel,
+    feature_level: FeatureLevel,
     managers: Vec<NodeId>,
-    /// Index of the manager that is asked next.
+    /// The index of the manager that gets the next heartbeat.
     target: usize,
-    /// Index of the manager that was last asked in its turn, not because another named it.
-    turn: usize,
+    /// The index of the last manager that was chosen round-robin, not by a redirect.
+    rotation: usize,
     leases: LeaseHolder,
     condition: Condition,
     interval: Duration,
-    /// The first heartbeat to the present target since its last answer.
+    /// The time of the first heartbeat to the current target since its last response.
     silent_since: Option<Instant>,
     next_sequence: u64,
-    /// Of the last heartbeat sent; `None` before the first.
+    /// The sequence and time of the last heartbeat.
     last_sent: Option<(u64, Instant)>,
-    /// The newest heartbeat that was answered by a leader.
+    /// The sequence of the newest heartbeat to which a leader responded.
     last_answered: u64,
-    /// When the last one that a leader answered was sent.
-    led_at: Option<Instant>,
-    /// Whether the last answer was a refusal: the next hint is not followed at once.
+    /// The send time of the last heartbeat that a leader accepted.
+    accepted_at: Option<Instant>,
+    /// True if the last response was a rejection. The next redirect is then not followed immediately.
     refused: bool,
     outstanding: BTreeMap<u64, SentHeartbeat>,
-    /// Something should not wait for the interval.
+    /// True if the next heartbeat should not wait for the full interval.
     urgent: bool,
+    /// True if the leader requested the full list of claims.
     list_wanted: bool,
     term: u64,
     reports: BTreeMap<ShardId, ReportState>,
     last_edition: u64,
     unacknowledged: BTreeSet<ShardId>,
-    asks: BTreeSet<Ask>,
-    /// The last one that was sent, so that all get their turn.
-    asks_cursor: Option<Ask>,
+    requests: BTreeSet<AssignmentRequest>,
+    /// The last assignment request that was sent, for round-robin order.
+    request_cursor: Option<AssignmentRequest>,
     active: BTreeSet<ClientId>,
-    /// What a leader took lately and may not have written: the next one is told again. By age, the newer first.
-    told: [BTreeSet<ClientId>; 2],
-    told_since: Instant,
+    /// The active clients that a leader accepted recently but may not have persisted, in two generations, newer first.
+    /// They are reported again to a new leader.
+    reported: [BTreeSet<ClientId>; 2],
+    /// The start of the newer generation in `reported`.
+    reported_since: Instant,
+    /// True if the process has stopped acting as primary for its shutdown.
     retired: bool,
-    /// It sends no heartbeat any more.
-    silent: bool,
-    /// Its disk refused a write for good: it only answers reads of its copies, and says so.
+    /// True if the process has stopped sending heartbeats.
+    heartbeats_off: bool,
+    /// True if a disk write failed permanently. The process then only serves reads from its replicas, and reports the
+    /// failure.
     store_failed: bool,
-    /// What a leader last said that it grants; beacons ask for as much.
+    /// The lease length that a leader last announced. Beacons request the same length.
     lease: Option<Duration>,
-    /// Up to here the node counts as one that makes progress.
+    /// The time until which the node counts as making progress.
     progress_until: Instant,
-    /// Where the updates of the claimed shards come from, with when that was last told.
+    /// The writer statistics of each claimed shard, and when they were last sent.
     writers: BTreeMap<ShardId, (WriterShares, Option<Instant>)>,
-    /// The last shard of which it was told, so that all get their turn.
+    /// The last shard whose writer statistics were sent, for round-robin order.
     writers_cursor: ShardId,
-    /// Of the tables by which the process goes.
-    follows: Revision,
+    /// The revision of the tables that the process uses.
+    revision: Revision,
     /// `None`: the driver records no arrivals, so no link reports are sent.
     arrivals: Option<Arrivals>,
-    /// As the leader last reported them.
+    /// The broken links that the leader last reported.
     broken_links: Vec<Link>,
 }
 
-/// Longer than a leader waits before it writes who was active.
-const TOLD_FOR: Duration = Duration::from_millis(10_000);
+/// The lifetime of one generation of reported clients. It exceeds the leader's delay before persisting session
+/// activity.
+const REPORTED_TTL: Duration = Duration::from_millis(10_000);
 
 impl NodeControl {
-    /// `managers` must not be empty; `interval` holds until a leader says another.
+    /// Creates the state for `process`. `managers` must not be empty. `interval` applies until a leader announces
+    /// another.
     pub fn new(process: ProcessId, managers: Vec<NodeId>, interval: Duration) -> NodeControl {
         assert!(!managers.is_empty(), "{process} knows no manager");
         NodeControl {
             process,
-            knows: FeatureLevel::KNOWN,
+            feature_level: FeatureLevel::KNOWN,
             managers,
             target: 0,
-            turn: 0,
+            rotation: 0,
             leases: LeaseHolder::new(),
             condition: Condition::Serving,
             interval,
@@ -140,7 +150,7 @@ impl NodeControl {
             next_sequence: 1,
             last_sent: None,
             last_answered: 0,
-            led_at: None,
+            accepted_at: None,
             refused: false,
             outstanding: BTreeMap::new(),
             urgent: true,
@@ -149,43 +159,43 @@ impl NodeControl {
             reports: BTreeMap::new(),
             last_edition: 0,
             unacknowledged: BTreeSet::new(),
-            asks: BTreeSet::new(),
-            asks_cursor: None,
+            requests: BTreeSet::new(),
+            request_cursor: None,
             active: BTreeSet::new(),
-            told: Default::default(),
-            told_since: Instant::ZERO,
+            reported: Default::default(),
+            reported_since: Instant::ZERO,
             retired: false,
-            silent: false,
+            heartbeats_off: false,
             store_failed: false,
             lease: None,
             progress_until: Instant::ZERO,
             writers: BTreeMap::new(),
             writers_cursor: ShardId(0),
-            follows: Revision::ZERO,
+            revision: Revision::ZERO,
             arrivals: None,
             broken_links: Vec::new(),
         }
     }
 
-    /// Heartbeats carry link reports. The driver has to call [`NodeControl::received`].
+    /// Enables link reports in heartbeats. The driver must then call [`NodeControl::received`].
     pub fn with_link_reports(mut self) -> NodeControl {
         self.arrivals = Some(Arrivals::default());
         self
     }
 
-    /// Replication traffic from another node has arrived.
+    /// Records replication traffic from another node.
     pub fn received(&mut self, from: NodeId, arrival: Arrival, now: Instant) {
         if let Some(arrivals) = &mut self.arrivals {
             arrivals.record(from, arrival, now);
         }
     }
 
-    /// The links from and to this node that the leader considers broken.
+    /// Returns the links from and to this node that the leader considers broken.
     pub fn broken_links(&self) -> &[Link] {
         &self.broken_links
     }
 
-    /// Between two heartbeats, of nodes to managers and of primaries to copies.
+    /// Returns the heartbeat interval, which applies both from nodes to managers and from primaries to replicas.
     pub fn interval(&self) -> Duration {
         self.interval
     }
@@ -194,75 +204,77 @@ impl NodeControl {
         self.process
     }
 
-    /// The process plays one of another version.
-    pub fn pretend_to_know(&mut self, level: FeatureLevel) {
-        self.knows = level;
+    /// Overrides the reported feature level, to imitate another version.
+    pub fn set_feature_level(&mut self, level: FeatureLevel) {
+        self.feature_level = level;
     }
 
-    /// This process acts as primary of the shard in that epoch, as the tables name it.
+    /// Claims the lease of a shard for which the tables name this process as primary in `epoch`.
     pub fn claim(&mut self, shard: ShardId, epoch: Epoch) {
         self.leases
             .claim(Claim { shard, epoch }, self.next_sequence);
         self.urgent = true;
     }
 
-    /// It does not any more: a promise was given, or the tables name another.
-    pub fn give_up(&mut self, shard: ShardId) {
-        self.leases.give_up(shard);
-        self.asks.retain(|a| a.shard() != shard);
+    /// Releases the shard's claim, because the replica promised a later epoch or the tables name another primary.
+    pub fn release(&mut self, shard: ShardId) {
+        self.leases.release(shard);
+        self.requests.retain(|a| a.shard() != shard);
         self.writers.remove(&shard);
     }
 
-    /// The manager's lease, to be checked before and after every act as primary.
+    /// Returns whether the managers' lease is valid. Check it before and after every action as primary.
     pub fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool {
         !self.is_retired() && self.leases.holds(shard, epoch, now)
     }
 
-    /// The process ends: it acts as primary no more, whatever the tables say.
+    /// Stops acting as primary for the shutdown, regardless of the tables.
     pub fn retire(&mut self) {
         self.retired = true;
     }
 
-    /// The process has nothing more for its copies: it sends no heartbeat, so that others may take over.
-    pub fn fall_silent(&mut self) {
-        self.silent = true;
+    /// Stops the heartbeats, so that other nodes can take over. Call it once the process has nothing left to replicate.
+    pub fn stop_heartbeats(&mut self) {
+        self.heartbeats_off = true;
     }
 
-    /// The process goes by the tables of that revision. `urgent`: somebody may wait for it.
-    pub fn follow(&mut self, revision: Revision, urgent: bool) {
-        self.follows = self.follows.max(revision);
+    /// Records that the process uses the tables at `revision`. Set `urgent` if a caller may be waiting for that.
+    pub fn on_tables_applied(&mut self, revision: Revision, urgent: bool) {
+        self.revision = self.revision.max(revision);
         self.urgent |= urgent;
     }
 
-    /// The store takes no writes any more: this process acts as primary no more, and the managers are told, so that they wait
-    /// for none of its leases. False: that was said before.
+    /// Records that the store no longer accepts writes. The process stops acting as primary and notifies the managers,
+    /// so that they need not wait for its leases. Returns false if the failure was already recorded.
     pub fn fail_store(&mut self) -> bool {
         self.urgent |= !self.store_failed;
         !std::mem::replace(&mut self.store_failed, true)
     }
 
-    /// When the last heartbeat was sent that a leading manager answered.
-    pub fn led_at(&self) -> Option<Instant> {
-        self.led_at
+    /// Returns the send time of the last heartbeat that a leader accepted.
+    pub fn accepted_at(&self) -> Option<Instant> {
+        self.accepted_at
     }
 
-    /// Whether it acts as primary no more.
+    /// Returns whether the process has stopped acting as primary.
     pub fn is_retired(&self) -> bool {
         self.retired || self.store_failed
     }
 
-    /// Disk and data threads moved; up to that time beacons are sent and answered because of it.
-    pub fn progresses_until(&mut self, until: Instant) {
+    /// Records that the disk and the data threads made progress. That allows sending and responding to beacons until
+    /// `until`.
+    pub fn on_progress(&mut self, until: Instant) {
         self.progress_until = until;
     }
 
-    /// The lease that a beacon asks its witness for; `None`: none is sent or answered now.
-    pub fn beacon(&self, now: Instant) -> Option<Duration> {
+    /// Returns the lease length to request in a beacon, or `None` if beacons must currently be neither sent nor
+    /// responded to.
+    pub fn beacon_lease(&self, now: Instant) -> Option<Duration> {
         self.lease
             .filter(|_| now <= self.progress_until && !self.is_retired())
     }
 
-    /// Whether it knows how long a lease is. Before that it neither sends nor answers beacons.
+    /// Returns whether the lease length is known. Until then the process neither sends beacons nor responds to them.
     pub fn knows_lease(&self) -> bool {
         self.lease.is_some()
     }
@@ -276,28 +288,28 @@ impl NodeControl {
         self.condition = condition;
     }
 
-    /// The disk filled up, or has room again. A process that stops goes on saying that.
+    /// Sets the condition after the disk filled up or regained free space. `Stopping` takes precedence.
     pub fn set_store_condition(&mut self, condition: Condition) {
         if self.condition != Condition::Stopping {
             self.set_condition(condition);
         }
     }
 
-    /// The managers are others now. Whoever is asked goes on being asked, if it is still one of them.
+    /// Replaces the list of managers. The current target is kept if it is still a manager.
     pub fn set_managers(&mut self, managers: Vec<NodeId>) {
         assert!(!managers.is_empty(), "{} knows no manager", self.process);
-        let asked = self.managers[self.target];
-        let place = managers.iter().position(|m| *m == asked);
-        if place.is_none() {
+        let current = self.managers[self.target];
+        let index = managers.iter().position(|m| *m == current);
+        if index.is_none() {
             self.silent_since = None;
             self.urgent = true;
         }
         self.managers = managers;
-        self.turn = place.unwrap_or(0);
-        self.target = self.turn;
+        self.rotation = index.unwrap_or(0);
+        self.target = self.rotation;
     }
 
-    /// What the copy of a shard is now. A change of the position alone is not told at once.
+    /// Queues a replica's report. A change of only the log position is sent with a delay.
     pub fn report(&mut self, report: CopyReport) {
         let old = self.reports.get(&report.shard);
         let position_only = old.is_some_and(|o| {
@@ -318,68 +330,71 @@ impl NodeControl {
         self.reports.insert(report.shard, reported);
     }
 
-    /// Asks until [`NodeControl::withdraw`], because the tables show it, or the claim is given up.
-    pub fn ask(&mut self, ask: Ask) {
-        self.urgent |= self.asks.insert(ask);
+    /// Adds an assignment request to all heartbeats, until [`NodeControl::withdraw`] is called or the claim is
+    /// released.
+    pub fn request(&mut self, request: AssignmentRequest) {
+        self.urgent |= self.requests.insert(request);
     }
 
-    pub fn withdraw(&mut self, ask: &Ask) {
-        self.asks.remove(ask);
+    pub fn withdraw(&mut self, request: &AssignmentRequest) {
+        self.requests.remove(request);
     }
 
-    /// What is asked for and not withdrawn.
-    pub fn asks(&self) -> impl Iterator<Item = &Ask> {
-        self.asks.iter()
+    /// Returns the pending assignment requests.
+    pub fn requests(&self) -> impl Iterator<Item = &AssignmentRequest> {
+        self.requests.iter()
     }
 
-    /// Where the updates of a shard come from. Told again and again, for as long as the shard is claimed.
-    pub fn writers(&mut self, shares: WriterShares) {
+    /// Sets a shard's writer statistics. They are sent repeatedly while the shard is claimed.
+    pub fn set_writers(&mut self, shares: WriterShares) {
         let shard = shares.shard;
-        let told = self.writers.remove(&shard).and_then(|(_, told)| told);
-        let told = told.filter(|_| !shares.sites.is_empty());
-        self.writers.insert(shard, (shares, told));
+        let sent_at = self.writers.remove(&shard).and_then(|(_, sent_at)| sent_at);
+        let sent_at = sent_at.filter(|_| !shares.sites.is_empty());
+        self.writers.insert(shard, (shares, sent_at));
     }
 
-    pub fn active(&mut self, client: ClientId) {
+    /// Queues the client's activity for the next heartbeat.
+    pub fn mark_active(&mut self, client: ClientId) {
         if self.active.len() < ACTIVE_MAX {
             self.active.insert(client);
         }
     }
 
-    /// Whether the next heartbeat bears something that should not wait for its time.
+    /// Returns whether the next heartbeat should be sent early.
     pub fn is_urgent(&self) -> bool {
         self.urgent
     }
 
-    /// When the next heartbeat is due.
-    pub fn due(&self) -> Instant {
+    /// Returns the time at which the next heartbeat is due.
+    pub fn next_due(&self) -> Instant {
         match self.last_sent {
             None => Instant::ZERO,
-            // Urgent news wait for the answer under way, or half an interval.
+            // An urgent heartbeat waits for the outstanding response, or for half an interval.
             Some((sequence, at)) if self.urgent && sequence <= self.last_answered => at,
             Some((_, at)) if self.urgent => at + self.interval.scale(1, 2),
             Some((_, at)) => at + self.interval,
         }
     }
 
-    /// The next heartbeat, if one is due. Without progress (the disk took a synced write and the shards' threads turned
-    /// lately) none is sent, and so the leases end; but that the store failed is told.
+    /// Returns the next heartbeat and its target, if one is due. `progress` means that the disk recently completed a
+    /// synced write and the data threads are running. Without progress no heartbeat is sent, so the leases expire. A
+    /// store failure is reported regardless.
     pub fn next_heartbeat(
         &mut self,
         now: Instant,
         wall_ms: u64,
         progress: bool,
     ) -> Option<(NodeId, HeartbeatRequest)> {
-        if now < self.due() || self.silent || !(progress || self.store_failed) {
+        if now < self.next_due() || self.heartbeats_off || !(progress || self.store_failed) {
             return None;
         }
-        self.turn_from_silent_manager(now);
+        self.skip_silent_manager(now);
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         self.last_sent = Some((sequence, now));
         self.urgent = false;
         let due = self.due_reports(sequence);
-        let borne = due.iter().map(|r| (r.report.shard, r.edition)).collect();
+        let editions = due.iter().map(|r| (r.report.shard, r.edition)).collect();
         let reports = due.iter().map(|r| r.report).collect();
         let active = self.active.iter().take(CLIENTS_PER_HEARTBEAT_MAX);
         let active: Vec<ClientId> = active.copied().collect();
@@ -398,16 +413,16 @@ impl NodeControl {
             claim_list: self.list_wanted.then(|| self.leases.claims().collect()),
             term: self.term,
             reports,
-            asks: self.due_asks(),
+            asks: self.due_requests(),
             active: active.clone(),
             writers: self.due_writers(now),
-            knows: self.knows,
-            follows: self.follows,
+            knows: self.feature_level,
+            follows: self.revision,
             links: self.due_links(now),
         };
         let sent = SentHeartbeat {
             at: now,
-            reports: borne,
+            reports: editions,
             active,
         };
         self.outstanding.insert(sequence, sent);
@@ -419,21 +434,21 @@ impl NodeControl {
         Some((self.managers[self.target], request))
     }
 
-    /// A manager that answered nothing for an interval is not asked next.
-    fn turn_from_silent_manager(&mut self, now: Instant) {
+    /// Moves on to the next manager if the target has not responded for an interval.
+    fn skip_silent_manager(&mut self, now: Instant) {
         let since = *self.silent_since.get_or_insert(now);
         if now.since(since) >= self.interval {
-            self.ask_next_in_turn();
+            self.rotate_target();
             self.silent_since = Some(now);
         }
     }
 
-    fn ask_next_in_turn(&mut self) {
-        self.turn = (self.turn + 1) % self.managers.len();
-        self.turn_target(self.turn);
+    fn rotate_target(&mut self) {
+        self.rotation = (self.rotation + 1) % self.managers.len();
+        self.set_target(self.rotation);
     }
 
-    fn turn_target(&mut self, target: usize) {
+    fn set_target(&mut self, target: usize) {
         if self.target != target {
             self.silent_since = None;
         }
@@ -452,24 +467,28 @@ impl NodeControl {
         self.arrivals.as_mut()?.report(self.lease?, now)
     }
 
-    /// What managers cannot do yet may be asked for as long as one likes, and keeps nothing else from its turn.
-    fn due_asks(&mut self) -> Vec<Ask> {
-        let after = match self.asks_cursor {
-            Some(cursor) => self.asks.range((Excluded(cursor), Unbounded)),
-            None => self.asks.range(..),
+    /// Returns the next assignment requests in round-robin order, so that requests that the managers cannot grant yet
+    /// do not starve the others.
+    fn due_requests(&mut self) -> Vec<AssignmentRequest> {
+        let after = match self.request_cursor {
+            Some(cursor) => self.requests.range((Excluded(cursor), Unbounded)),
+            None => self.requests.range(..),
         };
-        let asks = after.chain(&self.asks).take(self.asks.len());
-        let due: Vec<Ask> = asks.take(ASKS_PER_HEARTBEAT_MAX).copied().collect();
-        self.asks_cursor = due.last().copied();
+        let requests = after.chain(&self.requests).take(self.requests.len());
+        let due: Vec<AssignmentRequest> =
+            requests.take(REQUESTS_PER_HEARTBEAT_MAX).copied().collect();
+        self.request_cursor = due.last().copied();
         due
     }
 
-    /// Not acknowledged: what is lost is told again, and what a leader hears no more it forgets.
+    /// Returns the writer statistics that are due. They are not acknowledged: the node repeats them periodically, and
+    /// the leader forgets them when they stop.
     fn due_writers(&mut self, now: Instant) -> Vec<WriterShares> {
         let cursor = self.writers_cursor;
         let after = self.writers.range((Excluded(cursor), Unbounded));
-        let in_turn = after.chain(self.writers.range(..=cursor));
-        let due = in_turn.filter(|(_, (_, told))| told.is_none_or(|at| now.since(at) >= PERIOD));
+        let rotated = after.chain(self.writers.range(..=cursor));
+        let due =
+            rotated.filter(|(_, (_, sent_at))| sent_at.is_none_or(|at| now.since(at) >= PERIOD));
         let due: Vec<WriterShares> = due
             .take(WRITERS_PER_HEARTBEAT_MAX)
             .map(|(_, (shares, _))| shares.clone())
@@ -477,14 +496,14 @@ impl NodeControl {
         for shares in &due {
             self.writers_cursor = shares.shard;
             match (self.writers.get_mut(&shares.shard), shares.sites.is_empty()) {
-                (Some((_, told)), false) => *told = Some(now),
+                (Some((_, sent_at)), false) => *sent_at = Some(now),
                 _ => drop(self.writers.remove(&shares.shard)),
             }
         }
         due
     }
 
-    /// Takes an answer from the manager `from`.
+    /// Processes a heartbeat response from the manager `from`.
     pub fn on_answer(
         &mut self,
         now: Instant,
@@ -497,7 +516,9 @@ impl NodeControl {
         }
         match answer.outcome {
             HeartbeatOutcome::Refused(why) => self.on_refused(from, answer.sequence, why),
-            HeartbeatOutcome::Taken(taken) => self.on_taken(now, from, answer.sequence, taken),
+            HeartbeatOutcome::Taken(accepted) => {
+                self.on_accepted(now, from, answer.sequence, accepted)
+            }
         }
     }
 
@@ -507,113 +528,115 @@ impl NodeControl {
         sequence: u64,
         why: HeartbeatRefusal,
     ) -> HeartbeatFollowUp {
-        let mut answered = HeartbeatFollowUp::default();
+        let mut follow_up = HeartbeatFollowUp::default();
         if why != HeartbeatRefusal::Stale
             && let Some(sent) = self.outstanding.remove(&sequence)
         {
             self.active.extend(sent.active);
         }
         match why {
-            HeartbeatRefusal::NotLeading { leader } => self.turn_to(from, sequence, leader),
-            HeartbeatRefusal::Unknown => answered.register = true,
-            HeartbeatRefusal::Superseded => answered.superseded = true,
+            HeartbeatRefusal::NotLeading { leader } => self.on_redirect(from, sequence, leader),
+            HeartbeatRefusal::Unknown => follow_up.register = true,
+            HeartbeatRefusal::Superseded => follow_up.superseded = true,
             HeartbeatRefusal::Stale => {}
         }
-        answered
+        follow_up
     }
 
-    /// Only the manager that is asked now turns the next question away from itself.
-    fn turn_to(&mut self, from: NodeId, sequence: u64, leader: Option<NodeId>) {
+    /// Handles a rejection by a manager that is not the leader. Only the current target may redirect the next
+    /// heartbeat.
+    fn on_redirect(&mut self, from: NodeId, sequence: u64, leader: Option<NodeId>) {
         let newest = self.last_sent.is_some_and(|(last, _)| last == sequence);
-        // One that was removed meanwhile may still know who leads.
-        let asked = self.managers[self.target] == from || !self.managers.contains(&from);
-        if !newest || !asked || sequence <= self.last_answered {
+        // A manager that has since been removed may still know the leader.
+        let is_target = self.managers[self.target] == from || !self.managers.contains(&from);
+        if !newest || !is_target || sequence <= self.last_answered {
             return;
         }
-        // Whoever was named and does not lead either is not followed further: two managers that name each other would be
-        // asked for ever, and never the third.
-        let in_turn = self.target == self.turn;
-        let named = leader.filter(|l| *l != from && in_turn);
+        // Follow only one redirect in a row. Otherwise two managers that name each other would be tried forever, and a
+        // third never.
+        let in_rotation = self.target == self.rotation;
+        let named = leader.filter(|l| *l != from && in_rotation);
         match named.and_then(|l| self.managers.iter().position(|m| *m == l)) {
             Some(named) => {
                 self.urgent |= !self.refused;
-                self.turn_target(named);
+                self.set_target(named);
             }
-            None => self.ask_next_in_turn(),
+            None => self.rotate_target(),
         }
         self.refused = true;
         self.silent_since = None;
-        // The question is answered: the next one is not turned once more because of it.
+        // Mark the heartbeat as answered, so that it cannot cause a second redirect.
         self.last_answered = self.last_answered.max(sequence);
     }
 
-    fn on_taken(
+    fn on_accepted(
         &mut self,
         now: Instant,
         from: NodeId,
         sequence: u64,
-        taken: AcceptedHeartbeat,
+        accepted: AcceptedHeartbeat,
     ) -> HeartbeatFollowUp {
         let newer = sequence > self.last_answered;
         let Some(sent) = self.outstanding.remove(&sequence) else {
             return HeartbeatFollowUp::default();
         };
-        if !newer || taken.term < self.term {
+        if !newer || accepted.term < self.term {
             self.active.extend(sent.active);
             return HeartbeatFollowUp::default();
         }
         self.last_answered = sequence;
-        self.led_at = Some(sent.at);
+        self.accepted_at = Some(sent.at);
         self.refused = false;
-        // What was asked earlier and is answered later is not waited for.
+        // Stop waiting for responses to earlier heartbeats.
         while let Some(first) = self.outstanding.first_entry()
             && *first.key() < sequence
         {
             self.active.extend(first.remove().active);
         }
-        if let Some(place) = self.managers.iter().position(|m| *m == from) {
-            self.turn = place;
-            self.target = place;
+        if let Some(index) = self.managers.iter().position(|m| *m == from) {
+            self.rotation = index;
+            self.target = index;
         }
         self.silent_since = None;
-        self.interval = taken.heartbeat_interval;
-        self.lease = Some(taken.lease);
-        self.broken_links = taken.broken_links;
+        self.interval = accepted.heartbeat_interval;
+        self.lease = Some(accepted.lease);
+        self.broken_links = accepted.broken_links;
         self.leases
-            .grant(sequence, sent.at, taken.lease, &taken.grants);
-        self.note_told(now, sent.active, taken.term != self.term);
-        self.urgent |= taken.claim_list_wanted && !self.list_wanted;
-        self.list_wanted = taken.claim_list_wanted;
-        self.acknowledge(&sent.reports, taken.term, taken.full_report_wanted);
-        // The word comes again with every answer. Obeyed ahead of the tables, it would leave a copy empty that an older row names, and a
-        // recovery may find no newer row than that.
-        let mut deletable = taken.deletable;
-        deletable.retain(|(_, revision)| *revision <= self.follows);
+            .grant(sequence, sent.at, accepted.lease, &accepted.grants);
+        self.remember_reported(now, sent.active, accepted.term != self.term);
+        self.urgent |= accepted.claim_list_wanted && !self.list_wanted;
+        self.list_wanted = accepted.claim_list_wanted;
+        self.acknowledge(&sent.reports, accepted.term, accepted.full_report_wanted);
+        // Defer deletions until the local tables have caught up; every response repeats them. Deleting earlier would
+        // empty a replica that an older row names, and a recovery of the managers may find no newer row.
+        let mut deletable = accepted.deletable;
+        deletable.retain(|(_, revision)| *revision <= self.revision);
         HeartbeatFollowUp {
             deletable,
-            tables_revision: Some(taken.tables_revision),
-            store_lost: Some(taken.store_lost),
-            registration_floor_ms: taken.registration_floor_ms,
+            tables_revision: Some(accepted.tables_revision),
+            store_lost: Some(accepted.store_lost),
+            registration_floor_ms: accepted.registration_floor_ms,
             ..HeartbeatFollowUp::default()
         }
     }
 
-    fn note_told(&mut self, now: Instant, active: Vec<ClientId>, another: bool) {
-        if another {
+    fn remember_reported(&mut self, now: Instant, active: Vec<ClientId>, new_leader: bool) {
+        if new_leader {
             self.active
-                .extend(std::mem::take(&mut self.told).into_iter().flatten());
+                .extend(std::mem::take(&mut self.reported).into_iter().flatten());
         }
-        if now.since(self.told_since) >= TOLD_FOR {
-            self.told_since = now;
-            self.told.swap(0, 1);
-            self.told[0].clear();
+        if now.since(self.reported_since) >= REPORTED_TTL {
+            self.reported_since = now;
+            self.reported.swap(0, 1);
+            self.reported[0].clear();
         }
-        let room = ACTIVE_MAX.saturating_sub(self.told[0].len());
-        self.told[0].extend(active.into_iter().take(room));
+        let free = ACTIVE_MAX.saturating_sub(self.reported[0].len());
+        self.reported[0].extend(active.into_iter().take(free));
     }
 
-    /// A leader that knows not all copies is told of all of them, but for those that it was just told of.
-    fn acknowledge(&mut self, borne: &[(ShardId, u64)], term: u64, all_wanted: bool) {
+    /// Marks the reports in `editions` as acknowledged. If the leader is new or requested a full report, all other
+    /// reports are queued again.
+    fn acknowledge(&mut self, editions: &[(ShardId, u64)], term: u64, all_wanted: bool) {
         if term != self.term || all_wanted {
             self.term = term;
             self.unacknowledged = self.reports.keys().copied().collect();
@@ -622,7 +645,7 @@ impl NodeControl {
                 reported.position_only = false;
             }
         }
-        for (shard, edition) in borne {
+        for (shard, edition) in editions {
             let Some(reported) = self.reports.get_mut(shard) else {
                 continue;
             };
@@ -635,7 +658,7 @@ impl NodeControl {
                 self.reports.remove(shard);
             }
         }
-        let told = |shard: &ShardId| self.reports.get(shard).is_some_and(|r| r.position_only);
-        self.urgent |= !self.unacknowledged.iter().all(told);
+        let can_wait = |shard: &ShardId| self.reports.get(shard).is_some_and(|r| r.position_only);
+        self.urgent |= !self.unacknowledged.iter().all(can_wait);
     }
 }

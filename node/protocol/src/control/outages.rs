@@ -30,7 +30,7 @@ struct Outage {
 }
 
 impl Outages {
-    /// The link should carry traffic, and carries none.
+    /// Records that a link carries no traffic although it should.
     pub(super) fn observe(&mut self, link: Link, confirm_after: Duration, now: Instant) {
         let outage = self.links.entry(link).or_insert(Outage {
             since: now,
@@ -41,7 +41,7 @@ impl Outages {
         outage.confirmed |= now.since(outage.since) >= confirm_after;
     }
 
-    /// Ends the pass that began at `began`. `is_over`: the link works again, or one of its nodes is down.
+    /// Ends the pass that began at `began`. `is_over` returns whether a link works again or one of its nodes is down.
     pub(super) fn end_pass(&mut self, began: Instant, is_over: impl Fn(Link) -> bool) {
         let mut repaired = BTreeSet::new();
         self.links.retain(|link, outage| {
@@ -59,10 +59,10 @@ impl Outages {
                 && !repaired.contains(&link.to);
             outage.observed >= began || is_remembered
         });
-        self.index(began);
+        self.reindex(began);
     }
 
-    fn index(&mut self, pass_began: Instant) {
+    fn reindex(&mut self, pass_began: Instant) {
         self.current.clear();
         let mut peers: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
         for (link, outage) in self.links.iter().filter(|(_, outage)| outage.confirmed) {
@@ -77,7 +77,8 @@ impl Outages {
         self.suspects = peers.into_keys().collect();
     }
 
-    /// A broken link between the two nodes. Replication needs both directions: one for records, one for acknowledgements.
+    /// Returns a broken link between the two nodes. Replication needs both directions: one for records, one for
+    /// acknowledgements.
     pub(super) fn between(&self, one: NodeId, other: NodeId) -> Option<Link> {
         let is_broken = |link: &Link| self.links.get(link).is_some_and(|it| it.confirmed);
         let links = [(one, other), (other, one)].map(|(from, to)| Link { from, to });
@@ -85,12 +86,12 @@ impl Outages {
     }
 
     /// Whether a broken link affects some shard at present.
-    pub(super) fn any(&self) -> bool {
+    pub(super) fn any_current(&self) -> bool {
         !self.current.is_empty()
     }
 
-    /// The broken links from and to the node, as many as one heartbeat response has.
-    pub(super) fn of(&self, node: NodeId) -> Vec<Link> {
+    /// Returns the broken links from and to the node, up to the limit of one heartbeat response.
+    pub(super) fn links_of(&self, node: NodeId) -> Vec<Link> {
         let links = self.current.get(&node).into_iter().flatten();
         links.take(BROKEN_LINKS_PER_ANSWER_MAX).copied().collect()
     }

@@ -1,65 +1,67 @@
-//! Where copies go: evenly over nodes by their capacity, over sites, the primary to the least loaded of them.
+//! Chooses nodes for replicas. Replicas are spread over sites, and over nodes by capacity. The least loaded of the
+//! chosen nodes gets the primary.
 
 use super::leader::Leader;
 use super::message::Condition;
-use super::plan::FirstPlace;
-use super::turn::Turn;
+use super::plan::Placement;
+use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::tables::{NamespaceSettings, NodeRow, NodeState, RowOp, ShardRow};
 use understudy_proto::ids::{CopyId, NodeId, ProcessId, ShardId};
 
 impl Leader {
-    /// Whether a node may get new copies and primaries: this leader heard it, and nothing speaks against it.
-    pub(super) fn is_usable(&self, turn: &Turn, node: NodeId) -> bool {
-        let Some(row) = turn.tables.node(node) else {
+    /// Returns whether a node may get new replicas and primaries: it is up, serving, not draining, and sends heartbeats
+    /// to this leader.
+    pub(super) fn is_usable(&self, ctx: &StepContext, node: NodeId) -> bool {
+        let Some(row) = ctx.tables.node(node) else {
             return false;
         };
         let status = self.nodes.status(node);
         row.state == NodeState::Up
             && !row.drain
-            && !turn.tables.is_lost(row.copy())
+            && !ctx.tables.is_lost(row.copy())
             && status.is_some_and(|h| h.condition() == Condition::Serving)
-            && self.liveness(turn, node) == Liveness::Alive
+            && self.liveness(ctx, node) == Liveness::Alive
     }
 
-    fn usable<'t>(&self, turn: &Turn<'t>, settings: &NamespaceSettings) -> Vec<&'t NodeRow> {
-        let nodes = turn.tables.nodes();
+    fn usable<'t>(&self, ctx: &StepContext<'t>, settings: &NamespaceSettings) -> Vec<&'t NodeRow> {
+        let nodes = ctx.tables.nodes();
         nodes
-            .filter(|n| self.is_usable(turn, n.id) && settings.allows_site(&n.site))
+            .filter(|n| self.is_usable(ctx, n.id) && settings.allows_site(&n.site))
             .collect()
     }
 
-    /// All copies of a new shard at once. With too few nodes it waits a little for more.
-    pub(super) fn first_place(
+    /// Places all replicas of a new shard at once. With too few nodes, it waits briefly for more.
+    pub(super) fn first_placement(
         &mut self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         row: &ShardRow,
     ) -> Option<RowOp> {
-        let settings = &turn.tables.namespace(row.namespace)?.settings;
-        let since = self.note_short(shard, turn.now);
-        let usable = self.usable(turn, settings);
-        let patient = turn.now.since(since) < turn.settings.placement_patience;
-        let few = usable.len() < settings.copies as usize;
-        if usable.is_empty() || (few && patient) {
+        let settings = &ctx.tables.namespace(row.namespace)?.settings;
+        let since = self.mark_short(shard, ctx.now);
+        let usable = self.usable(ctx, settings);
+        let may_wait = ctx.now.since(since) < ctx.settings.placement_timeout;
+        let too_few = usable.len() < settings.copies as usize;
+        if usable.is_empty() || (too_few && may_wait) {
             return None;
         }
-        let FirstPlace {
+        let Placement {
             primary,
             secondaries,
-        } = self.spread(turn, settings, usable)?;
+        } = self.choose_nodes(ctx, settings, usable)?;
         Some(RowOp::Place {
             primary,
             secondaries,
         })
     }
 
-    fn spread(
+    fn choose_nodes(
         &self,
-        turn: &Turn,
+        ctx: &StepContext,
         settings: &NamespaceSettings,
         mut usable: Vec<&NodeRow>,
-    ) -> Option<FirstPlace> {
+    ) -> Option<Placement> {
         let mut chosen: Vec<&NodeRow> = Vec::new();
         while chosen.len() < settings.copies as usize && !usable.is_empty() {
             let in_site = |n: &NodeRow| chosen.iter().filter(|c| c.site == n.site).count();
@@ -77,36 +79,36 @@ impl Leader {
         let primary = chosen.iter().min_by_key(|n| {
             let rank = settings.site_rank(&n.site);
             let is_suspect = self.health.outages.is_suspect(n.id);
-            (is_suspect, rank, self.load(turn.tables, n.id, 0), n.id)
+            (is_suspect, rank, self.load(ctx.tables, n.id, 0), n.id)
         })?;
         let primary: ProcessId = primary.process();
         let copies = chosen.iter().map(|n| n.copy());
         let mut secondaries: Vec<CopyId> = copies.filter(|c| *c != primary.copy()).collect();
-        // The order of succession: the preferred site first, then who carries least.
+        // Order of succession: the preferred site first, then the lowest load.
         secondaries.sort_by_key(|c| {
-            let node = turn.tables.node(c.node);
+            let node = ctx.tables.node(c.node);
             let rank = node.map(|n| settings.site_rank(&n.site));
-            (rank, self.load(turn.tables, c.node, 0), c.node)
+            (rank, self.load(ctx.tables, c.node, 0), c.node)
         });
-        Some(FirstPlace {
+        Some(Placement {
             primary,
             secondaries,
         })
     }
 
-    /// The place for one more copy of a shard that exists; `None` when no node can take one now.
-    pub(super) fn place_for_one_more(&self, turn: &Turn, row: &ShardRow) -> Option<CopyId> {
-        let settings = &turn.tables.namespace(row.namespace)?.settings;
-        let free = |n: &&NodeRow| {
+    /// Chooses a store for one more replica of an existing shard. Returns `None` if no node can take one now.
+    pub(super) fn place_extra_copy(&self, ctx: &StepContext, row: &ShardRow) -> Option<CopyId> {
+        let settings = &ctx.tables.namespace(row.namespace)?.settings;
+        let has_room = |n: &&NodeRow| {
             let joins = self.index.joining_at(n.id) + self.shards.copies_planned_at(n.id);
-            !row.names(n.copy()) && joins < turn.settings.joins_max
+            !row.has_copy(n.copy()) && joins < ctx.settings.joins_max
         };
         let in_site = |n: &NodeRow| {
-            let site = |c: &CopyId| turn.tables.node(c.node).map(|n| n.site.as_str());
-            let here = |c: &CopyId| site(c) == Some(n.site.as_str());
-            row.copies().filter(here).count()
+            let site = |c: &CopyId| ctx.tables.node(c.node).map(|n| n.site.as_str());
+            let same_site = |c: &CopyId| site(c) == Some(n.site.as_str());
+            row.copies().filter(same_site).count()
         };
-        let usable = self.usable(turn, settings).into_iter().filter(free);
+        let usable = self.usable(ctx, settings).into_iter().filter(has_room);
         let best = usable.min_by_key(|n| {
             let rank = settings.site_rank(&n.site);
             let is_unreachable =
@@ -116,6 +118,7 @@ impl Leader {
         Some(best.copy())
     }
 
+    /// Returns the node's number of replicas, including planned ones, weighted by its capacity.
     pub(super) fn fullness(&self, node: &NodeRow) -> usize {
         let copies = self.index.copies_at(node.id) + self.shards.copies_planned_at(node.id);
         copies * 1_024 / node.capacity.max(1) as usize

@@ -1,11 +1,16 @@
-//! What each shard needs next: its first place, its number of copies, its closed cuts. One change of a row at a time.
+//! Plans each shard's next change: its first placement, adding and removing replicas, and closing open cuts. Each
+//! shard's row gets one change at a time.
 //!
-//! At most 16 copies join at a node at a time. Damaged copies of a shard are rebuilt one after the other.
+//! A *leaving* replica is to be removed once it has submitted its orphans. An *unassigned* replica exists on a node,
+//! but the shard's row does not name it. A shard is *latched* while its failover is in progress.
+//!
+//! `place_extra_copy` chooses the node for a new replica, and limits how many replicas join one node at a time. A
+//! shard's damaged replicas are rebuilt one at a time.
 
 use super::leader::Leader;
 use super::message::{Condition, CopyReport};
 use super::shards::ShardActivity;
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::features::Feature;
 use crate::tables::{NodeState, RowOp, ShardRow};
 use crate::time::Instant;
@@ -16,11 +21,11 @@ use understudy_proto::ids::{CopyId, Epoch, NodeId, ProcessId, ShardId};
 /// With this many unreachable replacements a shard gets no further one: the fault is probably at its primary.
 const UNREACHABLE_JOINS_MAX: usize = 3;
 
-/// Shards to be looked at.
+/// The shards that need planning.
 #[derive(Debug, Default)]
 pub(super) struct Dirty {
     shards: BTreeSet<ShardId>,
-    /// The last one that was looked at, so that all get their turn.
+    /// The last planned shard, for round-robin order.
     cursor: ShardId,
 }
 
@@ -41,151 +46,174 @@ impl Dirty {
     }
 }
 
-/// How much a copy counts.
+/// A replica's availability, for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyState {
-    Here,
-    /// Its node is down, not yet for long.
-    Away,
-    /// Its node is down for long, or has another store now.
+    Available,
+    /// The node is down or cannot write, but not yet for long.
+    Unavailable,
+    /// The node has been unavailable for too long, was removed, or no longer has this store.
     Gone,
-    /// Its node drains, or its site may not hold the namespace any more.
+    /// The node is draining, or its site is no longer allowed for the namespace.
     Unwanted,
 }
 
 impl Leader {
-    pub(super) fn plan_dirty(&mut self, turn: &mut Turn) {
-        for _ in 0..turn.settings.plans_per_step {
+    pub(super) fn plan_dirty(&mut self, ctx: &mut StepContext) {
+        for _ in 0..ctx.settings.plans_per_step {
             let Some(shard) = self.dirty.next() else {
                 return;
             };
-            self.plan(turn, shard);
+            self.plan(ctx, shard);
         }
     }
 
-    fn plan(&mut self, turn: &mut Turn, shard: ShardId) {
-        let Some(row) = turn.tables.shard(shard) else {
-            self.let_deleted_shards_go(turn, shard);
+    fn plan(&mut self, ctx: &mut StepContext, shard: ShardId) {
+        let Some(row) = ctx.tables.shard(shard) else {
+            self.release_deleted_shard(ctx, shard);
             return;
         };
         if self.is_latched(shard) {
-            self.drive_failover(turn, shard);
-            self.name_what_is_left(turn, shard, row);
+            self.drive_failover(ctx, shard);
+            self.add_fallback_copy(ctx, shard, row);
             return;
         }
-        if self.is_pending(turn, shard, row) {
+        if self.is_pending(ctx, shard, row) {
             return;
         }
-        self.settle(shard);
-        self.let_strays_go(turn, shard, row);
-        if let Some(op) = self.next_change(turn, shard, row) {
-            self.change(turn, shard, row, op);
+        self.clear_proposal(shard);
+        self.release_unassigned(ctx, shard, row);
+        if let Some(op) = self.next_change(ctx, shard, row) {
+            self.propose_change(ctx, shard, row, op);
         } else {
-            self.plan_hand_over(turn, shard);
+            self.plan_hand_over(ctx, shard);
         }
     }
 
-    fn next_change(&mut self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+    fn next_change(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         if row.epoch == Epoch::ZERO {
-            return self.first_place(turn, shard, row);
+            return self.first_placement(ctx, shard, row);
         }
-        self.take_in_stray(turn, shard, row)
+        self.readmit_unassigned(ctx, shard, row)
             .or_else(|| self.close_cut(shard, row))
-            .or_else(|| self.finish_leaving(turn, shard, row))
-            .or_else(|| remove_lost(turn, row))
-            .or_else(|| self.give_up_damaged(turn, shard, row))
-            .or_else(|| self.drop_lost_witness(turn, shard, row))
-            .or_else(|| self.fill(turn, shard, row))
-            .or_else(|| self.shed(turn, shard, row))
+            .or_else(|| self.finish_leaving(ctx, shard, row))
+            .or_else(|| remove_lost(ctx, row))
+            .or_else(|| self.rebuild_damaged(ctx, shard, row))
+            .or_else(|| self.drop_lost_witness(ctx, shard, row))
+            .or_else(|| self.add_missing(ctx, shard, row))
+            .or_else(|| self.remove_surplus(ctx, shard, row))
             .map(|op| release_witness(row, op))
     }
 
-    /// A witness whose node is down keeps the primary from that lease. While none is heard all stay: whichever comes back
-    /// first can then say that the lease is over. That another one is not down yet is not enough: it may have failed a moment later, or
-    /// before this leader was elected. Nor is it that its node is heard: a copy that cannot be opened tells nothing, and promises nothing.
-    fn drop_lost_witness(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+    /// Drops a witness whose node is down, because it prevents the primary from getting the witness lease.
+    ///
+    /// Another witness must have opened its replica from disk and reported it to this leader. Otherwise all witnesses
+    /// are kept: a failover must seal a witness to end the primary's witness lease, and can then use whichever returns
+    /// first. It is not enough that another witness is not marked down: it may have failed a moment later, or before
+    /// this leader was elected. Heartbeats from its node are not enough either, because a replica that cannot be opened
+    /// can neither report nor promise.
+    fn drop_lost_witness(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        row: &ShardRow,
+    ) -> Option<RowOp> {
         let lost = |copy: &&CopyId| {
-            let copy_state = self.copy_state(turn, row, **copy);
-            matches!(copy_state, CopyState::Away | CopyState::Gone)
+            let copy_state = self.copy_state(ctx, row, **copy);
+            matches!(copy_state, CopyState::Unavailable | CopyState::Gone)
         };
         let is_open = |copy: &CopyId| self.nodes.report(shard, *copy).is_some();
-        let stays = |copy: &CopyId| !lost(&copy) && self.is_heard(turn, *copy) && is_open(copy);
-        let others = row.witnesses.iter().any(stays);
-        let copy = *row.witnesses.iter().find(lost).filter(|_| others)?;
+        let stays = |copy: &CopyId| !lost(&copy) && self.is_alive(ctx, *copy) && is_open(copy);
+        let other_stays = row.witnesses.iter().any(stays);
+        let copy = *row.witnesses.iter().find(lost).filter(|_| other_stays)?;
         Some(RowOp::DropWitness { copy })
     }
 
-    /// The reports about that shard by copies that its row does not name.
-    fn strays(&self, shard: ShardId, row: &ShardRow) -> Vec<(CopyId, CopyReport)> {
+    /// Returns the reports of the shard's unassigned replicas.
+    fn unassigned(&self, shard: ShardId, row: &ShardRow) -> Vec<(CopyId, CopyReport)> {
         let reports = self.nodes.statuses();
         let reports = reports.filter_map(|h| Some((h.process().copy(), *h.report(shard)?)));
-        reports.filter(|(copy, _)| !row.names(*copy)).collect()
+        reports.filter(|(copy, _)| !row.has_copy(*copy)).collect()
     }
 
-    /// An old copy is better than none: it stays until those in its place are complete. But not where there is no room, or two shards
-    /// could wait for each other's.
-    fn let_strays_go(&mut self, turn: &Turn, shard: ShardId, row: &ShardRow) {
-        let is_whole = self.has_all_copies(turn, row);
-        for (copy, report) in self.strays(shard, row) {
+    /// Releases unassigned replicas for deletion by their nodes. An old replica is better than none, so it is kept
+    /// until its replacements are complete. On a full or damaged store (`StoreUnwell`) it is not kept, or two shards
+    /// could wait for each other's space.
+    fn release_unassigned(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) {
+        let is_complete = self.has_all_copies(ctx, row);
+        for (copy, report) in self.unassigned(shard, row) {
             if let Some(status) = self.nodes.status_mut(copy.node) {
-                let spared = is_whole || status.condition() == Condition::StoreUnwell;
-                let goes = spared && has_given_all(&report, row, copy);
-                status.may_delete(shard, goes.then_some(turn.tables.revision()));
+                let expendable = is_complete || status.condition() == Condition::StoreUnwell;
+                let deletable = expendable && is_reconciled(&report, row, copy);
+                status.set_deletable(shard, deletable.then_some(ctx.tables.revision()));
             }
         }
         for copy in row.copies() {
             if let Some(status) = self.nodes.status_mut(copy.node)
                 && status.process().copy() == copy
             {
-                status.may_delete(shard, None);
+                status.set_deletable(shard, None);
             }
         }
     }
 
-    /// Whether it has as many complete copies as it should, though one may be away for a moment.
-    fn has_all_copies(&self, turn: &Turn, row: &ShardRow) -> bool {
-        let namespace = turn.tables.namespace(row.namespace);
-        let wanted = namespace.map_or(0, |it| it.settings.copies as usize);
-        let stays = |copy: &CopyId| self.copy_state(turn, row, *copy) != CopyState::Gone;
-        row.full_copies().filter(stays).count() >= wanted
+    /// Returns whether the shard has enough complete replicas, counting those that are briefly unavailable.
+    fn has_all_copies(&self, ctx: &StepContext, row: &ShardRow) -> bool {
+        let namespace = ctx.tables.namespace(row.namespace);
+        let required = namespace.map_or(0, |it| it.settings.copies as usize);
+        let stays = |copy: &CopyId| self.copy_state(ctx, row, *copy) != CopyState::Gone;
+        row.complete_copies().filter(stays).count() >= required
     }
 
-    fn let_deleted_shards_go(&mut self, turn: &Turn, shard: ShardId) {
-        if !turn.tables.shard_is_deleted(shard) {
+    fn release_deleted_shard(&mut self, ctx: &StepContext, shard: ShardId) {
+        if !ctx.tables.shard_is_deleted(shard) {
             return;
         }
         for status in self.nodes.statuses_mut() {
-            status.may_delete(shard, Some(turn.tables.revision()));
+            status.set_deletable(shard, Some(ctx.tables.revision()));
         }
     }
 
-    /// A copy that the row no longer names first follows and gives its orphans.
-    fn take_in_stray(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let mut strays = self.strays(shard, row).into_iter();
-        let (copy, _) = strays.find(|(copy, report)| {
-            !has_given_all(report, row, *copy)
-                && turn.tables.process_of(*copy).is_some()
-                && self.copy_state(turn, row, *copy) != CopyState::Gone
+    /// Adds an unassigned replica to the row as leaving, so that it follows the primary and submits its orphans before
+    /// it is deleted.
+    fn readmit_unassigned(
+        &self,
+        ctx: &StepContext,
+        shard: ShardId,
+        row: &ShardRow,
+    ) -> Option<RowOp> {
+        let mut unassigned = self.unassigned(shard, row).into_iter();
+        let (copy, _) = unassigned.find(|(copy, report)| {
+            !is_reconciled(report, row, *copy)
+                && ctx.tables.process_of(*copy).is_some()
+                && self.copy_state(ctx, row, *copy) != CopyState::Gone
         })?;
         let leaving = true;
         Some(RowOp::AddJoining { copy, leaving })
     }
 
-    /// No complete copy is up, and none may ever be again. Those that had to make room may still be there: once the row names them, a person can
-    /// choose one. They may have much more than the copies that join.
-    fn name_what_is_left(&mut self, turn: &mut Turn, shard: ShardId, row: &ShardRow) {
-        let is_up = row.full_copies().any(|copy| self.is_reachable(turn, copy));
-        if is_up || !turn.tables.may_use(Feature::StrictTables) {
+    /// Adds an unassigned replica to the row if no complete replica is up, so that the operator can promote it. The
+    /// complete ones may never return, and a replica that was moved away may have much more data than the joining ones.
+    fn add_fallback_copy(&mut self, ctx: &mut StepContext, shard: ShardId, row: &ShardRow) {
+        let is_up = row
+            .complete_copies()
+            .any(|copy| self.is_reachable(ctx, copy));
+        // This change needs the cluster's feature level to include `StrictTables`, with which the tables reject late
+        // commands.
+        if is_up || !ctx.tables.may_use(Feature::StrictTables) {
             return;
         }
-        let mut strays = self.strays(shard, row).into_iter().map(|(copy, _)| copy);
-        let is_here = |copy: &CopyId| self.is_reachable(turn, *copy);
-        if let Some(copy) = strays.find(is_here) {
+        let mut unassigned = self
+            .unassigned(shard, row)
+            .into_iter()
+            .map(|(copy, _)| copy);
+        let reachable = |copy: &CopyId| self.is_reachable(ctx, *copy);
+        if let Some(copy) = unassigned.find(reachable) {
             if let Some(status) = self.nodes.status_mut(copy.node) {
-                status.may_delete(shard, None);
+                status.set_deletable(shard, None);
             }
             let leaving = true;
-            self.change(turn, shard, row, RowOp::AddJoining { copy, leaving });
+            self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
         }
     }
 
@@ -193,8 +221,9 @@ impl Leader {
         for cut in &row.open_cuts {
             for copy in &cut.stores {
                 let report = self.nodes.report(shard, *copy);
-                let back = report.is_some_and(|r| r.followed >= cut.new_epoch && r.orphans == 0);
-                if back {
+                let resolved =
+                    report.is_some_and(|r| r.followed >= cut.new_epoch && r.orphans == 0);
+                if resolved {
                     let followed = report.map_or(cut.new_epoch, |r| r.followed);
                     let followed = followed.max(cut.new_epoch).min(row.epoch);
                     let copy = *copy;
@@ -205,95 +234,104 @@ impl Leader {
         None
     }
 
-    fn finish_leaving(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+    fn finish_leaving(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let done = |copy: &&CopyId| {
             let report = self.nodes.report(shard, **copy);
-            let given = report.is_some_and(|r| has_given_all(r, row, **copy));
-            // The last witness goes at the primary's request; it makes one for whoever is no secondary.
-            (given || self.copy_state(turn, row, **copy) == CopyState::Gone)
-                && !row.is_bound(**copy)
+            let resolved = report.is_some_and(|r| is_reconciled(r, row, **copy));
+            // The last witness is removed only at the primary's request, which the primary makes for any witness that
+            // is not a secondary.
+            (resolved || self.copy_state(ctx, row, **copy) == CopyState::Gone)
+                && !row.is_last_witness(**copy)
         };
         let copy = *row.leaving.iter().find(done)?;
         Some(RowOp::Remove { copy })
     }
 
-    /// A copy that its node could not go on with begins anew: one at a time, only beside a primary that is sound, and never one
-    /// that may have what nobody else has. One that an in-sync set needs stays, unless it left the set, and stays out: it breaks
-    /// whenever it follows, so nothing will commit with it. A primary that fell silent may be gone, whatever it reported last, and
-    /// then the damaged copy may be the only one that can take over.
-    fn give_up_damaged(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+    /// Demotes a damaged replica to joining, so that it is rebuilt. This happens one replica at a time, only while the
+    /// primary is undamaged, and never to a replica that may hold unique records.
+    ///
+    /// A replica that the in-sync set needs is not demoted. The exception (`stays_out`) is an `eligible` replica, a
+    /// former member with every committed record, that has not rejoined although the shard has long been unable to
+    /// commit. Such a replica fails whenever it follows the primary, so no write will commit with it. Nothing is
+    /// demoted while the primary is silent: the primary may be gone, and the damaged replica may be the only one that
+    /// can take over.
+    fn rebuild_damaged(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
         let report = |copy: CopyId| self.nodes.report(shard, copy);
         let damaged = |copy: &CopyId| {
-            let here = self.copy_state(turn, row, *copy) == CopyState::Here;
-            here && report(*copy).is_some_and(|r| r.damaged)
+            let available = self.copy_state(ctx, row, *copy) == CopyState::Available;
+            available && report(*copy).is_some_and(|r| r.damaged)
         };
         let primary = report(row.primary?.copy())?;
-        // in_sync: it follows its epoch only once the start is committed, which may wait for this very copy.
+        // A primary normally shows that it has begun its epoch by reporting that epoch in `followed`. An in_sync
+        // primary does so only once its epoch-start record is committed, which may be waiting for this very replica. So
+        // the epoch of its last record also counts.
         let has_begun =
             primary.followed == row.epoch || (row.is_in_sync() && primary.last.epoch == row.epoch);
-        let is_sound = !primary.damaged && self.is_heard(turn, row.primary?.copy());
-        let may = is_sound && has_begun && !row.joining.iter().any(&damaged);
-        let given = |copy: &CopyId| {
+        let is_sound = !primary.damaged && self.is_alive(ctx, row.primary?.copy());
+        let allowed = is_sound && has_begun && !row.joining.iter().any(&damaged);
+        let resolved = |copy: &CopyId| {
             let report = report(*copy);
-            report.is_some_and(|report| has_given_all(report, row, *copy))
+            report.is_some_and(|report| is_reconciled(report, row, *copy))
         };
-        let mut secondaries = row.secondaries.iter().copied().filter(|_| may);
-        let stays_out = |copy| row.eligible.contains(&copy) && self.stands_still(turn, shard);
-        let free = |copy| row.can_spare(copy) || stays_out(copy);
-        let copy = secondaries.find(|c| damaged(c) && given(c) && free(*c))?;
+        let mut secondaries = row.secondaries.iter().copied().filter(|_| allowed);
+        let stays_out = |copy| row.eligible.contains(&copy) && self.is_stalled(ctx, shard);
+        let is_spare = |copy| row.can_spare(copy) || stays_out(copy);
+        let copy = secondaries.find(|c| damaged(c) && resolved(c) && is_spare(*c))?;
         Some(RowOp::MarkJoining { copy })
     }
 
-    /// Restores the number of copies.
-    fn fill(&mut self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let wanted = turn.tables.namespace(row.namespace)?.settings.copies as usize;
+    /// Adds a replica if the shard has too few.
+    fn add_missing(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+        let required = ctx.tables.namespace(row.namespace)?.settings.copies as usize;
         let counts = |c: &CopyId| {
-            let copy_state = self.copy_state(turn, row, *c);
+            let copy_state = self.copy_state(ctx, row, *c);
             !row.leaving.contains(c)
-                && matches!(copy_state, CopyState::Here | CopyState::Away)
+                && matches!(copy_state, CopyState::Available | CopyState::Unavailable)
                 && !self.is_to_be_replaced(shard, row, *c)
         };
-        if row.copies().filter(counts).count() >= wanted {
+        if row.copies().filter(counts).count() >= required {
             self.shards.change(shard, |it| it.short_since = None);
             return None;
         }
-        self.note_short(shard, turn.now);
+        self.mark_short(shard, ctx.now);
         let joins = row.joining.difference(&row.leaving);
         let unreachable = joins.filter(|copy| self.broken_link(row, **copy).is_some());
         if unreachable.count() >= UNREACHABLE_JOINS_MAX {
             return None;
         }
-        let copy = self.place_for_one_more(turn, row);
-        let copy = copy.or_else(|| self.one_that_may_stay(turn, row))?;
+        let copy = self.place_extra_copy(ctx, row);
+        let copy = copy.or_else(|| self.reusable_copy(ctx, row))?;
         let leaving = false;
         Some(RowOp::AddJoining { copy, leaving })
     }
 
-    /// Who only gives its orphans still is a copy. Without it an in_sync shard might have too few members to commit them, and
-    /// then it would never have given them.
-    fn one_that_may_stay(&self, turn: &Turn, row: &ShardRow) -> Option<CopyId> {
-        let here = |copy: &&CopyId| self.copy_state(turn, row, **copy) == CopyState::Here;
-        row.leaving.iter().find(here).copied()
+    /// Returns a leaving replica that can be kept instead. Without it, an in_sync shard might have too few members to
+    /// commit that replica's orphans, and the replica could never finish leaving.
+    fn reusable_copy(&self, ctx: &StepContext, row: &ShardRow) -> Option<CopyId> {
+        let available = |copy: &&CopyId| self.copy_state(ctx, row, **copy) == CopyState::Available;
+        row.leaving.iter().find(available).copied()
     }
 
-    /// Takes away what is too much, once enough full copies are here.
-    fn shed(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
-        let wanted = turn.tables.namespace(row.namespace)?.settings.copies as usize;
-        // A copy that the primary does not reach takes no other copy's place, and is the first to go.
-        let copy_state = |c: CopyId| match self.copy_state(turn, row, c) {
-            CopyState::Here if self.broken_link(row, c).is_some() => CopyState::Unwanted,
+    /// Removes a surplus replica, once enough complete replicas are available.
+    fn remove_surplus(&self, ctx: &StepContext, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+        let required = ctx.tables.namespace(row.namespace)?.settings.copies as usize;
+        // A replica that the primary cannot reach does not replace another, and is the first to be removed.
+        let copy_state = |c: CopyId| match self.copy_state(ctx, row, c) {
+            CopyState::Available if self.broken_link(row, c).is_some() => CopyState::Unwanted,
             state => state,
         };
         let joins = || row.joining.difference(&row.leaving).copied();
-        let free = |c: &CopyId| copy_state(*c) == CopyState::Gone && !row.is_bound(*c);
-        if let Some(copy) = joins().find(free) {
+        let removable = |c: &CopyId| copy_state(*c) == CopyState::Gone && !row.is_last_witness(*c);
+        if let Some(copy) = joins().find(removable) {
             return Some(RowOp::Remove { copy });
         }
-        // In an in_sync shard one that is not a member yet takes nobody's place.
+        // In an in_sync shard, only members of the in-sync set can replace another replica.
         let counts = |c: &CopyId| !row.is_in_sync() || row.in_sync.contains(c);
-        let here = row.full_copies().filter(counts);
-        let here = here.filter(|c| copy_state(*c) == CopyState::Here).count();
-        if here < wanted {
+        let available = row.complete_copies().filter(counts);
+        let available = available
+            .filter(|c| copy_state(*c) == CopyState::Available)
+            .count();
+        if available < required {
             return None;
         }
         let mut secondaries = row.secondaries.iter().copied();
@@ -303,101 +341,110 @@ impl Leader {
         {
             return Some(RowOp::Remove { copy });
         }
-        if let Some(copy) = joins().find(|copy| !self.is_awaited(turn, shard, *copy)) {
+        if let Some(copy) = joins().find(|copy| !self.is_move_target(ctx, shard, *copy)) {
             return Some(RowOp::MarkLeaving { copy });
         }
         if let Some(copy) = secondaries.find(|c| copy_state(*c) == CopyState::Unwanted) {
             return Some(RowOp::MarkLeaving { copy });
         }
-        if here == wanted {
+        if available == required {
             return None;
         }
         let present = row.secondaries.iter().copied();
-        let present = present.filter(|c| copy_state(*c) == CopyState::Here);
-        // The site with the most of its copies first, of those the least preferred, then the fullest node.
-        let site = |c: &CopyId| turn.tables.node(c.node).map(|node| node.site.as_str());
-        let in_site = |c: &CopyId| row.full_copies().filter(|o| site(o) == site(c)).count();
-        let settings = &turn.tables.namespace(row.namespace)?.settings;
+        let present = present.filter(|c| copy_state(*c) == CopyState::Available);
+        // Remove from the site with the most replicas, then from the least preferred site, then from the fullest node.
+        let site = |c: &CopyId| ctx.tables.node(c.node).map(|node| node.site.as_str());
+        let in_site = |c: &CopyId| row.complete_copies().filter(|o| site(o) == site(c)).count();
+        let settings = &ctx.tables.namespace(row.namespace)?.settings;
         let rank = |c: &CopyId| site(c).map(|site| settings.site_rank(site));
-        let full = |c: &CopyId| turn.tables.node(c.node).map(|node| self.fullness(node));
-        let copy = present.max_by_key(|c| (in_site(c), rank(c), full(c)))?;
+        let fullness = |c: &CopyId| ctx.tables.node(c.node).map(|node| self.fullness(node));
+        let copy = present.max_by_key(|c| (in_site(c), rank(c), fullness(c)))?;
         Some(RowOp::MarkLeaving { copy })
     }
 
-    fn copy_state(&self, turn: &Turn, row: &ShardRow, copy: CopyId) -> CopyState {
-        let Some(node) = turn.tables.node(copy.node) else {
+    fn copy_state(&self, ctx: &StepContext, row: &ShardRow, copy: CopyId) -> CopyState {
+        let Some(node) = ctx.tables.node(copy.node) else {
             return CopyState::Gone;
         };
-        let replaced = node.store != copy.store || turn.tables.is_lost(copy);
+        let replaced = node.store != copy.store || ctx.tables.is_lost(copy);
         if replaced || node.state == NodeState::Removed {
             return CopyState::Gone;
         }
-        let away = self.nodes.away_since(copy.node);
-        if away.is_some() && self.is_given_up(turn, copy.node) {
+        let down_since = self.nodes.unavailable_since(copy.node);
+        if down_since.is_some() && self.is_abandoned(ctx, copy.node) {
             return CopyState::Gone;
         }
-        let namespace = turn.tables.namespace(row.namespace);
+        let namespace = ctx.tables.namespace(row.namespace);
         if node.drain || namespace.is_some_and(|n| !n.settings.allows_site(&node.site)) {
             return CopyState::Unwanted;
         }
-        // What cannot write follows nobody.
-        match away {
-            Some(_) => CopyState::Away,
-            None => CopyState::Here,
+        // A node that cannot write cannot replicate either.
+        match down_since {
+            Some(_) => CopyState::Unavailable,
+            None => CopyState::Available,
         }
     }
 
-    /// Whether this leader heard the copy's process, and does not suspect it. It goes by the node's row and not by the time: when
-    /// that row changes, and at a process's first reports, its shards are looked at again.
-    fn is_heard(&self, turn: &Turn, copy: CopyId) -> bool {
+    /// Returns whether the replica's process has sent this leader a heartbeat and is not suspect. This uses the node's
+    /// state in the tables and not the age of its last heartbeat, because the shards are replanned when that state
+    /// changes and on a process's first reports, but not when time passes.
+    fn is_alive(&self, ctx: &StepContext, copy: CopyId) -> bool {
         let status = self.nodes.status(copy.node);
-        let state = turn.tables.node(copy.node).map(|node| node.state);
+        let state = ctx.tables.node(copy.node).map(|node| node.state);
         status.is_some_and(|status| status.process().copy() == copy)
             && matches!(state, Some(NodeState::Up | NodeState::Draining))
     }
 
-    /// Since when the shard is known to lack a copy or a place.
-    pub(super) fn note_short(&mut self, shard: ShardId, now: Instant) -> Instant {
-        let note = |it: &mut ShardActivity| *it.short_since.get_or_insert(now);
-        self.shards.change(shard, note)
+    /// Marks the shard as short of replicas (under-replicated or unplaced), and returns the time since which it has
+    /// been marked.
+    pub(super) fn mark_short(&mut self, shard: ShardId, now: Instant) -> Instant {
+        let mark = |it: &mut ShardActivity| *it.short_since.get_or_insert(now);
+        self.shards.change(shard, mark)
     }
 
-    /// Primaries of the node, also planned ones, weighted by its capacity; `but` are not counted.
-    pub(super) fn load(&self, tables: &crate::tables::Tables, node: NodeId, but: usize) -> usize {
+    /// Returns the node's number of primaries, including planned ones and minus `exclude`, weighted by its capacity.
+    pub(super) fn load(
+        &self,
+        tables: &crate::tables::Tables,
+        node: NodeId,
+        exclude: usize,
+    ) -> usize {
         let count = self.index.primaries_at(node) + self.shards.primaries_planned_at(node);
         let capacity = tables.node(node).map_or(1, |n| n.capacity.max(1)) as usize;
-        count.saturating_sub(but) * 1_024 / capacity
+        count.saturating_sub(exclude) * 1_024 / capacity
     }
 }
 
-/// A store that a person declared lost has no role any more, whether it lives or not: who is asked for it is asked in vain.
-fn remove_lost(turn: &Turn, row: &ShardRow) -> Option<RowOp> {
+/// Removes a replica whose store the operator declared lost. Such a store must have no role, even if its node is
+/// running.
+fn remove_lost(ctx: &StepContext, row: &ShardRow) -> Option<RowOp> {
     let others = row.secondaries.iter().chain(&row.joining).copied();
-    let mut lost = others.filter(|copy| turn.tables.is_lost(*copy));
-    // The last witness leaves at the primary's request.
-    let copy = lost.find(|copy| !(row.is_bound(*copy) && row.leaving.contains(copy)))?;
+    let mut lost = others.filter(|copy| ctx.tables.is_lost(*copy));
+    // The last witness is removed only at the primary's request.
+    let copy = lost.find(|copy| !(row.is_last_witness(*copy) && row.leaving.contains(copy)))?;
     Some(RowOp::Remove { copy })
 }
 
-/// A witness leaves the set before it leaves the row; the last one first stops being a secondary, whereupon the primary asks
-/// to let it go.
+/// Replaces an `op` that removes a witness by one that first releases the replica from that duty, because it must leave
+/// the witness set before it leaves the shard's row. Other operations are returned unchanged. The last witness is first
+/// marked as leaving, after which the primary requests that it be dropped.
 fn release_witness(row: &ShardRow, op: RowOp) -> RowOp {
     match op {
-        RowOp::Remove { copy } if row.is_bound(copy) => RowOp::MarkLeaving { copy },
+        RowOp::Remove { copy } if row.is_last_witness(copy) => RowOp::MarkLeaving { copy },
         RowOp::Remove { copy } if row.witnesses.contains(&copy) => RowOp::DropWitness { copy },
         op => op,
     }
 }
 
-/// Whether a copy followed the present primary and has nothing that nobody else has. A recovery may leave a shard to be placed that has
-/// copies. These have followed nobody.
-fn has_given_all(report: &CopyReport, row: &ShardRow, copy: CopyId) -> bool {
+/// Returns whether the replica has followed the current primary and holds no unique records. After a recovery of the
+/// managers, an unplaced shard may have replicas. Those have followed no primary.
+fn is_reconciled(report: &CopyReport, row: &ShardRow, copy: CopyId) -> bool {
     let has_followed = row.primary.is_some() && report.followed == row.epoch;
-    report.orphans == 0 && has_followed && !row.cut_lists(copy)
+    report.orphans == 0 && has_followed && !row.is_in_open_cut(copy)
 }
 
-/// The process that a first placement makes primary, and the other copies.
-pub(super) struct FirstPlace {
+/// The primary and secondaries of a first placement.
+pub(super) struct Placement {
     pub(super) primary: ProcessId,
     pub(super) secondaries: Vec<CopyId>,
 }

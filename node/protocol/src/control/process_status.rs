@@ -1,4 +1,5 @@
-//! A node's newest process as this leader heard it: what it says of itself and its copies, and which of them it may delete.
+//! The leader's view of a node's newest process: its reported state, its replica reports, and the replicas that it may
+//! delete.
 
 use super::message::{
     Condition, CopyReport, DELETABLE_PER_ANSWER_MAX, HeartbeatRequest, LinkReport,
@@ -15,13 +16,13 @@ pub(super) struct ProcessStatus {
     at: Instant,
     wall_ms: u64,
     condition: Condition,
-    knows: FeatureLevel,
-    follows: Revision,
+    feature_level: FeatureLevel,
+    revision: Revision,
     store_failed: Option<Instant>,
-    /// The latest link report, and when it came.
+    /// The latest link report, and its arrival time.
     links: Option<(LinkReport, Instant)>,
     reports: BTreeMap<ShardId, CopyReport>,
-    /// Of the copies that it reported those that it may delete, with the revision of the tables that says so.
+    /// The reported replicas that the process may delete, each with the revision of the tables that allows it.
     deletable: BTreeMap<ShardId, Revision>,
 }
 
@@ -33,8 +34,8 @@ impl ProcessStatus {
             at: now,
             wall_ms: heartbeat.wall_ms,
             condition: heartbeat.condition,
-            knows: heartbeat.knows,
-            follows: heartbeat.follows,
+            feature_level: heartbeat.knows,
+            revision: heartbeat.follows,
             store_failed: (heartbeat.condition == Condition::StoreFailed).then_some(now),
             links: heartbeat.links.clone().map(|links| (links, now)),
             reports: BTreeMap::new(),
@@ -42,7 +43,7 @@ impl ProcessStatus {
         }
     }
 
-    /// A later heartbeat of the same process. A store that failed stays so.
+    /// Applies a later heartbeat of the same process. A store failure is permanent.
     pub(super) fn update(&mut self, heartbeat: &HeartbeatRequest, now: Instant) {
         let mut next = ProcessStatus::new(heartbeat, now);
         *self = ProcessStatus {
@@ -58,7 +59,7 @@ impl ProcessStatus {
         self.process
     }
 
-    /// Of the newest heartbeat.
+    /// Returns the sequence of the newest heartbeat.
     pub(super) fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -67,21 +68,21 @@ impl ProcessStatus {
         self.condition
     }
 
-    pub(super) fn knows(&self) -> FeatureLevel {
-        self.knows
+    pub(super) fn feature_level(&self) -> FeatureLevel {
+        self.feature_level
     }
 
-    /// By which revision of the tables it goes, at least.
-    pub(super) fn follows(&self) -> Revision {
-        self.follows
+    /// Returns the revision of the tables that the process last reported to use.
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
     }
 
-    /// When it first told this leader that its store takes no writes any more.
+    /// Returns when the process first reported to this leader that its store accepts no writes.
     pub(super) fn store_failed(&self) -> Option<Instant> {
         self.store_failed
     }
 
-    /// What its machine's clock shows by now.
+    /// Estimates the current time on the process's wall clock.
     pub(super) fn wall_ms(&self, now: Instant) -> u64 {
         self.wall_ms + now.since(self.at).as_millis()
     }
@@ -98,8 +99,8 @@ impl ProcessStatus {
         self.reports.values()
     }
 
-    /// False: only the copy's position is another than before.
-    pub(super) fn take_report(&mut self, report: CopyReport) -> bool {
+    /// Stores a report. Returns false if only the replica's progress has changed.
+    pub(super) fn on_report(&mut self, report: CopyReport) -> bool {
         let shard = report.shard;
         let old = match report.present {
             true => self.reports.insert(shard, report),
@@ -111,17 +112,19 @@ impl ProcessStatus {
         !old.is_some_and(|old| old.differs_only_in_progress(&report))
     }
 
-    /// Whether it may delete its copy, as the tables of that revision say.
-    pub(super) fn may_delete(&mut self, shard: ShardId, says: Option<Revision>) {
-        match says.filter(|_| self.reports.contains_key(&shard)) {
+    /// Marks the replica as deletable according to the tables at `revision`, or clears the mark if that is `None`.
+    pub(super) fn set_deletable(&mut self, shard: ShardId, revision: Option<Revision>) {
+        match revision.filter(|_| self.reports.contains_key(&shard)) {
             Some(revision) => drop(self.deletable.insert(shard, revision)),
             None => drop(self.deletable.remove(&shard)),
         }
     }
 
-    /// As many as one answer tells.
+    /// Returns the deletable replicas, up to the limit of one heartbeat response.
     pub(super) fn deletable(&self) -> Vec<(ShardId, Revision)> {
-        let some = self.deletable.iter().take(DELETABLE_PER_ANSWER_MAX);
-        some.map(|(shard, revision)| (*shard, *revision)).collect()
+        let entries = self.deletable.iter().take(DELETABLE_PER_ANSWER_MAX);
+        entries
+            .map(|(shard, revision)| (*shard, *revision))
+            .collect()
     }
 }

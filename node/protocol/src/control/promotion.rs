@@ -1,14 +1,18 @@
-//! How a failover goes on: its beginning is recorded, copies promise its epoch, leases end, the best copy is promoted.
+//! Drives a failover: records its start, seals the replicas, waits for the old primary's leases to end, and promotes
+//! the best replica.
 //!
-//! What it still waits for is one list, which people are shown and by which the leader goes.
+//! The old primary can have two leases: one from the managers, and one from its witnesses. The leader decides by the
+//! same list of outstanding conditions that the operator sees. In a *forced* promotion the operator has chosen the
+//! replica, and accepts that writes may be lost.
 //!
-//! Of copies with equally long logs the leader prefers, in this order: a sound copy, the target of a hand-over, a node without broken
-//! links, a node that is not being drained, the preferred site, and the node with the fewest primaries for its capacity.
+//! Among replicas with equally long logs the leader prefers, in this order: an undamaged replica, the target of a
+//! hand-over, a node without broken links, a node that is not being drained, the preferred site, and the node with the
+//! fewest primaries for its capacity.
 
 use super::failover::{Failover, PromiseAnswer};
 use super::leader::Leader;
 use super::message::{Awaited, Claim, FailoverProgress, Seal, SealAnswer, SealOutcome};
-use super::turn::Turn;
+use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::features::Feature;
 use crate::tables::{NodeState, RowOp, ShardRow};
@@ -18,176 +22,203 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{CopyId, LogPosition, ProcessId, ShardId};
 
 impl Leader {
-    /// Does what can be done now: record the beginning, ask for seals, promote.
-    pub(super) fn drive_failover(&mut self, turn: &mut Turn, shard: ShardId) {
-        let Some(row) = turn.tables.shard(shard) else {
+    /// Takes the failover's next possible step: record its start, request seals, or promote.
+    pub(super) fn drive_failover(&mut self, ctx: &mut StepContext, shard: ShardId) {
+        let Some(assignment) = ctx.tables.shard(shard) else {
             return;
         };
         let Some(failover) = &self.shards.of(shard).failover else {
             return;
         };
-        if turn.is_choice_gone(row) && is_recorded(failover, row) {
-            // The choice ends with the next epoch.
+        if ctx.is_choice_gone(assignment) && is_recorded(failover, assignment) {
+            // Raising the epoch cancels the operator's choice.
             let next = failover.epoch().next();
             self.shards.change_failover(shard, |failover| {
                 failover.raise(next);
             });
-            self.drive_failover(turn, shard);
+            self.drive_failover(ctx, shard);
             return;
         }
-        if !is_recorded(failover, row) {
+        if !is_recorded(failover, assignment) {
             let (epoch, preferred) = (failover.epoch(), failover.preferred());
             let op = RowOp::BeginFailover { epoch, preferred };
-            self.change(turn, shard, row, op);
+            self.propose_change(ctx, shard, assignment, op);
             return;
         }
-        let over = self.primary_is_over(turn, failover, row);
+        let over = self.primary_has_stopped(ctx, failover, assignment);
         self.shards.change_failover(shard, |failover| {
-            ask_for_seals(turn, failover, shard, row, over);
+            request_seals(ctx, failover, shard, assignment, over);
         });
-        if let Some(promotion) = self.promotion(turn, shard, row) {
-            self.change(turn, shard, row, promotion);
+        if let Some(promotion) = self.promotion(ctx, shard, assignment) {
+            self.propose_change(ctx, shard, assignment, promotion);
         }
     }
 
-    pub(super) fn on_seal_answer(&mut self, turn: &mut Turn, answer: SealAnswer) {
-        self.health.probes.on_response(answer.from, turn.now);
+    pub(super) fn on_seal_answer(&mut self, ctx: &mut StepContext, answer: SealAnswer) {
+        self.health.probes.on_response(answer.from, ctx.now);
         for (seal, outcome) in answer.seals {
-            self.on_seal(turn, answer.from, seal, outcome);
+            self.on_seal(ctx, answer.from, seal, outcome);
         }
     }
 
-    fn on_seal(&mut self, turn: &mut Turn, from: ProcessId, seal: Claim, outcome: SealOutcome) {
+    fn on_seal(
+        &mut self,
+        ctx: &mut StepContext,
+        from: ProcessId,
+        seal: Claim,
+        outcome: SealOutcome,
+    ) {
         let Some(failover) = &self.shards.of(seal.shard).failover else {
             return;
         };
-        let Some(row) = turn.tables.shard(seal.shard) else {
+        let Some(assignment) = ctx.tables.shard(seal.shard) else {
             return;
         };
         let copy = from.copy();
-        if failover.epoch() != seal.epoch || !to_be_sealed(row).contains(&copy) {
+        if failover.epoch() != seal.epoch || !to_be_sealed(assignment).contains(&copy) {
             return;
         }
         let answer = match outcome {
-            SealOutcome::Sealed { last } if may_be_promoted(row, copy) => {
+            SealOutcome::Sealed { last } if may_be_promoted(assignment, copy) => {
                 Some(PromiseAnswer::Sealed { last })
             }
             SealOutcome::Sealed { .. } => Some(PromiseAnswer::Promised),
             SealOutcome::SealedIncomplete => Some(PromiseAnswer::Incomplete),
             SealOutcome::NoCopy => Some(PromiseAnswer::NoCopy),
-            // Waited for like one that is slow: those that stood by the same primary are free at about the same time.
+            // Treat it like a slow replica. The grace periods of one primary's witnesses end at about the same time.
             SealOutcome::GraceNotOver => None,
             SealOutcome::PromisedHigher { epoch } => {
-                self.begin(turn, seal.shard, epoch, None);
+                self.begin_failover(ctx, seal.shard, epoch, None);
                 None
             }
         };
         if let Some(answer) = answer {
             self.shards.change_failover(seal.shard, |failover| {
-                failover.on_answer(seal.epoch, from, answer, turn.now);
+                failover.on_answer(seal.epoch, from, answer, ctx.now);
             });
         }
-        self.drive_failover(turn, seal.shard);
+        self.drive_failover(ctx, seal.shard);
     }
 
-    /// What the shard's failover waits for, as far as this leader knows; `None`: none is under way.
-    pub(super) fn progress(&self, turn: &Turn, shard: ShardId) -> Option<FailoverProgress> {
+    /// Returns the progress of the shard's failover, or `None` if none is in progress.
+    pub(super) fn progress(&self, ctx: &StepContext, shard: ShardId) -> Option<FailoverProgress> {
         let failover = self.shards.of(shard).failover.as_ref()?;
-        let row = turn.tables.shard(shard)?;
+        let assignment = ctx.tables.shard(shard)?;
         Some(FailoverProgress {
             epoch: failover.epoch(),
-            waits_for: self.waits_for(turn, failover, row),
+            waits_for: self.blockers(ctx, failover, assignment),
         })
     }
 
-    /// Everything without which nobody is promoted.
-    fn waits_for(&self, turn: &Turn, failover: &Failover, row: &ShardRow) -> Vec<Awaited> {
+    /// Returns all conditions that still block a promotion.
+    fn blockers(
+        &self,
+        ctx: &StepContext,
+        failover: &Failover,
+        assignment: &ShardRow,
+    ) -> Vec<Awaited> {
         let mut waits_for = Vec::new();
-        if !is_recorded(failover, row) {
+        if !is_recorded(failover, assignment) {
             waits_for.push(Awaited::TheTables);
         }
-        let candidate = |c: &CopyId| !failover.is_passed_over(*c, turn.now);
-        let mut candidates = row.promotable().filter(candidate);
+        let candidate = |c: &CopyId| !failover.is_excluded(*c, ctx.now);
+        let mut candidates = assignment.promotable().filter(candidate);
         if !candidates.any(|c| failover.sealed(c).is_some()) {
-            waits_for.push(match row.forcing() {
+            waits_for.push(match assignment.forcing() {
                 Some(forced) => Awaited::Seal(forced.copy),
-                None => Awaited::OneOfTheCandidates(row.promotable().collect()),
+                None => Awaited::OneOfTheCandidates(assignment.promotable().collect()),
             });
         }
-        if let Some(forced) = row.forcing()
+        if let Some(forced) = assignment.forcing()
             && let Some(have) = failover.sealed(forced.copy)
             && have < forced.least
         {
             let shown = forced.least;
             waits_for.push(Awaited::AsMuchAsShown { have, shown });
         }
-        let is_over = self.primary_is_over(turn, failover, row);
-        if !is_over {
-            waits_for.extend(self.leases(turn, failover, row));
+        let has_stopped = self.primary_has_stopped(ctx, failover, assignment);
+        if !has_stopped {
+            waits_for.extend(self.open_leases(ctx, failover, assignment));
         }
         waits_for
     }
 
-    /// Its process ended or gave up for good, or it promised itself, or a person says that it is stopped.
-    fn primary_is_over(&self, turn: &Turn, failover: &Failover, row: &ShardRow) -> bool {
+    /// Returns whether the old primary has certainly stopped acting: it has promised or exited, its store has failed,
+    /// or the operator declared it stopped.
+    fn primary_has_stopped(
+        &self,
+        ctx: &StepContext,
+        failover: &Failover,
+        assignment: &ShardRow,
+    ) -> bool {
         let primary = failover.primary();
         failover.promised(primary.copy())
-            || turn.tables.has_ended(primary)
-            || row.primary_is_stopped()
+            || ctx.tables.has_ended(primary)
+            || assignment.primary_is_stopped()
             || self.nodes.store_failed_since(primary).is_some()
     }
 
-    /// The leases that the old primary may still have, from its witnesses and from the managers.
-    fn leases(&self, turn: &Turn, failover: &Failover, row: &ShardRow) -> Vec<Awaited> {
+    /// Returns the leases that the old primary may still have, from its witnesses and from the managers.
+    fn open_leases(
+        &self,
+        ctx: &StepContext,
+        failover: &Failover,
+        assignment: &ShardRow,
+    ) -> Vec<Awaited> {
         let mut leases = Vec::new();
-        // It needs the answers of all; with none in the set it has no such lease.
-        let witnesses = &row.witnesses;
+        // The witness lease needs responses from all witnesses, so one promise ends it. Without witnesses there is no
+        // such lease.
+        let witnesses = &assignment.witnesses;
         if !witnesses.is_empty() && !witnesses.iter().any(|copy| failover.promised(*copy)) {
-            let any = witnesses.iter().copied().collect();
-            leases.push(Awaited::OneOfTheWitnesses(any));
+            let awaited = witnesses.iter().copied().collect();
+            leases.push(Awaited::OneOfTheWitnesses(awaited));
         }
-        let left = self.managers_lease_ends(turn, failover).since(turn.now);
+        let left = self.managers_lease_ends(ctx, failover).since(ctx.now);
         if left > Duration::ZERO {
             leases.push(Awaited::LeaseOfTheManagers { left });
         }
         leases
     }
 
-    /// When the longest lease that this leader or one before it may have granted is over.
-    fn managers_lease_ends(&self, turn: &Turn, failover: &Failover) -> Instant {
-        let longest = turn.tables.settings().lease_longest;
-        let predecessors = self.elected_at + self.election_timeout(turn) + longest;
-        let own = failover.answered().map(|at| at + longest);
+    /// Returns the time by which every lease from this leader or an earlier one has expired.
+    fn managers_lease_ends(&self, ctx: &StepContext, failover: &Failover) -> Instant {
+        let longest = ctx.tables.settings().lease_longest;
+        let predecessors = self.elected_at + self.election_timeout(ctx) + longest;
+        let own = failover.last_grant_at().map(|at| at + longest);
         own.map_or(predecessors, |own| own.max(predecessors))
     }
 
-    /// Whom to promote, once nothing is waited for any more.
-    fn promotion(&self, turn: &Turn, shard: ShardId, row: &ShardRow) -> Option<RowOp> {
+    /// Returns the promotion to propose, once no condition blocks it.
+    fn promotion(&self, ctx: &StepContext, shard: ShardId, assignment: &ShardRow) -> Option<RowOp> {
         let failover = self.shards.of(shard).failover.as_ref()?;
-        let waits = !self.waits_for(turn, failover, row).is_empty();
-        if waits || self.waits_for_slower(turn, shard, failover, row) {
+        let is_blocked = !self.blockers(ctx, failover, assignment).is_empty();
+        if is_blocked || self.waits_for_slower(ctx, shard, failover, assignment) {
             return None;
         }
-        // A copy that died after it was sealed counts as not sealed: an open cut lists its store.
-        // One that was made joining meanwhile is no candidate any more, and counts as not sealed either.
-        let living = row.promotable();
-        let living = living.filter(|copy| !failover.is_passed_over(*copy, turn.now));
-        let living = living.filter_map(|copy| Some((copy, failover.sealed(copy)?)));
-        let living = living.filter(|(copy, _)| self.is_reachable(turn, *copy));
-        let mut living: BTreeMap<CopyId, LogPosition> = living.collect();
-        // in_sync: what a damaged copy has beyond a sound one was never acknowledged. It counts as not sealed.
-        let sound = living.iter().filter(|(c, _)| self.is_sound(shard, **c));
+        // A replica that died after it was sealed counts as not sealed, so an open cut lists its store as possibly
+        // holding orphans. The same goes for one that has since been demoted to joining.
+        let alive = assignment.promotable();
+        let alive = alive.filter(|copy| !failover.is_excluded(*copy, ctx.now));
+        let alive = alive.filter_map(|copy| Some((copy, failover.sealed(copy)?)));
+        let alive = alive.filter(|(copy, _)| self.is_reachable(ctx, *copy));
+        let mut alive: BTreeMap<CopyId, LogPosition> = alive.collect();
+        // In an in_sync shard, records that a damaged replica has beyond an undamaged one were never acknowledged. The
+        // damaged one counts as not sealed.
+        let sound = alive.iter().filter(|(c, _)| self.is_sound(shard, **c));
         let sound = sound.map(|(_, last)| *last).max();
-        if let Some(sound) = sound.filter(|_| row.is_in_sync()) {
-            living.retain(|_, last| *last <= sound);
+        if let Some(sound) = sound.filter(|_| assignment.is_in_sync()) {
+            alive.retain(|_, last| *last <= sound);
         }
-        let (copy, last) = self.best(turn, shard, failover, row, &living)?;
-        let promoted = turn.tables.process_of(copy)?;
-        let mut sealed: BTreeSet<CopyId> = living.into_keys().collect();
-        if row.forcing().is_some() {
-            // They are no candidates, and follow all the same.
-            let whole = row.full_copies().filter(|c| failover.promised_whole(*c));
-            sealed.extend(whole.filter(|copy| self.is_reachable(turn, *copy)));
+        let (copy, last) = self.best(ctx, shard, failover, assignment, &alive)?;
+        let promoted = ctx.tables.process_of(copy)?;
+        let mut sealed: BTreeSet<CopyId> = alive.into_keys().collect();
+        if assignment.forcing().is_some() {
+            // In a forced promotion the other complete replicas are not candidates, but they follow the new primary
+            // too.
+            let complete = assignment
+                .complete_copies()
+                .filter(|c| failover.promised_complete(*c));
+            sealed.extend(complete.filter(|copy| self.is_reachable(ctx, *copy)));
         }
         Some(RowOp::Promote {
             epoch: failover.epoch(),
@@ -197,75 +228,77 @@ impl Leader {
         })
     }
 
-    /// Whether another candidate may have more than those that are sealed, and is still given time to say so.
+    /// Returns whether to keep waiting for an unsealed candidate, which may have a longer log than the sealed ones.
     fn waits_for_slower(
         &self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         failover: &Failover,
-        row: &ShardRow,
+        assignment: &ShardRow,
     ) -> bool {
-        let slower = row.promotable();
-        let slower = slower.filter(|c| failover.is_open(*c) && self.is_reachable(turn, *c));
+        let slower = assignment.promotable();
+        let slower = slower.filter(|c| failover.is_sealable(*c) && self.is_reachable(ctx, *c));
         let slower: Vec<CopyId> = slower.collect();
-        if self.lacks_best_successor(turn, shard, failover, row, &slower) {
+        if self.lacks_best_successor(ctx, shard, failover, assignment, &slower) {
             return true;
         }
-        let wait = turn.tables.settings().slower_candidates_wait;
-        // The target of a hand-over has everything. Without it the shard would go back to where it is to leave.
+        let wait = ctx.tables.settings().slower_candidates_wait;
+        // A hand-over's target has the whole log, so wait longer for it. Otherwise the shard would return to the node
+        // that it should leave.
         let wait = match failover.preferred() {
-            Some(target) if slower.contains(&target) => wait.max(turn.settings.hand_over_limit),
+            Some(target) if slower.contains(&target) => wait.max(ctx.settings.hand_over_limit),
             _ => wait,
         };
-        let waited = failover.first_sealed().map(|at| turn.now.since(at));
+        let waited = failover.first_sealed().map(|at| ctx.now.since(at));
         !slower.is_empty() && waited < Some(wait)
     }
 
-    /// Whether it makes sense to wait for that copy's answer, or to promote it.
-    pub(super) fn is_reachable(&self, turn: &Turn, copy: CopyId) -> bool {
-        let Some(process) = turn.tables.process_of(copy) else {
+    /// Returns whether the replica is worth waiting for or promoting.
+    pub(super) fn is_reachable(&self, ctx: &StepContext, copy: CopyId) -> bool {
+        let Some(process) = ctx.tables.process_of(copy) else {
             return false;
         };
-        let state = turn.tables.node(copy.node).map(|n| n.state);
+        let state = ctx.tables.node(copy.node).map(|n| n.state);
         !matches!(state, None | Some(NodeState::Down | NodeState::Removed))
-            && !turn.tables.has_ended(process)
+            && !ctx.tables.has_ended(process)
             && self.nodes.store_failed_since(process).is_none()
-            && !turn.tables.is_lost(copy)
-            && self.liveness(turn, copy.node) != Liveness::Down
+            && !ctx.tables.is_lost(copy)
+            && self.liveness(ctx, copy.node) != Liveness::Down
     }
 
-    /// Whether it told of no damage.
+    /// Returns whether the replica has reported no damage.
     pub(super) fn is_sound(&self, shard: ShardId, copy: CopyId) -> bool {
         let report = self.nodes.report(shard, copy);
         report.is_none_or(|report| !report.damaged)
     }
 
-    /// The most advanced; ties: who is sound, who was prepared for it, who stays, the site, the load, the order of succession.
+    /// Returns the sealed replica with the highest log position. Ties are broken as the module comment describes, and
+    /// finally by the order of succession.
     fn best(
         &self,
-        turn: &Turn,
+        ctx: &StepContext,
         shard: ShardId,
         failover: &Failover,
-        row: &ShardRow,
+        assignment: &ShardRow,
         sealed: &BTreeMap<CopyId, LogPosition>,
     ) -> Option<(CopyId, LogPosition)> {
-        let namespace = turn.tables.namespace(row.namespace)?;
+        let namespace = ctx.tables.namespace(assignment.namespace)?;
         let rank = |copy: CopyId| {
-            let node = turn.tables.node(copy.node);
+            let node = ctx.tables.node(copy.node);
             let site = node.map_or("", |n| n.site.as_str());
-            let was_here = usize::from(copy == failover.primary().copy());
+            let was_primary = usize::from(copy == failover.primary().copy());
             (
                 self.is_sound(shard, copy),
                 failover.preferred() == Some(copy),
                 !self.health.outages.is_suspect(copy.node),
-                !self.is_emptying(turn.tables, copy.node),
+                !self.is_emptying(ctx.tables, copy.node),
                 Reverse(namespace.settings.site_rank(site)),
-                Reverse(self.load(turn.tables, copy.node, was_here)),
-                Reverse(row.promotable().position(|c| c == copy)),
+                Reverse(self.load(ctx.tables, copy.node, was_primary)),
+                Reverse(assignment.promotable().position(|c| c == copy)),
             )
         };
-        let living = sealed.iter().map(|(c, last)| (*c, *last));
-        let best = living.max_by_key(|(c, last)| (*last, rank(*c)));
+        let positions = sealed.iter().map(|(c, last)| (*c, *last));
+        let best = positions.max_by_key(|(c, last)| (*last, rank(*c)));
         if let Some((_, last)) = best {
             let highest = sealed.values().all(|other| *other <= last);
             assert!(
@@ -277,56 +310,58 @@ impl Leader {
     }
 }
 
-impl Turn<'_> {
-    /// Whether a person chose a copy whose store is gone, and the rules can do without.
-    fn is_choice_gone(&self, row: &ShardRow) -> bool {
+impl StepContext<'_> {
+    /// Returns whether the operator chose a replica whose store is gone, and the choice can be cancelled.
+    fn is_choice_gone(&self, assignment: &ShardRow) -> bool {
         let tables = self.tables;
         let is_gone = |copy| tables.process_of(copy).is_none() || tables.is_lost(copy);
-        let chosen = row.forcing().filter(|_| !row.is_in_sync());
+        let chosen = assignment.forcing().filter(|_| !assignment.is_in_sync());
         tables.may_use(Feature::StrictTables) && chosen.is_some_and(|it| is_gone(it.copy))
     }
 }
 
-/// Asks every process that is to promise and did not, once more if it has been silent for a while.
-fn ask_for_seals(
-    turn: &mut Turn,
+/// Sends a seal request to each process that still has to promise, and retries after a while without a response.
+fn request_seals(
+    ctx: &mut StepContext,
     failover: &mut Failover,
     shard: ShardId,
-    row: &ShardRow,
+    assignment: &ShardRow,
     over: bool,
 ) {
     let epoch = failover.epoch();
-    for copy in to_be_sealed(row) {
-        let process = turn.tables.process_of(copy);
-        let Some(process) = process.filter(|process| !turn.tables.has_ended(*process)) else {
+    for copy in to_be_sealed(assignment) {
+        let process = ctx.tables.process_of(copy);
+        let Some(process) = process.filter(|process| !ctx.tables.has_ended(*process)) else {
             continue;
         };
-        let candidate = may_be_promoted(row, copy);
-        if failover.ask(copy, candidate, over, turn.now, turn.settings.ask_again) {
-            turn.seal(process, Seal { shard, epoch, over });
+        let candidate = may_be_promoted(assignment, copy);
+        if failover.try_request(copy, candidate, over, ctx.now, ctx.settings.request_retry) {
+            ctx.seal(process, Seal { shard, epoch, over });
         }
     }
 }
 
-/// Who may be promoted, who bears witness, and the old primary; after a person's choice all that may have more than it.
-fn to_be_sealed(row: &ShardRow) -> BTreeSet<CopyId> {
-    let primary = row.primary.map(ProcessId::copy);
-    let forced = row.forcing().is_some();
-    let others = row.witnesses.iter().copied().chain(primary);
-    let full = row.full_copies().filter(|_| forced);
-    let chosen = row.promotable();
-    row.candidates()
+/// Returns the replicas to seal: the candidates, the witnesses and the old primary. A forced promotion adds all
+/// complete replicas, which may have more than the chosen one.
+fn to_be_sealed(assignment: &ShardRow) -> BTreeSet<CopyId> {
+    let primary = assignment.primary.map(ProcessId::copy);
+    let forced = assignment.forcing().is_some();
+    let others = assignment.witnesses.iter().copied().chain(primary);
+    let complete = assignment.complete_copies().filter(|_| forced);
+    let chosen = assignment.promotable();
+    assignment
+        .candidates()
         .chain(others)
-        .chain(full)
+        .chain(complete)
         .chain(chosen)
         .collect()
 }
 
-fn may_be_promoted(row: &ShardRow, copy: CopyId) -> bool {
-    row.promotable().any(|candidate| candidate == copy)
+fn may_be_promoted(assignment: &ShardRow, copy: CopyId) -> bool {
+    assignment.promotable().any(|candidate| candidate == copy)
 }
 
-fn is_recorded(failover: &Failover, row: &ShardRow) -> bool {
-    let recorded = row.begun;
+fn is_recorded(failover: &Failover, assignment: &ShardRow) -> bool {
+    let recorded = assignment.begun;
     recorded.is_some_and(|begun| begun.epoch >= failover.epoch())
 }

@@ -1,13 +1,14 @@
-//! The leader's index over the tables: which process is primary of what, which node has which copies.
+//! The leader's index of the tables: the primaries of each process, and the replicas on each node.
 //!
-//! Kept up by the tables' own change log, so that no change can be missed, and rebuilt when that was compacted.
+//! The index is updated from the tables' change log, so it cannot miss a change. It is rebuilt if that log was
+//! compacted.
 
 use super::message::{Claim, ClaimDigest};
 use crate::tables::{Changed, ShardRow, Tables};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{CopyId, NodeId, ProcessId, Revision, ShardId};
 
-/// The shards that name one process as primary, with the digest of the claims that it should make.
+/// The shards whose primary is one process, and the digest of the lease claims that the process should send.
 #[derive(Debug, Default)]
 pub(super) struct ProcessPrimaries {
     pub(super) shards: BTreeSet<ShardId>,
@@ -23,15 +24,15 @@ struct IndexedRow {
 
 #[derive(Debug, Default)]
 pub(super) struct ShardIndex {
-    seen: Option<Revision>,
-    known: BTreeMap<ShardId, IndexedRow>,
+    revision: Option<Revision>,
+    rows: BTreeMap<ShardId, IndexedRow>,
     pub(super) primaries: BTreeMap<ProcessId, ProcessPrimaries>,
-    /// By node, whatever the store.
+    /// The shards with a replica on each node, regardless of the store.
     pub(super) copies: BTreeMap<NodeId, BTreeSet<ShardId>>,
     pub(super) joining: BTreeMap<NodeId, BTreeSet<ShardId>>,
 }
 
-/// What changed since the last look.
+/// The shards and nodes whose rows changed since the last update.
 #[derive(Debug, Default)]
 pub(super) struct ChangedRows {
     pub(super) shards: BTreeSet<ShardId>,
@@ -40,60 +41,62 @@ pub(super) struct ChangedRows {
 
 impl ShardIndex {
     pub(super) fn catch_up(&mut self, tables: &Tables) -> ChangedRows {
-        if self.seen == Some(tables.revision()) {
+        if self.revision == Some(tables.revision()) {
             return ChangedRows::default();
         }
-        let news = self.news(tables);
-        for shard in &news.shards {
+        let changed = self.changed_rows(tables);
+        for shard in &changed.shards {
             self.set(*shard, tables.shard(*shard));
         }
-        self.seen = Some(tables.revision());
-        news
+        self.revision = Some(tables.revision());
+        changed
     }
 
-    fn news(&self, tables: &Tables) -> ChangedRows {
-        let changes = self.seen.and_then(|seen| tables.changes_after(seen).ok());
-        let mut news = ChangedRows::default();
+    fn changed_rows(&self, tables: &Tables) -> ChangedRows {
+        let changes = self
+            .revision
+            .and_then(|seen| tables.changes_after(seen).ok());
+        let mut changed = ChangedRows::default();
         let Some(changes) = changes else {
-            news.shards = self
-                .known
+            changed.shards = self
+                .rows
                 .keys()
                 .chain(tables.shards().keys())
                 .copied()
                 .collect();
-            news.nodes = tables.nodes().map(|n| n.id).collect();
-            return news;
+            changed.nodes = tables.nodes().map(|n| n.id).collect();
+            return changed;
         };
         for change in changes {
             match &change.what {
                 Changed::Shard(shard, _) | Changed::ShardDeleted(shard) => {
-                    news.shards.insert(*shard);
+                    changed.shards.insert(*shard);
                 }
                 Changed::Node(node) => {
-                    news.nodes.insert(node.id);
+                    changed.nodes.insert(node.id);
                 }
-                Changed::Namespace(namespace) => news.shards.extend(namespace.shard_ids()),
+                Changed::Namespace(namespace) => changed.shards.extend(namespace.shard_ids()),
                 _ => {}
             }
         }
-        news
+        changed
     }
 
-    fn set(&mut self, shard: ShardId, row: Option<&ShardRow>) {
-        if let Some(old) = self.known.remove(&shard) {
-            self.take(shard, &old);
+    fn set(&mut self, shard: ShardId, assignment: Option<&ShardRow>) {
+        if let Some(old) = self.rows.remove(&shard) {
+            self.unindex(shard, &old);
         }
-        let Some(row) = row else { return };
-        let epoch = row.epoch;
+        let Some(assignment) = assignment else { return };
+        let epoch = assignment.epoch;
         let new = IndexedRow {
-            primary: row.primary.map(|p| (p, Claim { shard, epoch })),
-            copies: row.copies().collect(),
-            joining: row.joining.iter().map(|c| c.node).collect(),
+            primary: assignment.primary.map(|p| (p, Claim { shard, epoch })),
+            copies: assignment.copies().collect(),
+            joining: assignment.joining.iter().map(|c| c.node).collect(),
         };
         if let Some((process, claim)) = new.primary {
-            let of = self.primaries.entry(process).or_default();
-            of.shards.insert(shard);
-            of.digest.add(claim);
+            let entry = self.primaries.entry(process).or_default();
+            entry.shards.insert(shard);
+            entry.digest.add(claim);
         }
         for copy in &new.copies {
             self.copies.entry(copy.node).or_default().insert(shard);
@@ -101,16 +104,16 @@ impl ShardIndex {
         for node in &new.joining {
             self.joining.entry(*node).or_default().insert(shard);
         }
-        self.known.insert(shard, new);
+        self.rows.insert(shard, new);
     }
 
-    fn take(&mut self, shard: ShardId, old: &IndexedRow) {
+    fn unindex(&mut self, shard: ShardId, old: &IndexedRow) {
         if let Some((process, claim)) = old.primary
-            && let Some(of) = self.primaries.get_mut(&process)
+            && let Some(entry) = self.primaries.get_mut(&process)
         {
-            of.shards.remove(&shard);
-            of.digest.take(claim);
-            if of.shards.is_empty() {
+            entry.shards.remove(&shard);
+            entry.digest.remove(claim);
+            if entry.shards.is_empty() {
                 self.primaries.remove(&process);
             }
         }
@@ -122,11 +125,11 @@ impl ShardIndex {
         }
     }
 
-    /// How many shards name a process of that node as primary.
+    /// Returns the number of shards whose primary is on the node.
     pub(super) fn primaries_at(&self, node: NodeId) -> usize {
         let of_node = |p: &&ProcessId| p.node == node;
-        let at = self.primaries.keys().filter(of_node);
-        at.map(|p| self.primaries[p].shards.len()).sum()
+        let processes = self.primaries.keys().filter(of_node);
+        processes.map(|p| self.primaries[p].shards.len()).sum()
     }
 
     pub(super) fn copies_at(&self, node: NodeId) -> usize {
@@ -148,9 +151,9 @@ fn remove(index: &mut BTreeMap<NodeId, BTreeSet<ShardId>>, node: NodeId, shard: 
 }
 
 impl ShardIndex {
-    /// The claim that the row of that shard lets the process make.
+    /// Returns the lease claim that the process may make, if it is the shard's primary.
     pub(super) fn claim(&self, shard: ShardId, process: ProcessId) -> Option<Claim> {
-        let (primary, claim) = self.known.get(&shard)?.primary?;
+        let (primary, claim) = self.rows.get(&shard)?.primary?;
         (primary == process).then_some(claim)
     }
 }

@@ -1,11 +1,12 @@
-//! What this leader has under way with each shard beyond the tables: one entry, for as long as there is anything.
+//! The leader's in-memory state of each shard: failovers, hand-overs and proposals in progress. Idle shards have no
+//! entry.
 //!
-//! An entry changes in [`Shards::change`] only. So what is asked for often, such as which shards fail over, is kept beside the
-//! entries and always fits them.
+//! Entries are modified only through [`Shards::change`]. That keeps the secondary indexes, such as the set of shards
+//! that are failing over, consistent with them.
 
 use super::failover::Failover;
-use super::hand_over::HandingOver;
-use super::standstill::Standstill;
+use super::hand_over::PendingHandOver;
+use super::stall::Stall;
 use crate::tables::RowOp;
 use crate::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,37 +17,39 @@ pub(super) struct Shards {
     entries: BTreeMap<ShardId, ShardActivity>,
     failing_over: BTreeSet<ShardId>,
     handing_over: BTreeSet<ShardId>,
-    /// Primaries and copies that the proposed changes bring to each node.
+    /// The numbers of primaries and replicas that pending proposals add to each node.
     planned: BTreeMap<NodeId, (usize, usize)>,
 }
 
-/// With one shard.
+/// The activity in progress for one shard.
 #[derive(Debug, Default)]
 pub(super) struct ShardActivity {
-    /// The latch: a shard that has one gets no lease. It goes only when the row's epoch has reached the failover's.
+    /// While this is set, the shard is latched and gets no lease. It is cleared only when the row's epoch has reached
+    /// the failover's.
     pub(super) failover: Option<Failover>,
-    /// Goes on beside a failover that began meanwhile: the primary may have promised already.
-    pub(super) hand_over: Option<HandingOver>,
-    /// The last hand-over failed: none is planned before.
+    /// A hand-over continues alongside a failover that began later, because the primary may already have promised.
+    pub(super) hand_over: Option<PendingHandOver>,
+    /// The end of the backoff after a failed hand-over.
     pub(super) no_hand_over_before: Option<Instant>,
-    /// Since when it lacks a copy or a place.
+    /// The time since which the shard has been under-replicated or unplaced.
     pub(super) short_since: Option<Instant>,
-    /// Nothing commits in it.
-    pub(super) standstill: Option<Standstill>,
-    /// A change of its row that is not made yet.
+    /// Set while the shard cannot commit.
+    pub(super) stall: Option<Stall>,
+    /// A proposed change of the shard's row that has not been applied yet.
     pub(super) proposed: Option<Proposed>,
 }
 
-const NOTHING: &ShardActivity = &ShardActivity {
+const IDLE: &ShardActivity = &ShardActivity {
     failover: None,
     hand_over: None,
     no_hand_over_before: None,
     short_since: None,
-    standstill: None,
+    stall: None,
     proposed: None,
 };
 
-/// A change of a row: at which revision of it, when, and what it brings to which nodes.
+/// A proposed change of a row: the revision that it is based on, its time, and the nodes that gain a primary or a
+/// replica.
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) revision: Revision,
@@ -80,7 +83,7 @@ impl Proposed {
 
 impl Shards {
     pub(super) fn of(&self, shard: ShardId) -> &ShardActivity {
-        self.entries.get(&shard).unwrap_or(NOTHING)
+        self.entries.get(&shard).unwrap_or(IDLE)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = (ShardId, &ShardActivity)> {
@@ -93,33 +96,33 @@ impl Shards {
         change: impl FnOnce(&mut ShardActivity) -> T,
     ) -> T {
         let mut entry = self.entries.remove(&shard).unwrap_or_default();
-        self.count(&entry, |count| count.saturating_sub(1));
+        self.update_planned(&entry, |count| count.saturating_sub(1));
         let result = change(&mut entry);
-        self.count(&entry, |count| count + 1);
-        keep(&mut self.failing_over, shard, entry.failover.is_some());
-        keep(&mut self.handing_over, shard, entry.hand_over.is_some());
-        if !entry.is_nothing() {
+        self.update_planned(&entry, |count| count + 1);
+        set_member(&mut self.failing_over, shard, entry.failover.is_some());
+        set_member(&mut self.handing_over, shard, entry.hand_over.is_some());
+        if !entry.is_idle() {
             self.entries.insert(shard, entry);
         }
         result
     }
 
-    /// Does nothing where no failover is under way.
+    /// Modifies the shard's failover, if one is in progress.
     pub(super) fn change_failover(&mut self, shard: ShardId, change: impl FnOnce(&mut Failover)) {
         self.change(shard, |it| it.failover.as_mut().map(change));
     }
 
-    fn count(&mut self, entry: &ShardActivity, count: impl Fn(usize) -> usize) {
+    fn update_planned(&mut self, entry: &ShardActivity, update_planned: impl Fn(usize) -> usize) {
         let Some(proposed) = &entry.proposed else {
             return;
         };
         if let Some(node) = &proposed.primary {
             let (primaries, _) = self.planned.entry(*node).or_default();
-            *primaries = count(*primaries);
+            *primaries = update_planned(*primaries);
         }
         for node in &proposed.copies {
             let (_, copies) = self.planned.entry(*node).or_default();
-            *copies = count(*copies);
+            *copies = update_planned(*copies);
         }
     }
 
@@ -128,18 +131,19 @@ impl Shards {
         shards.filter_map(|shard| Some((*shard, self.of(*shard).failover.as_ref()?)))
     }
 
-    pub(super) fn handing_over(&self) -> impl Iterator<Item = (ShardId, &HandingOver)> {
+    pub(super) fn handing_over(&self) -> impl Iterator<Item = (ShardId, &PendingHandOver)> {
         let shards = self.handing_over.iter();
         shards.filter_map(|shard| Some((*shard, self.of(*shard).hand_over.as_ref()?)))
     }
 
-    /// Those that lack a copy or a place.
+    /// Returns the shards that are under-replicated or unplaced.
     pub(super) fn short(&self) -> impl Iterator<Item = ShardId> {
         let short = self.all().filter(|(_, entry)| entry.short_since.is_some());
         short.map(|(shard, _)| shard)
     }
 
-    /// Primaries that proposed changes bring to that node: counted in, so that one batch spreads evenly.
+    /// Returns the number of primaries that pending proposals add to the node. Counting them spreads one batch of
+    /// proposals evenly.
     pub(super) fn primaries_planned_at(&self, node: NodeId) -> usize {
         self.planned
             .get(&node)
@@ -152,12 +156,12 @@ impl Shards {
 }
 
 impl ShardActivity {
-    /// Whether its primary or its row is about to be another.
+    /// Returns whether the shard's primary or row is about to change.
     pub(super) fn is_changing(&self) -> bool {
         self.failover.is_some() || self.hand_over.is_some() || self.proposed.is_some()
     }
 
-    fn is_nothing(&self) -> bool {
+    fn is_idle(&self) -> bool {
         matches!(
             self,
             ShardActivity {
@@ -165,14 +169,14 @@ impl ShardActivity {
                 hand_over: None,
                 no_hand_over_before: None,
                 short_since: None,
-                standstill: None,
+                stall: None,
                 proposed: None,
             }
         )
     }
 }
 
-fn keep(index: &mut BTreeSet<ShardId>, shard: ShardId, belongs: bool) {
+fn set_member(index: &mut BTreeSet<ShardId>, shard: ShardId, belongs: bool) {
     match belongs {
         true => index.insert(shard),
         false => index.remove(&shard),

@@ -1,4 +1,8 @@
-//! One step of a distribution, computed once for all subscribers: the changed objects, and the updates that were opened or decided.
+//! One step of a distribution, computed once for all subscribers: the changed objects, and the updates that were opened
+//! or decided.
+//!
+//! An update that needs the subscribers' consent is *opened* by one record, and *decided* by a later one. In between it
+//! is *open*, and is *offered* to the subscribers. A subscriber's *scope* is the set of keys that it mirrors.
 
 use crate::shard::branch;
 use bytes::Bytes;
@@ -6,17 +10,18 @@ use std::sync::Arc;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, RequestId};
 
-/// An update that waits for consent, and the record that opened it.
-pub type Waiting = (RequestId, LogPosition);
+/// An update that waits for consent, and the position of the record that opened it.
+pub type UpdateId = (RequestId, LogPosition);
 
 /// A step from one committed state to a newer one, or to the same state with other open updates.
 #[derive(Debug)]
 pub struct Advance<V, O> {
     pub from: LogPosition,
     pub to: LogPosition,
-    /// The log that the changes were read from. Empty: they were not read from a log, and apply only to the state at `from`.
+    /// The epoch starts of the log that the changes were read from. If empty, the changes were not read from a log, and
+    /// apply only to the state at `from`.
     pub epoch_starts: Vec<LogPosition>,
-    /// `None`: each subscriber has to catch up separately.
+    /// `None` if each subscriber has to catch up separately.
     pub changes: Option<Vec<Change<V>>>,
     /// The updates that wait for consent from this step on, in log order.
     pub opened: Vec<Arc<O>>,
@@ -39,7 +44,7 @@ pub type Difference<V> = (Bytes, Option<(LogPosition, V)>);
 
 /// An update that waits for consent.
 pub trait Offer {
-    fn name(&self) -> Waiting;
+    fn name(&self) -> UpdateId;
 
     /// The keys that the update writes or deletes.
     fn keys(&self) -> impl Iterator<Item = &Bytes>;
@@ -59,9 +64,9 @@ pub trait Offer {
 pub struct Decided {
     pub update: RequestId,
     pub opened: LogPosition,
-    /// The record with the outcome.
+    /// The position of the record with the outcome.
     pub at: LogPosition,
-    /// That record makes the changes that were offered.
+    /// True if that record makes the offered changes.
     pub applied: bool,
 }
 
@@ -87,7 +92,7 @@ impl<V, O> Default for Advance<V, O> {
 }
 
 impl<V: Clone, O: Offer> Advance<V, O> {
-    /// The step of a relay, which compared two of its states.
+    /// Creates the step of a relay, which compared two of its states.
     pub fn between_states(
         from: LogPosition,
         to: LogPosition,
@@ -113,7 +118,7 @@ impl<V: Clone, O: Offer> Advance<V, O> {
 
     /// Whether the step has every change since the state at `at`.
     pub(super) fn applies_to(&self, at: LogPosition) -> bool {
-        let is_inside = self.from < at && branch::holds(&self.epoch_starts, self.to, at);
+        let is_inside = self.from < at && branch::contains(&self.epoch_starts, self.to, at);
         self.changes.is_some() && (self.from == at || is_inside)
     }
 
@@ -121,7 +126,7 @@ impl<V: Clone, O: Offer> Advance<V, O> {
         self.changes.iter().flatten()
     }
 
-    /// The changes in a scope after a position. `None`: there are none.
+    /// Returns the changes in `scope` after the position `after`, or `None` if there are none.
     pub(super) fn delta(&self, scope: &Scope, after: LogPosition) -> Option<Delta<V>> {
         let mut delta = Delta {
             through: self.to,

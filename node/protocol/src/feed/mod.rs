@@ -1,7 +1,9 @@
-//! What a node or a relay sends to a connected subscriber of a distribution, and in which order.
+//! Computes the ordered messages that a node or a relay sends to a connected subscriber of a distribution (a namespace
+//! that is pushed to its subscribers).
 //!
-//! The server turns each step of its state into one [`Advance`] for all subscribers. A [`Follower`] tracks one subscriber and computes its
-//! [`Message`]s from that. Both are generic over objects and offers: servers use wire messages and a clock, the simulator its own types.
+//! The server turns each step of its state into one [`Advance`] for all subscribers. A [`Follower`] tracks one
+//! subscriber and computes its [`Message`]s from that. An *offer* is an update that waits for the subscribers' consent.
+//! Both types are generic over objects and offers: servers use wire messages and a clock, the simulator its own types.
 //!
 //! # Why a subscriber has the state of the log (I10)
 //!
@@ -13,5 +15,5 @@
 mod advance;
 mod follower;
 
-pub use advance::{Advance, Change, Decided, Delta, Difference, Offer, Waiting};
+pub use advance::{Advance, Change, Decided, Delta, Difference, Offer, UpdateId};
 pub use follower::{Follower, Message, Role, SubscriberState};

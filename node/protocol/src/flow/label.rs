@@ -1,4 +1,4 @@
-//! What a send queue has to know about a message. The queue itself holds the message in whatever form its driver sends.
+//! Classifies messages for a send queue. The queue itself holds each message in the form that its driver sends.
 
 use crate::shard::message::Message;
 use understudy_proto::LogPosition;
@@ -10,14 +10,14 @@ pub struct Label {
     pub(super) kind: Kind,
 }
 
-/// The most urgent first.
+/// Send priorities, most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Priority {
     /// Records that a writer waits for, and the small messages of the protocol.
     Awaited,
-    /// New records of a lazy shard, and the answers of a scrub.
+    /// New records of a lazy shard, and responses to a scrub (a comparison of the replicas' contents).
     Live,
-    /// Whatever brings a copy up to date.
+    /// Data that brings a replica up to date.
     CatchUp,
 }
 
@@ -29,10 +29,11 @@ pub(super) enum Kind {
         stream: u64,
         first: Option<LogPosition>,
     },
+    /// The primary's response to a replica's subscription, which starts a new stream of records.
     Branch {
         stream: u64,
     },
-    /// Of a full copy or a delta.
+    /// A chunk of a full copy or a delta.
     Chunk,
     /// A page of orphans.
     Orphans,
@@ -48,7 +49,7 @@ impl Label {
                     (false, true) => Priority::Live,
                     (false, false) => Priority::Awaited,
                 };
-                let (stream, first) = (sent.stream, sent.records.first().map(|r| r.pair()));
+                let (stream, first) = (sent.stream, sent.records.first().map(|r| r.position()));
                 (priority, Kind::Records { stream, first })
             }
             Message::Branch(branch) => {

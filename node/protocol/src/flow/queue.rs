@@ -1,8 +1,11 @@
 //! The messages that wait for one connection to a peer, and the order in which they are sent.
 //!
-//! Each shard has a queue that keeps its order. A queue has the priority of its first message, or the highest one while a writer waits
-//! for any of its records. Queues of one priority share the link evenly, piece by piece. So a message waits for one piece of another
-//! shard's large record or chunk, not for all of it.
+//! Each shard has a queue that keeps its order. A queue has the priority of its first message, or the highest one while
+//! a writer waits for any of its records. A large message is split into *pieces*, and queues of one priority share the
+//! link evenly, piece by piece. So a message waits for one piece of another shard's large message, not for all of it.
+//!
+//! The peer confirms batches of pieces with *receipts*. The *send window* limits the bytes that are not confirmed yet.
+//! A *chunk* is one message of a full copy or a delta.
 
 use super::label::{Kind, Label, PRIORITIES, Priority};
 use super::window::{self, SendWindow};
@@ -15,21 +18,21 @@ use understudy_proto::limits::{CATCH_UP_BYTES, PEER_QUEUE_BYTES_MAX};
 
 /// Bytes of a batch to a peer that sends no receipts, unless a single message is larger.
 const BATCH_BYTES: usize = 1024 * 1024;
-/// A priority that waits gets one piece after higher ones have sent this many times its size.
+/// A waiting priority sends one piece after higher priorities have sent this many times the piece's size.
 const OVERTAKEN_MAX: usize = 32;
 
 /// The send queue of one connection. `M` is a message in the form that the driver sends.
 #[derive(Debug)]
 pub struct SendQueue<M> {
-    /// No queue is empty, and each has exactly one entry in `turns`.
+    /// No queue is empty, and each has exactly one entry in `schedules`.
     shards: BTreeMap<ShardId, ShardQueue<M>>,
-    turns: [Turns; PRIORITIES.len()],
+    schedules: [Schedule; PRIORITIES.len()],
     unsent: Unsent,
-    /// `None`: the peer is of a release that sends no receipts and takes only whole messages.
+    /// `None` if the peer runs a release that sends no receipts and accepts only whole messages.
     window: Option<SendWindow>,
 }
 
-/// What is sent together.
+/// The pieces that are sent together.
 #[derive(Debug)]
 pub struct Batch<M> {
     pub pieces: Vec<Piece<M>>,
@@ -43,7 +46,7 @@ pub struct Piece<M> {
     pub shard: ShardId,
     /// The message, in its first piece.
     pub message: Option<M>,
-    /// Which of its bytes this piece has.
+    /// The byte range of the message that this piece covers.
     pub range: Range<usize>,
     pub message_bytes: usize,
 }
@@ -53,29 +56,32 @@ struct ShardQueue<M> {
     messages: VecDeque<Queued<M>>,
     /// How many of the messages are records that a writer waits for.
     awaited: usize,
-    turn: Option<(Priority, u64)>,
+    /// The queue's entry in `schedules`: its priority, and the byte count at which its next piece would finish.
+    slot: Option<(Priority, u64)>,
 }
 
 #[derive(Debug)]
 struct Queued<M> {
     label: Label,
-    /// Until its first piece is sent.
+    /// `None` once the first piece has been sent.
     message: Option<M>,
     unsent: Range<usize>,
 }
 
 /// The queues of one priority, in fair-queueing order: by the byte count at which each would have finished its next piece.
 #[derive(Debug, Default)]
-struct Turns {
+struct Schedule {
     waiting: BTreeSet<(u64, ShardId)>,
-    served: u64,
+    /// The byte count at which the last sent piece finished.
+    clock: u64,
     /// Bytes that higher priorities have sent while this one waited.
     overtaken: usize,
 }
 
+/// The numbers of queued bytes.
 #[derive(Debug, Default)]
 struct Unsent {
-    all: usize,
+    total: usize,
     chunks: usize,
     catch_up_records: usize,
 }
@@ -84,7 +90,7 @@ impl<M> Default for SendQueue<M> {
     fn default() -> SendQueue<M> {
         SendQueue {
             shards: BTreeMap::new(),
-            turns: Default::default(),
+            schedules: Default::default(),
             unsent: Unsent::default(),
             window: Some(SendWindow::new()),
         }
@@ -92,25 +98,26 @@ impl<M> Default for SendQueue<M> {
 }
 
 impl<M> SendQueue<M> {
-    /// The peer sends no receipts and takes only whole messages. To be called before the first batch is taken.
+    /// Disables flow control, for a peer that sends no receipts and accepts only whole messages. Call this before the
+    /// first batch is taken.
     pub fn disable_window(&mut self) {
         self.window = None;
     }
 
-    /// Queues a message of that many bytes, or drops it if the queue is full.
+    /// Queues a message of size `bytes`, or drops it if the queue is full.
     pub fn push(&mut self, shard: ShardId, label: Label, bytes: usize, message: M) {
         let limit = match label.priority {
             Priority::Awaited => PEER_QUEUE_BYTES_MAX,
             Priority::Live | Priority::CatchUp => PEER_QUEUE_BYTES_MAX / 4 * 3,
         };
-        let is_full = self.unsent.all + bytes > limit && !self.is_empty();
+        let is_full = self.unsent.total + bytes > limit && !self.is_empty();
         if is_full || self.repeats_orphans(shard, label) {
             return;
         }
         let queue = self.shards.entry(shard).or_insert_with(|| ShardQueue {
             messages: VecDeque::new(),
             awaited: 0,
-            turn: None,
+            slot: None,
         });
         if let Kind::Branch { stream } = label.kind {
             queue.withdraw_records_before(stream, &mut self.unsent);
@@ -135,10 +142,10 @@ impl<M> SendQueue<M> {
             return false;
         };
         let window = self.window.as_ref();
-        window.is_none_or(|window| window.has_room(highest == Priority::Awaited))
+        window.is_none_or(|window| window.has_capacity(highest == Priority::Awaited))
     }
 
-    /// The next batch, which the driver sends at once. It is empty if nothing can be sent.
+    /// Returns the next batch, which the driver must send at once. The batch is empty if nothing can be sent.
     pub fn take(&mut self, now: Instant) -> Batch<M> {
         if let Some(window) = &mut self.window {
             window.restart_if_unused(now);
@@ -147,7 +154,7 @@ impl<M> SendQueue<M> {
         let batch_bytes = window.map_or(BATCH_BYTES, SendWindow::piece_bytes);
         let (mut pieces, mut bytes) = (Vec::new(), 0);
         while self.can_send() {
-            let (priority, shard) = self.next_turn();
+            let (priority, shard) = self.next_shard();
             let length = self.next_piece_bytes(shard);
             if !pieces.is_empty() && bytes + length > batch_bytes {
                 break;
@@ -166,7 +173,7 @@ impl<M> SendQueue<M> {
         }
     }
 
-    /// See [`Pace::has_room`](crate::shard::effect::Pace::has_room).
+    /// Returns whether the queue can take more catch-up data of this kind.
     pub fn has_room(&self, bulk: Bulk) -> bool {
         let window = self.window.as_ref();
         match bulk {
@@ -176,7 +183,7 @@ impl<M> SendQueue<M> {
         }
     }
 
-    /// See [`Pace::in_transit`](crate::shard::effect::Pace::in_transit).
+    /// Returns the position of the shard's first queued record, and the time of the last receipt.
     pub fn in_transit(&self, shard: ShardId) -> Option<InTransit> {
         let mut messages = self.shards.get(&shard)?.messages.iter();
         let first = messages.find_map(|queued| match queued.label.kind {
@@ -187,25 +194,27 @@ impl<M> SendQueue<M> {
         Some(InTransit { first, progress_at })
     }
 
-    /// A copy sends its orphans again after a timeout, even if the first page has not left this node yet.
+    /// Returns whether a page of orphans is already queued. A replica resends its orphans after a timeout, even if the
+    /// first page has not left this node yet.
     fn repeats_orphans(&self, shard: ShardId, label: Label) -> bool {
-        let has_some = |queue: &ShardQueue<M>| queue.messages.iter().any(|it| it.label == label);
-        label.kind == Kind::Orphans && self.shards.get(&shard).is_some_and(has_some)
+        let has_page = |queue: &ShardQueue<M>| queue.messages.iter().any(|it| it.label == label);
+        label.kind == Kind::Orphans && self.shards.get(&shard).is_some_and(has_page)
     }
 
     fn waiting_priorities(&self) -> impl Iterator<Item = Priority> {
-        let waits = |priority: &Priority| !self.turns[*priority as usize].waiting.is_empty();
-        PRIORITIES.into_iter().filter(waits)
+        let is_waiting =
+            |priority: &Priority| !self.schedules[*priority as usize].waiting.is_empty();
+        PRIORITIES.into_iter().filter(is_waiting)
     }
 
-    fn next_turn(&self) -> (Priority, ShardId) {
-        let turns = |priority: Priority| &self.turns[priority as usize];
+    fn next_shard(&self) -> (Priority, ShardId) {
+        let schedule = |priority: Priority| &self.schedules[priority as usize];
         let first = |priority: Priority| {
-            let (_, shard) = turns(priority).waiting.first().expect("a queue waits");
+            let (_, shard) = schedule(priority).waiting.first().expect("a queue waits");
             (priority, *shard)
         };
         let is_starved = |(priority, shard): &(Priority, ShardId)| {
-            let overtaken = turns(*priority).overtaken;
+            let overtaken = schedule(*priority).overtaken;
             overtaken > 0 && overtaken >= OVERTAKEN_MAX * self.next_piece_bytes(*shard)
         };
         let starved = self.waiting_priorities().map(first).find(is_starved);
@@ -220,14 +229,20 @@ impl<M> SendQueue<M> {
     }
 
     fn take_piece(&mut self, priority: Priority, shard: ShardId, length: usize) -> Piece<M> {
-        let queue = self.shards.get_mut(&shard).expect("it has a turn");
-        queue.turn = None;
+        let queue = self
+            .shards
+            .get_mut(&shard)
+            .expect("a scheduled shard has a queue");
+        queue.slot = None;
         let (label, piece) = queue.take_piece(shard, length);
         self.unsent.remove(label, length);
-        let turns = &mut self.turns[priority as usize];
-        let (turn, _) = turns.waiting.pop_first().expect("it is the shard's turn");
-        (turns.served, turns.overtaken) = (turn, 0);
-        for lower in &mut self.turns[priority as usize + 1..] {
+        let schedule = &mut self.schedules[priority as usize];
+        let (finish, _) = schedule
+            .waiting
+            .pop_first()
+            .expect("the shard is first in its schedule");
+        (schedule.clock, schedule.overtaken) = (finish, 0);
+        for lower in &mut self.schedules[priority as usize + 1..] {
             lower.overtaken = match lower.waiting.is_empty() {
                 true => 0,
                 false => lower.overtaken + length,
@@ -240,24 +255,27 @@ impl<M> SendQueue<M> {
         piece
     }
 
-    /// Gives the shard's queue a turn at its present priority, unless it has one.
+    /// Schedules the shard's queue at its current priority, unless it is already scheduled there.
     fn schedule(&mut self, shard: ShardId) {
         let length = self.next_piece_bytes(shard);
-        let queue = self.shards.get_mut(&shard).expect("it has messages");
+        let queue = self
+            .shards
+            .get_mut(&shard)
+            .expect("the shard has queued messages");
         let priority = queue.priority();
-        match queue.turn {
+        match queue.slot {
             Some((scheduled, _)) if scheduled == priority => return,
-            Some((scheduled, turn)) => {
-                self.turns[scheduled as usize]
+            Some((scheduled, finish)) => {
+                self.schedules[scheduled as usize]
                     .waiting
-                    .remove(&(turn, shard));
+                    .remove(&(finish, shard));
             }
             None => {}
         }
-        let turns = &mut self.turns[priority as usize];
-        let turn = turns.served + length as u64;
-        turns.waiting.insert((turn, shard));
-        queue.turn = Some((priority, turn));
+        let schedule = &mut self.schedules[priority as usize];
+        let finish = schedule.clock + length as u64;
+        schedule.waiting.insert((finish, shard));
+        queue.slot = Some((priority, finish));
     }
 }
 
@@ -286,7 +304,7 @@ impl<M> ShardQueue<M> {
         (label, piece)
     }
 
-    /// The copy has subscribed again, and would discard the records of its earlier streams.
+    /// Drops the records of earlier streams. The replica has resubscribed, and would discard them.
     fn withdraw_records_before(&mut self, newest: u64, unsent: &mut Unsent) {
         self.messages.retain(|queued| {
             let label = queued.label;
@@ -302,14 +320,14 @@ impl<M> ShardQueue<M> {
 
 impl Unsent {
     fn add(&mut self, label: Label, bytes: usize) {
-        self.all += bytes;
+        self.total += bytes;
         if let Some(count) = self.count_of(label) {
             *count += bytes;
         }
     }
 
     fn remove(&mut self, label: Label, bytes: usize) {
-        self.all -= bytes;
+        self.total -= bytes;
         if let Some(count) = self.count_of(label) {
             *count -= bytes;
         }
@@ -356,7 +374,7 @@ mod tests {
                 queue.on_receipt(number, now);
             }
         }
-        assert_eq!(queue.unsent.all, 0);
+        assert_eq!(queue.unsent.total, 0);
         complete
     }
 
@@ -414,7 +432,7 @@ mod tests {
             queue.push(ShardId(1), records(Priority::Live, 1), MIB, "lazy");
         }
         queue.push(ShardId(2), records(Priority::Awaited, 1), MIB, "awaited");
-        assert!(queue.unsent.all <= PEER_QUEUE_BYTES_MAX);
+        assert!(queue.unsent.total <= PEER_QUEUE_BYTES_MAX);
         assert_eq!(drain(&mut queue)[0], "awaited");
     }
 

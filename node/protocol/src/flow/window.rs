@@ -1,6 +1,7 @@
 //! The send window of one connection: how many bytes may be in flight, sized by the measured rate.
 //!
-//! The sender asks for a receipt with some of its batches. Each receipt gives a round-trip time and a rate. The window aims at
+//! The sender asks the peer to confirm some of its batches with a *receipt*. Each receipt gives a round-trip time and a
+//! rate. The window aims at
 //!
 //! ```text
 //! rate * (round trip of the empty link + QUEUE_DELAY)
@@ -16,7 +17,7 @@ use std::collections::VecDeque;
 
 /// How long data may queue in the network.
 const QUEUE_DELAY: Duration = Duration::from_millis(50);
-/// Before anything is measured: about [`QUEUE_DELAY`] at 10 Mbit/s.
+/// The window before any measurement: about [`QUEUE_DELAY`] at 10 Mbit/s.
 const INITIAL_BYTES: usize = 64 * 1024;
 const BYTES_MIN: usize = 16 * 1024;
 /// The receiver's HTTP/2 window. Anything more would wait in the sender's HTTP/2 library, in front of live records.
@@ -28,14 +29,14 @@ const RECEIPT_EVERY: Duration = Duration::from_millis(100);
 /// The round trip of the empty link is the least of this many samples, so that it follows a route that becomes longer.
 const BASE_SAMPLES: u32 = 8;
 /// After this time without use, the measured rate may be out of date.
-const UNUSED: Duration = Duration::from_millis(2_000);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 #[derive(Debug)]
 pub(super) struct SendWindow {
     size: usize,
     /// Bytes since the start of the connection. `delivered <= requested <= sent`.
     sent: u64,
-    /// Up to here a receipt was requested.
+    /// The value of `sent` at the last receipt request.
     requested: u64,
     delivered: u64,
     /// The batches whose receipts are outstanding, oldest first.
@@ -44,8 +45,8 @@ pub(super) struct SendWindow {
     /// The receipts that arrived while the last receipted batch was in flight, with `delivered` after each.
     receipts: VecDeque<(Instant, u64)>,
     /// The round trip of the empty link.
-    base: Option<Duration>,
-    /// How many samples of the empty link were taken since `base` was last replaced, and the least of them.
+    base_rtt: Option<Duration>,
+    /// The number of empty-link samples since `base_rtt` was last replaced, and their minimum.
     next_base: Option<(u32, Duration)>,
     /// When at least half of the window was last in use.
     used_at: Option<Instant>,
@@ -72,7 +73,7 @@ impl SendWindow {
             outstanding: VecDeque::new(),
             last_request: None,
             receipts: VecDeque::new(),
-            base: None,
+            base_rtt: None,
             next_base: None,
             used_at: None,
         }
@@ -82,14 +83,15 @@ impl SendWindow {
         self.size
     }
 
-    /// Whether another batch may be sent. An awaited one has a reserve, so that it does not wait for the receipts of a catch-up.
-    pub fn has_room(&self, awaited: bool) -> bool {
+    /// Returns whether another batch may be sent. A batch that a writer waits for (`awaited`) may exceed the window by
+    /// half, so that it does not wait for the receipts of a catch-up.
+    pub fn has_capacity(&self, awaited: bool) -> bool {
         let reserve = if awaited { self.size / 2 } else { 0 };
         // Without an outstanding receipt nothing would ever open the window.
         self.outstanding.is_empty() || self.in_flight() < self.size + reserve
     }
 
-    /// The size of a batch: what the link carries in a quarter of [`QUEUE_DELAY`].
+    /// Returns the batch size: the bytes that the link carries in a quarter of [`QUEUE_DELAY`].
     pub fn piece_bytes(&self) -> usize {
         (self.share_of(QUEUE_DELAY) / 4).max(PIECE_BYTES_MIN)
     }
@@ -100,13 +102,17 @@ impl SendWindow {
 
     /// After a long pause the link may be slower. Only the part of the window that covers the round trip is kept.
     pub fn restart_if_unused(&mut self, now: Instant) {
-        if self.used_at.take_if(|at| now.since(*at) > UNUSED).is_some() {
-            let kept = self.share_of(self.base.unwrap_or(Duration::ZERO));
-            self.size = self.size.min(kept.max(INITIAL_BYTES));
+        if self
+            .used_at
+            .take_if(|at| now.since(*at) > IDLE_TIMEOUT)
+            .is_some()
+        {
+            let rtt_bytes = self.share_of(self.base_rtt.unwrap_or(Duration::ZERO));
+            self.size = self.size.min(rtt_bytes.max(INITIAL_BYTES));
         }
     }
 
-    /// A batch is sent. Returns the number of the receipt that it has to ask for, if any.
+    /// Records a sent batch. Returns the number of the receipt that the batch must request, if any.
     pub fn on_sent(&mut self, bytes: usize, now: Instant) -> Option<u64> {
         let link_was_empty = self.in_flight() <= BYTES_MIN;
         self.sent += bytes as u64;
@@ -135,52 +141,54 @@ impl SendWindow {
         };
         let request = self.outstanding[index];
         self.outstanding.drain(..=index);
-        let newly = (request.sent - self.delivered) as usize;
+        let confirmed = (request.sent - self.delivered) as usize;
         self.delivered = request.sent;
         self.receipts.retain(|(_, upto)| *upto > request.delivered);
         self.receipts.push_back((now, self.delivered));
         let base = self.measure_base(now.since(request.at), request.link_was_empty);
-        self.resize(request, newly, base, now);
+        self.resize(request, confirmed, base, now);
     }
 
     fn measure_base(&mut self, round_trip: Duration, link_was_empty: bool) -> Duration {
-        let mut base = self.base.map_or(round_trip, |base| base.min(round_trip));
+        let mut base = self
+            .base_rtt
+            .map_or(round_trip, |base| base.min(round_trip));
         if link_was_empty {
-            let (samples, least) = self.next_base.take().unwrap_or((0, round_trip));
-            let (samples, least) = (samples + 1, least.min(round_trip));
+            let (samples, min_rtt) = self.next_base.take().unwrap_or((0, round_trip));
+            let (samples, min_rtt) = (samples + 1, min_rtt.min(round_trip));
             match samples < BASE_SAMPLES {
-                true => self.next_base = Some((samples, least)),
-                false => base = least,
+                true => self.next_base = Some((samples, min_rtt)),
+                false => base = min_rtt,
             }
         }
-        *self.base.insert(base)
+        *self.base_rtt.insert(base)
     }
 
-    fn resize(&mut self, request: Request, newly: usize, base: Duration, now: Instant) {
-        let fitting = self.carried_in(base + QUEUE_DELAY, request, now);
+    fn resize(&mut self, request: Request, confirmed: usize, base: Duration, now: Instant) {
+        let target = self.carried_in(base + QUEUE_DELAY, request, now);
         let is_queued = now.since(request.at) > base + QUEUE_DELAY;
         // A few small batches that are late do not show a rate.
         let shows_rate =
             self.receipts.len() >= 3 && request.sent - request.delivered > BYTES_MIN as u64;
         if is_queued && shows_rate {
-            self.size = self.size.min(fitting);
+            self.size = self.size.min(target);
         } else if !is_queued && self.used_at.is_some_and(|at| at >= request.at) {
             // A short link doubles its window in a round trip. A long one cannot afford many round trips.
             let gain = (1 + 5 * base.0 / QUEUE_DELAY.0).min(7) as usize;
-            self.size = fitting.clamp(self.size, self.size + gain * newly);
+            self.size = target.clamp(self.size, self.size + gain * confirmed);
         }
         self.size = self.size.clamp(BYTES_MIN, BYTES_MAX);
     }
 
     /// The bytes that the link carries in that time, by the receipts that arrived while the batch was in flight.
     fn carried_in(&self, time: Duration, request: Request, now: Instant) -> usize {
-        let mut before = (request.at, request.delivered);
+        let mut previous = (request.at, request.delivered);
         let (mut pause, mut after_pause) = (Duration::ZERO, 0);
         for (at, upto) in self.receipts.iter().copied() {
-            if at.since(before.0) >= pause {
-                (pause, after_pause) = (at.since(before.0), upto - before.1);
+            if at.since(previous.0) >= pause {
+                (pause, after_pause) = (at.since(previous.0), upto - previous.1);
             }
-            before = (at, upto);
+            previous = (at, upto);
         }
         let (bytes, took) = (request.sent - request.delivered, now.since(request.at));
         let carried = |bytes: u64, took: Duration| bytes.saturating_mul(time.0) / took.0.max(1);
@@ -191,8 +199,8 @@ impl SendWindow {
 
     /// The part of the window that the link carries in that time.
     fn share_of(&self, time: Duration) -> usize {
-        let whole = self.base.unwrap_or(Duration::ZERO) + QUEUE_DELAY;
-        (self.size as u64 * time.0 / whole.0) as usize
+        let total = self.base_rtt.unwrap_or(Duration::ZERO) + QUEUE_DELAY;
+        (self.size as u64 * time.0 / total.0) as usize
     }
 
     fn in_flight(&self) -> usize {
@@ -226,7 +234,7 @@ mod tests {
         fn run(&mut self, bytes_per_second: u64, round_trip_ms: u64, reads_ms: u64) -> u64 {
             let (end, before) = (self.now + Duration(5_000_000), self.window.delivered);
             while self.now < end {
-                while self.window.has_room(false) {
+                while self.window.has_capacity(false) {
                     let bytes = self.window.piece_bytes();
                     let takes = Duration(1_000_000).scale(bytes as u64, bytes_per_second);
                     self.busy_until = self.busy_until.max(self.now) + takes;
@@ -252,7 +260,7 @@ mod tests {
         for round_trip_ms in [0, 30, 200] {
             let mut transfer = Transfer::new();
             for rate in [12_500_000, 1_000_000, 5_000_000, 250_000] {
-                // What is in flight at the old rate has to drain first.
+                // The data in flight at the old rate has to drain first.
                 transfer.run(rate, round_trip_ms, 1);
                 transfer.run(rate, round_trip_ms, 1);
                 let (delivered, queue) =
@@ -284,7 +292,7 @@ mod tests {
         assert_eq!(transfer.window.size(), BYTES_MAX);
         transfer
             .window
-            .restart_if_unused(transfer.now + UNUSED + UNUSED);
+            .restart_if_unused(transfer.now + IDLE_TIMEOUT + IDLE_TIMEOUT);
         assert!(transfer.window.size() <= 2 * INITIAL_BYTES);
     }
 
@@ -293,7 +301,7 @@ mod tests {
         let mut window = SendWindow::new();
         let number = window.on_sent(INITIAL_BYTES, Instant::ZERO).unwrap();
         window.on_receipt(number + 1, Instant(1));
-        assert!(!window.has_room(false));
+        assert!(!window.has_capacity(false));
         window.on_receipt(number, Instant(1));
         window.on_receipt(number, Instant(2));
         assert_eq!(window.in_flight(), 0);

@@ -1,6 +1,8 @@
-//! Every record that was ever formed, over all copies: a tree for each shard, since a record names the one before it.
+//! Every record that any replica ever formed. Each record names its predecessor, so a shard's records form a tree, with
+//! a branch for each divergent log.
 //!
-//! Nothing is forgotten when a copy trims, undoes or loses it: what a copy should hold can be told from the tree alone.
+//! Records stay here when a replica trims, undoes or loses them, so a replica's expected contents can be derived from
+//! the tree alone.
 
 use super::Violation;
 use crate::outcome::Outcome;
@@ -10,7 +12,7 @@ use crate::record::{Body, EncodedRecord, Record};
 use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, ShardId};
 
-/// A record and its stored form.
+/// A record and its encoding.
 #[derive(Debug)]
 pub struct LoggedRecord {
     pub record: Record,
@@ -20,46 +22,53 @@ pub struct LoggedRecord {
 #[derive(Debug, Default)]
 pub struct Branches {
     records: BTreeMap<(ShardId, LogPosition), LoggedRecord>,
-    again: usize,
-    forgotten: usize,
+    reapplied: usize,
+    expired_entries: usize,
+    /// The number of conflicts that arose because a dedup entry had expired.
     may_have_run: usize,
     conflicts: usize,
-    decided: usize,
-    /// What the shards' namespaces want done with orphans, where it is not the default.
+    resolved: usize,
+    /// The conflict policies of the shards that do not use the default.
     policies: BTreeMap<ShardId, ConflictPolicy>,
 }
 
 impl Branches {
-    pub fn get(&self, shard: ShardId, pair: LogPosition) -> Option<&LoggedRecord> {
-        self.records.get(&(shard, pair))
+    pub fn get(&self, shard: ShardId, position: LogPosition) -> Option<&LoggedRecord> {
+        self.records.get(&(shard, position))
     }
 
-    /// Takes the record in. False: another record is known under its log position.
-    pub fn learn(&mut self, shard: ShardId, encoded: &EncodedRecord) -> Result<bool, Violation> {
-        let key = (shard, encoded.pair);
+    /// Adds a record. Returns false if a different record is known at its log position.
+    pub fn insert(&mut self, shard: ShardId, encoded: &EncodedRecord) -> Result<bool, Violation> {
+        let key = (shard, encoded.position);
         if let Some(known) = self.records.get(&key) {
             return Ok(known.encoded == *encoded);
         }
-        let (record, again) = Record::decode(&encoded.bytes).map_err(|error| {
-            Violation::new("I4", format!("shard {shard} {}: {error:?}", encoded.pair))
+        let (record, reencoded) = Record::decode(&encoded.bytes).map_err(|error| {
+            Violation::new(
+                "I4",
+                format!("shard {shard} {}: {error:?}", encoded.position),
+            )
         })?;
-        if again != *encoded || record.shard != shard || record.pair != encoded.pair {
-            let what = format!("shard {shard} {}: the record is another's", encoded.pair);
+        if reencoded != *encoded || record.shard != shard || record.position != encoded.position {
+            let what = format!(
+                "shard {shard} {}: the record does not match its shard, position or checksum",
+                encoded.position
+            );
             return Err(Violation::new("I4", what));
         }
         match &record.body {
             Body::Request(body) => {
-                self.again += usize::from(!body.earlier.is_empty());
-                let decides = body.ops.iter().any(|op| is_conflict_key(op.key()));
+                self.reapplied += usize::from(!body.earlier.is_empty());
+                let resolves = body.ops.iter().any(|op| is_conflict_key(op.key()));
                 let applied = matches!(body.outcome, Outcome::Applied(_));
-                self.decided += usize::from(decides && applied);
+                self.resolved += usize::from(resolves && applied);
             }
             Body::Conflict(body) => {
                 self.conflicts += 1;
                 self.may_have_run +=
                     usize::from(body.conflict.reason == ConflictReason::MayHaveRun);
             }
-            Body::Expiry(body) => self.forgotten += body.removed(),
+            Body::Expiry(body) => self.expired_entries += body.removed_count(),
             _ => {}
         }
         let encoded = encoded.clone();
@@ -67,19 +76,19 @@ impl Branches {
         Ok(true)
     }
 
-    /// Entries that expiry records removed, and conflicts because of them.
-    pub fn forgotten(&self) -> (usize, usize) {
-        (self.forgotten, self.may_have_run)
+    /// Returns the number of expired dedup entries, and the number of conflicts that their expiry caused.
+    pub fn expiry_counts(&self) -> (usize, usize) {
+        (self.expired_entries, self.may_have_run)
     }
 
-    /// Records that were recorded again, and conflicts.
+    /// Returns the numbers of reapplied records and of conflicts.
     pub fn reconciled(&self) -> (usize, usize) {
-        (self.again, self.conflicts)
+        (self.reapplied, self.conflicts)
     }
 
-    /// Conflicts that were resolved.
-    pub fn decided(&self) -> usize {
-        self.decided
+    /// Returns the number of resolved conflicts.
+    pub fn resolved_conflicts(&self) -> usize {
+        self.resolved
     }
 
     pub fn set_policy(&mut self, shard: ShardId, policy: ConflictPolicy) {
@@ -90,7 +99,7 @@ impl Branches {
         self.policies.get(&shard).copied().unwrap_or_default()
     }
 
-    /// All log positions from the first record to `end`, or the log position at which the tree has a hole.
+    /// Returns all log positions from the first record to `end`. The error is the position of a missing record.
     pub fn path(&self, shard: ShardId, end: LogPosition) -> Result<Vec<LogPosition>, LogPosition> {
         let mut path = Vec::with_capacity(end.version.0 as usize);
         let mut at = end;

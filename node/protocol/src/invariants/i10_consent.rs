@@ -1,14 +1,17 @@
-//! I10: an update with consent takes effect only if everybody who was asked had it durably and accepted it; with one acceptance
-//! enough, only if somebody did. Nothing that concerns those who are asked changes meanwhile. What a subscriber shows is the committed
-//! log at some record, so nothing that is open or was declined.
+//! I10: an update with consent takes effect only if every affected subscriber has stored and accepted it, or at least
+//! one if one acceptance is enough. Nothing that concerns those subscribers changes while the update is open (waits for
+//! consent). A subscriber always exposes the state of the committed log at some record, so never an open or declined
+//! update.
 //!
-//! Who subscribes and what is open is told from the records alone, along each branch, and judged when a record is formed.
+//! The check derives the subscribers and open updates from the records alone, along each branch, and runs when a record
+//! is formed.
 //!
 //! # Why it holds
 //!
-//! An update with consent takes effect by a later record of the same log, which the primary writes when all who were asked had accepted.
-//! Who was asked stands in the log, too. Until then nothing is admitted that would change what they were shown, who they are, or what they
-//! are asked about. Subscribers show only what is committed, in the log's order.
+//! An update takes effect through a later record of the same log, which the primary writes once all affected
+//! subscribers have accepted. The set of subscribers is in the log too. Until then the primary rejects requests that
+//! would change the offered objects, the affected subscribers, or their scopes. Subscribers expose only committed
+//! records, in log order.
 
 use super::i5_fold::fold;
 use super::{Branches, Checked, Violation};
@@ -24,16 +27,16 @@ use understudy_proto::{LogPosition, RequestId, ShardId, SubscriberId};
 
 #[derive(Debug, Default)]
 pub(super) struct Consents {
-    /// Which of the states holds after a record. Most records leave it as it was.
-    after: BTreeMap<(ShardId, LogPosition), usize>,
+    /// The index in `states` of the state after each record. Most records do not change the state.
+    state_after: BTreeMap<(ShardId, LogPosition), usize>,
     states: Vec<State>,
-    /// Who accepted what was opened where.
+    /// The acceptances, by shard, position of the opening record, and subscriber.
     accepted: BTreeSet<(ShardId, LogPosition, SubscriberId)>,
     applied: usize,
     declined: usize,
 }
 
-/// Who subscribes and what waits for consent at some record.
+/// The subscribers and open updates at one record.
 #[derive(Clone, Debug, Default)]
 struct State {
     subscribers: BTreeMap<SubscriberId, Scope>,
@@ -43,18 +46,19 @@ struct State {
 #[derive(Clone, Debug)]
 struct Open {
     opened: LogPosition,
-    willing: bool,
+    one_is_enough: bool,
     writes: BTreeSet<Bytes>,
-    asked: BTreeMap<SubscriberId, Scope>,
+    affected: BTreeMap<SubscriberId, Scope>,
 }
 
-fn broken(shard: ShardId, what: impl std::fmt::Display) -> Violation {
+fn violation(shard: ShardId, what: impl std::fmt::Display) -> Violation {
     Violation::new("I10", format!("shard {shard}: {what}"))
 }
 
 impl Consents {
-    /// The subscriber has what was opened there on its disk, and its application accepts it.
-    pub(super) fn accepts(
+    /// Records that the subscriber has stored the update that was opened at `opened`, and that its application accepts
+    /// it.
+    pub(super) fn on_accepted(
         &mut self,
         shard: ShardId,
         opened: LogPosition,
@@ -63,20 +67,20 @@ impl Consents {
         self.accepted.insert((shard, opened, subscriber));
     }
 
-    /// Updates that took effect with consent, and that were declined, on any branch.
+    /// Returns the numbers of applied and of declined updates, over all branches.
     pub(super) fn decided(&self) -> (usize, usize) {
         (self.applied, self.declined)
     }
 
-    /// A primary formed the record.
-    pub(super) fn formed(&mut self, shard: ShardId, record: &Record) -> Checked {
-        if self.after.contains_key(&(shard, record.pair)) {
+    /// Checks a record that a primary has formed.
+    pub(super) fn on_formed(&mut self, shard: ShardId, record: &Record) -> Checked {
+        if self.state_after.contains_key(&(shard, record.position)) {
             return Ok(());
         }
-        let before = self.after.get(&(shard, record.previous)).copied();
+        let before = self.state_after.get(&(shard, record.previous)).copied();
         let Body::Request(body) = &record.body else {
-            self.after
-                .extend(before.map(|at| ((shard, record.pair), at)));
+            self.state_after
+                .extend(before.map(|at| ((shard, record.position), at)));
             return Ok(());
         };
         let writes = body.changes.iter().filter(|change| change.is_write());
@@ -84,7 +88,7 @@ impl Consents {
         if before.is_none() && !reserved {
             return Ok(());
         }
-        let event = ConsentEvent::of(record).map_err(|error| broken(shard, error))?;
+        let event = ConsentEvent::of(record).map_err(|error| violation(shard, error))?;
         let mut state = before.map_or_else(State::default, |at| self.states[at].clone());
         if let Some(ConsentEvent::Decided {
             update,
@@ -92,16 +96,16 @@ impl Consents {
             applied,
         }) = &event
         {
-            // Given back after a forced promotion, it was decided on another branch.
-            let again = !body.earlier.is_empty();
+            // A record that was resubmitted after a forced promotion was decided on another branch.
+            let reapplied = !body.earlier.is_empty();
             match state.open.remove(update) {
-                Some(open) if *applied && !again => {
-                    self.all_accepted(shard, *opened, *update, &open)?
+                Some(open) if *applied && !reapplied => {
+                    self.check_consent(shard, *opened, *update, &open)?
                 }
                 Some(_) => {}
-                None if again => {}
+                None if reapplied => {}
                 None => {
-                    return Err(broken(
+                    return Err(violation(
                         shard,
                         format!("{update} is decided, and is not open"),
                     ));
@@ -112,14 +116,14 @@ impl Consents {
         }
         for change in writes.clone().filter(|change| !is_reserved(&change.key)) {
             let key = &change.key;
-            let meets = |open: &Open| {
-                open.writes.contains(key) || open.asked.values().any(|scope| scope.holds(key))
+            let collides = |open: &Open| {
+                open.writes.contains(key) || open.affected.values().any(|scope| scope.holds(key))
             };
-            if let Some((update, _)) = state.open.iter().find(|(_, open)| meets(open)) {
-                let (id, pair) = (body.id, record.pair);
+            if let Some((update, _)) = state.open.iter().find(|(_, open)| collides(open)) {
+                let (id, position) = (body.id, record.position);
                 let what =
-                    format!("{id} writes {key:?} at {pair} while {update} waits for consent");
-                return Err(broken(shard, what));
+                    format!("{id} writes {key:?} at {position} while {update} waits for consent");
+                return Err(violation(shard, what));
             }
         }
         for change in writes.filter(|change| change.key.starts_with(SUBSCRIBER_PREFIX)) {
@@ -131,20 +135,24 @@ impl Consents {
                     _ => None,
                 });
             let last = LastWrite {
-                pair: record.pair,
+                pair: record.position,
                 request: body.id,
             };
             let id = SubscriberId::from_slice(&change.key[SUBSCRIBER_PREFIX.len()..]);
-            let id = id.ok_or_else(|| broken(shard, "a subscriber without an id"))?;
-            if let Some((update, _)) = state.open.iter().find(|(_, o)| o.asked.contains_key(&id)) {
+            let id = id.ok_or_else(|| violation(shard, "a subscriber without an id"))?;
+            if let Some((update, _)) = state
+                .open
+                .iter()
+                .find(|(_, o)| o.affected.contains_key(&id))
+            {
                 let what = format!("{id} changes while it is asked about {update}");
-                return Err(broken(shard, what));
+                return Err(violation(shard, what));
             }
             match put {
                 Some(Value::Data(value)) => {
                     let object = Object::plain(value, last);
                     let known = Subscriber::of_object(&change.key, &object);
-                    let (_, known) = known.map_err(|error| broken(shard, error))?;
+                    let (_, known) = known.map_err(|error| violation(shard, error))?;
                     state.subscribers.insert(id, known.scope);
                 }
                 _ => drop(state.subscribers.remove(&id)),
@@ -152,26 +160,27 @@ impl Consents {
         }
         if let Some(ConsentEvent::Opened(update, opened)) = event {
             let keys: BTreeSet<Bytes> = opened.objects.into_iter().map(|(key, _)| key).collect();
-            let concerned =
+            let is_affected =
                 |scope: &Scope| keys.iter().any(|key| !is_reserved(key) && scope.holds(key));
-            let asked = state
+            let affected = state
                 .subscribers
                 .iter()
-                .filter(|(_, scope)| concerned(scope));
+                .filter(|(_, scope)| is_affected(scope));
             let open = Open {
-                opened: record.pair,
-                willing: opened.consent.willing,
-                asked: asked.map(|(id, scope)| (*id, scope.clone())).collect(),
+                opened: record.position,
+                one_is_enough: opened.consent.willing,
+                affected: affected.map(|(id, scope)| (*id, scope.clone())).collect(),
                 writes: keys,
             };
             state.open.insert(update, open);
         }
-        self.after.insert((shard, record.pair), self.states.len());
+        self.state_after
+            .insert((shard, record.position), self.states.len());
         self.states.push(state);
         Ok(())
     }
 
-    fn all_accepted(
+    fn check_consent(
         &self,
         shard: ShardId,
         opened: LogPosition,
@@ -183,42 +192,42 @@ impl Consents {
                 "{update} is decided as of {opened}, and was opened by {}",
                 open.opened
             );
-            return Err(broken(shard, what));
+            return Err(violation(shard, what));
         }
         let accepted = |id: &&SubscriberId| self.accepted.contains(&(shard, opened, **id));
-        let count = open.asked.keys().filter(accepted).count();
-        let enough = match open.willing {
+        let count = open.affected.keys().filter(accepted).count();
+        let enough = match open.one_is_enough {
             true => count > 0,
-            false => count == open.asked.len(),
+            false => count == open.affected.len(),
         };
         if enough {
             return Ok(());
         }
-        let asked = open.asked.len();
-        let what = format!("{update} takes effect with the consent of {count} of {asked}");
-        Err(broken(shard, what))
+        let affected = open.affected.len();
+        let what = format!("{update} takes effect with the consent of {count} of {affected}");
+        Err(violation(shard, what))
     }
 
-    /// Nothing is open after that record.
+    /// Returns an update that is still open after the record at `at`, if any.
     pub(super) fn left_open(&self, shard: ShardId, at: LogPosition) -> Option<RequestId> {
-        let state = self.after.get(&(shard, at))?;
+        let state = self.state_after.get(&(shard, at))?;
         self.states[*state].open.keys().next().copied()
     }
 }
 
-/// A subscriber shows these objects as the state at that record, of all that is in its scope.
-pub(super) fn shows_the_log(
+/// Checks that the objects that a subscriber exposes equal the log's state at `at`, within its scope.
+pub(super) fn check_subscriber_state(
     branches: &Branches,
     shard: ShardId,
     scope: &Scope,
     at: LogPosition,
-    shown: &BTreeMap<Bytes, Vec<(Bytes, Value)>>,
+    actual: &BTreeMap<Bytes, Vec<(Bytes, Value)>>,
 ) -> Checked {
     let path = branches.path(shard, at);
-    let path = path.map_err(|at| broken(shard, format!("{at} was never formed")))?;
+    let path = path.map_err(|at| violation(shard, format!("{at} was never formed")))?;
     let mut objects: BTreeMap<Bytes, Object> = BTreeMap::new();
-    for pair in path {
-        let record = &branches.get(shard, pair).expect("on the path").record;
+    for position in path {
+        let record = &branches.get(shard, position).expect("on the path").record;
         let Some(request) = record.request_id() else {
             continue;
         };
@@ -226,7 +235,7 @@ pub(super) fn shows_the_log(
         let writes = record.changes().iter().filter(|change| change.is_write());
         for change in writes.filter(|change| in_scope(&change.key)) {
             let old = objects.remove(&change.key);
-            if let Some(new) = fold(old.as_ref(), change, pair, request) {
+            if let Some(new) = fold(old.as_ref(), change, position, request) {
                 objects.insert(change.key.clone(), new);
             }
         }
@@ -235,12 +244,12 @@ pub(super) fn shows_the_log(
         let components = object.components.into_iter();
         (key, components.map(|c| (c.name, c.value)).collect())
     });
-    let wanted: BTreeMap<Bytes, Vec<(Bytes, Value)>> = values.collect();
-    match wanted == *shown {
+    let expected: BTreeMap<Bytes, Vec<(Bytes, Value)>> = values.collect();
+    match expected == *actual {
         true => Ok(()),
-        false => Err(broken(
+        false => Err(violation(
             shard,
-            format!("at {at} a subscriber shows {shown:?}, the log says {wanted:?}"),
+            format!("at {at} a subscriber shows {actual:?}, the log says {expected:?}"),
         )),
     }
 }

@@ -1,24 +1,25 @@
-//! I12: a copy's position goes back only by an undo or by the switch of a staged copy.
+//! I12: a replica's log position decreases only when it undoes records, or installs a full copy or delta that it has
+//! *staged* (stored beside its live contents).
 //!
-//! A copy that the managers let go is deleted whole; that is no going back.
+//! The deletion of a whole replica, which the managers allowed, does not count as a decrease.
 //!
 //! # Why it holds
 //!
-//! The log of a copy gets shorter only in `local/undo.rs` and where staged contents are switched in, and each does it in one batch
-//! (`shard/local/orphans.rs`, `shard/primary/reconcile.rs`).
+//! A replica's log gets shorter only in `local/undo.rs` and where staged contents are installed. Each does it in one
+//! batch (`shard/local/orphans.rs`, `shard/primary/reconcile.rs`).
 
 use super::shadow::Touched;
 use super::{Checked, Violation};
 use understudy_proto::{CopyId, LogPosition, ShardId};
 
-pub(super) fn went_back_only_by_undo(
+pub(super) fn check_decrease(
     copy: CopyId,
     shard: ShardId,
     before: LogPosition,
     after: LogPosition,
     touched: &Touched,
 ) -> Checked {
-    let allowed = !touched.undone.is_empty() || touched.switched || touched.dropped;
+    let allowed = !touched.undone.is_empty() || touched.installed || touched.dropped;
     if after >= before || allowed {
         return Ok(());
     }
@@ -26,7 +27,7 @@ pub(super) fn went_back_only_by_undo(
     Err(Violation::new("I12", what))
 }
 
-pub(super) fn opened_where_the_disk_stands(
+pub(super) fn opened_at_disk_position(
     copy: CopyId,
     shard: ShardId,
     disk: LogPosition,
@@ -35,6 +36,6 @@ pub(super) fn opened_where_the_disk_stands(
     if disk == opened {
         return Ok(());
     }
-    let what = format!("shard {shard} at {copy}: opened at {opened}, its disk stands at {disk}");
+    let what = format!("shard {shard} at {copy}: opened at {opened}, its disk is at {disk}");
     Err(Violation::new("I12", what))
 }

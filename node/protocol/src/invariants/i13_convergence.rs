@@ -1,77 +1,80 @@
-//! I13: after faults stop, every copy reaches its primary's version and checksum, every shard has a primary and its full
-//! set of copies, every begun failover is finished, within a bounded time.
+//! I13: within a bounded time after faults stop, every replica reaches its primary's version and checksum, every shard
+//! has a primary and all its replicas, and every failover is finished.
 //!
-//! The driver asks again and again until nothing is missing or the time is up.
+//! The driver polls until the shards have converged or the time is up.
 //!
 //! # Why it holds
 //!
-//! Whoever waits asks again: a copy subscribes anew when it hears nothing, the leader seals and promotes until the row has changed, and a
-//! question to the managers is repeated until a newer row answers. Whoever cannot go on is left: a copy that stands still for ten intervals
-//! leaves the in-sync set, a primary in whose shard nothing commits though enough others are well is replaced, and a copy that no log
-//! reaches any more gets a delta or a full copy. So nothing waits for one that is broken, but for a store that alone may have an
-//! acknowledged write: then a person decides.
+//! Every wait has a retry. A replica resubscribes when it receives nothing. The leader repeats seals and promotions
+//! until the row has changed. An assignment request is repeated until a newer row arrives.
+//!
+//! Every stuck party is bypassed. A replica that stalls for ten intervals leaves the in-sync set. A primary that
+//! commits nothing although enough replicas are healthy is replaced. A replica that the log no longer reaches gets a
+//! delta or a full copy. So nothing waits for a failed replica, unless its store may be the only one with an
+//! acknowledged write. In that case the operator decides.
 
 use crate::shard::effect::Report;
 use understudy_proto::{CopyId, Epoch, ShardId};
 
-/// How a shard stands: its row, and what the copies that it names say of themselves.
+/// A shard's assignment, and the reports of the replicas that it names.
 #[derive(Clone, Debug)]
 pub struct ShardReports {
     pub shard: ShardId,
     pub epoch: Epoch,
-    /// Copies that it should have, the primary included.
-    pub wanted: usize,
+    /// The required number of replicas, including the primary.
+    pub required: usize,
+    /// True while a failover is in progress.
     pub begun: bool,
     pub primary: Option<(CopyId, Option<Report>)>,
     pub secondaries: Vec<(CopyId, Option<Report>)>,
-    /// Also those that only follow to give their orphans; `leaving` tells which.
+    /// Includes the replicas that only follow to submit their orphans. Those are also in `leaving`.
     pub joining: Vec<(CopyId, Option<Report>)>,
     pub leaving: Vec<CopyId>,
-    /// The members of an in_sync shard's set.
+    /// The size of the in-sync set, or `None` for a lazy shard.
     pub in_sync: Option<usize>,
-    /// Copies in the witness set.
+    /// The size of the witness set.
     pub witnesses: usize,
 }
 
-/// What is missing, one sentence; `None`: the shard converged.
-pub fn unconverged(standing: &ShardReports) -> Option<String> {
-    let shard = standing.shard;
-    let say = |what: String| Some(format!("shard {shard}: {what}"));
-    if standing.begun {
-        return say("a begun failover is not finished".to_string());
+/// Describes why the shard has not converged, or returns `None` if it has.
+pub fn unconverged(state: &ShardReports) -> Option<String> {
+    let shard = state.shard;
+    let reason = |what: String| Some(format!("shard {shard}: {what}"));
+    if state.begun {
+        return reason("a begun failover is not finished".to_string());
     }
-    let Some((copy, Some(primary))) = &standing.primary else {
-        return say(format!("there is no primary in epoch {}", standing.epoch));
+    let Some((copy, Some(primary))) = &state.primary else {
+        return reason(format!("there is no primary in epoch {}", state.epoch));
     };
-    if primary.serving != Some(standing.epoch) {
-        return say(format!("{copy} does not serve in epoch {}", standing.epoch));
+    if primary.serving != Some(state.epoch) {
+        return reason(format!("{copy} does not serve in epoch {}", state.epoch));
     }
-    let full = 1 + standing.secondaries.len();
-    if full < standing.wanted {
-        return say(format!("{full} copies of {}", standing.wanted));
+    let complete = 1 + state.secondaries.len();
+    if complete < state.required {
+        return reason(format!("{complete} copies of {}", state.required));
     }
-    let joins = |c: &&(CopyId, Option<Report>)| !standing.leaving.contains(&c.0);
-    if let Some((copy, _)) = standing.joining.iter().find(joins) {
-        return say(format!("{copy} still joins"));
+    let joins = |c: &&(CopyId, Option<Report>)| !state.leaving.contains(&c.0);
+    if let Some((copy, _)) = state.joining.iter().find(joins) {
+        return reason(format!("{copy} still joins"));
     }
-    if let Some(members) = standing.in_sync.filter(|members| *members < full) {
-        return say(format!("{members} of {full} copies are in sync"));
+    if let Some(members) = state.in_sync.filter(|members| *members < complete) {
+        return reason(format!("{members} of {complete} copies are in sync"));
     }
-    let (witnesses, others) = (standing.witnesses, standing.secondaries.len());
+    let (witnesses, others) = (state.witnesses, state.secondaries.len());
     if witnesses != others {
-        return say(format!("{witnesses} of {others} secondaries are witnesses"));
+        return reason(format!("{witnesses} of {others} secondaries are witnesses"));
     }
-    for (copy, report) in standing.secondaries.iter().chain(&standing.joining) {
+    for (copy, report) in state.secondaries.iter().chain(&state.joining) {
         let Some(report) = report else {
-            return say(format!("{copy} is not there"));
+            return reason(format!("{copy} is not there"));
         };
         if report.applied != primary.applied {
-            let (have, wanted) = (report.applied, primary.applied);
-            return say(format!("{copy} shows {have}, its primary {wanted}"));
+            let (have, expected) = (report.applied, primary.applied);
+            return reason(format!("{copy} shows {have}, its primary {expected}"));
         }
         if (report.durable, report.checksum) != (primary.durable, primary.checksum) {
-            let (have, wanted) = (report.durable, primary.durable);
-            return say(format!("{copy} is at {have}, its primary at {wanted}"));
+            let (have, expected) = (report.durable, primary.durable);
+            return reason(format!("{copy} is at {have}, its primary at {expected}"));
         }
     }
     None

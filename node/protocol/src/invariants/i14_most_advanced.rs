@@ -1,19 +1,21 @@
-//! I14: the copy that is promoted has the highest (epoch, version) of those sealed for that promotion.
+//! I14: the promoted replica has the highest (epoch, version) of those that were sealed for its promotion.
 //!
-//! Judged by what each copy told when it was sealed, which has to be the end of its log.
+//! The check uses the position that each replica reported when it was sealed, which must be the end of its log.
 //!
 //! # Why it holds
 //!
-//! What a candidate told when it was sealed is the end of its log until it follows the next primary: it promised to take no record of an
-//! earlier epoch, and that promise was on its disk before it answered.
+//! A sealed candidate's log ends at the reported position until it follows the next primary. It promised to accept no
+//! record of an earlier epoch, and that promise was durable before it responded.
 //!
-//! 1. The leader counts an answer only for the epoch that it asks for. If it has to raise the epoch, it asks everybody again.
-//! 2. Of the candidates that answered it proposes the one with the highest log position, and names them all in the same command. Who
-//!    answers later is not among them.
-//! 3. The command holds only for the revision of the row by which the leader judged. If a candidate left or entered meanwhile, it judges
-//!    anew.
-//! 4. Whoever is not named as sealed counts as missing: in a lazy shard an open cut waits for its store, and in an in_sync one it has
-//!    nothing that was acknowledged and the promoted copy lacks, because every member has that.
+//! 1. The leader counts a response only for the failover's current epoch. If it has to raise the epoch, it seals all
+//!    replicas again.
+//! 2. Among the candidates that responded, it proposes the one with the highest log position, and names them all in the
+//!    same command. A replica that responds later is not among them.
+//! 3. The command is valid only for the revision of the row on which the leader decided. If a candidate left or entered
+//!    meanwhile, the leader decides again.
+//! 4. A replica that is not named as sealed counts as missing. In a lazy shard an open cut waits for its store's
+//!    orphans. In an in_sync shard it has no acknowledged write that the promoted replica lacks, because every member
+//!    has all of those.
 
 use super::{Checked, Violation};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +23,16 @@ use understudy_proto::{CopyId, Epoch, LogPosition, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Seals {
-    told: BTreeMap<(ShardId, Epoch), BTreeMap<CopyId, LogPosition>>,
+    log_ends: BTreeMap<(ShardId, Epoch), BTreeMap<CopyId, LogPosition>>,
 }
 
 impl Seals {
     pub(super) fn add(&mut self, copy: CopyId, shard: ShardId, epoch: Epoch, last: LogPosition) {
-        let told = self.told.entry((shard, epoch)).or_default();
-        told.insert(copy, last);
+        let reported = self.log_ends.entry((shard, epoch)).or_default();
+        reported.insert(copy, last);
     }
 
-    pub(super) fn most_advanced(
+    pub(super) fn check_promoted(
         &self,
         shard: ShardId,
         epoch: Epoch,
@@ -38,8 +40,8 @@ impl Seals {
         sealed: &BTreeSet<CopyId>,
         candidates: &BTreeSet<CopyId>,
     ) -> Checked {
-        let told = self.told.get(&(shard, epoch));
-        let last = |copy: &CopyId| told.and_then(|told| told.get(copy)).copied();
+        let reported = self.log_ends.get(&(shard, epoch));
+        let last = |copy: &CopyId| reported.and_then(|reported| reported.get(copy)).copied();
         let Some(own) = last(&promoted) else {
             let what =
                 format!("shard {shard}: {promoted} is promoted for {epoch} and never promised it");
@@ -66,19 +68,20 @@ impl Seals {
     }
 }
 
-/// Told before the copy followed anybody in the sealed epoch: until then nothing moves its log.
-pub(super) fn seal_tells_the_end(
+/// Checks that a sealed replica reported the end of its log. Only valid before it follows a primary of the sealed
+/// epoch, because its log is frozen until then.
+pub(super) fn seal_reports_log_end(
     copy: CopyId,
     shard: ShardId,
     epoch: Epoch,
     position: LogPosition,
-    told: LogPosition,
+    reported: LogPosition,
 ) -> Checked {
-    if told == position {
+    if reported == position {
         return Ok(());
     }
     let what = format!(
-        "shard {shard}: {copy} sealed for {epoch} tells {told}, its log ends with {position}"
+        "shard {shard}: {copy} sealed for {epoch} reports {reported}, its log ends with {position}"
     );
     Err(Violation::new("I14", what))
 }

@@ -1,17 +1,18 @@
-//! I1: at most one primary per (shard, epoch); epochs only rise.
+//! I1: each (shard, epoch) has at most one primary, and epochs only rise.
 //!
-//! Looks at the rows of the naming table and at what the processes themselves say they serve as.
+//! The check uses both the shards' rows in the managers' tables and the roles that the processes report.
 //!
 //! # Why it holds
 //!
-//! A shard's epoch and primary stand in one row, which changes by compare-and-set on its revision.
+//! A shard's epoch and primary are in one row, which changes by compare-and-set on its revision.
 //!
-//! 1. Two operations name a primary. The first placement needs epoch 0. A promotion needs a begun failover, whose epoch is above the row's,
-//!    and raises the row to it. So an epoch gets one primary, at once.
-//! 2. The row names a *process*. It acts only if it has not restarted since, so no second process of the same store acts in that epoch.
-//! 3. Nothing lowers an epoch. A recovery of the managers and a restore begin above all that anybody remembers, and a shard's id is never
-//!    given again. A namespace that is made again begins above every epoch that a deleted shard had: who kept a log position of the old one
-//!    finds another branch.
+//! 1. Only two operations name a primary. The first placement requires epoch 0. A promotion requires a begun failover,
+//!    whose epoch is above the row's, and raises the row to that epoch. So each epoch gets one primary, atomically.
+//! 2. The row names a *process*, not a store. A restarted node is a different process, so no second process of the same
+//!    store acts in that epoch.
+//! 3. Nothing lowers an epoch. A recovery of the managers and a restore start above every epoch that any member
+//!    remembers, and shard ids are never reused. A recreated namespace starts above every epoch of any deleted shard,
+//!    so a client with a log position from the old one finds a different branch.
 
 use super::{Checked, Row, Violation};
 use std::collections::BTreeMap;
@@ -24,21 +25,26 @@ pub(super) struct Primaries {
 
 impl Primaries {
     pub(super) fn row_changed(&mut self, shard: ShardId, old: Option<&Row>, new: &Row) -> Checked {
-        let before = old.map(|row| row.epoch).unwrap_or_default();
-        if new.epoch < before {
+        let old_epoch = old.map(|row| row.epoch).unwrap_or_default();
+        if new.epoch < old_epoch {
             let what = format!(
-                "shard {shard}: the epoch falls from {before} to {}",
+                "shard {shard}: the epoch falls from {old_epoch} to {}",
                 new.epoch
             );
             return Err(Violation::new("I1", what));
         }
         match new.primary {
-            Some(primary) => self.serves(primary, shard, new.epoch),
+            Some(primary) => self.check_primary(primary, shard, new.epoch),
             None => Ok(()),
         }
     }
 
-    pub(super) fn serves(&mut self, process: ProcessId, shard: ShardId, epoch: Epoch) -> Checked {
+    pub(super) fn check_primary(
+        &mut self,
+        process: ProcessId,
+        shard: ShardId,
+        epoch: Epoch,
+    ) -> Checked {
         let known = *self.known.entry((shard, epoch)).or_insert(process);
         if known == process {
             return Ok(());

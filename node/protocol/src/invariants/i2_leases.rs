@@ -1,22 +1,26 @@
-//! I2: a node acknowledges or serves as primary only inside its lease; no two processes hold a lease for a shard at once.
+//! I2: a node acknowledges or serves as primary only while it has a lease, and no two processes hold a lease for a
+//! shard at once.
 //!
-//! The driver tells who holds a lease, each judged by its own clock at one moment of the world.
+//! The driver reports the lease holders at one instant of global time, each evaluated on its own clock.
 //!
 //! # Why it holds
 //!
-//! No two processes hold a lease for a shard at the same time:
+//! A primary can hold two kinds of lease, the managers' and the witnesses'. Either one is enough.
 //!
-//! 1. A lease is for one process in one epoch, and the row names one process in an epoch (I1). So two of them would be of different epochs,
-//!    and the later one begins with a promotion. It waits until both kinds of lease of the earlier primaries are over.
-//! 2. The managers' lease: the leader grants none from the moment in which the failover begins, and waits the longest lease after its last
-//!    answer to that process. The holder counts from before that answer. An earlier leader granted only while a majority had acknowledged
-//!    it within the election timeout; a new one waits for that and the longest lease.
-//! 3. The witnesses' lease needs the answers of every copy that the row's witness set may have: those of the newest row that the primary
-//!    knows, and those that it asked to add. A copy enters only by such a question, at the very revision that the primary knew. The last
-//!    one leaves only after the primary gave the lease up. So one sealed witness is enough. It lets itself be sealed when the lease of its
-//!    last answer is over, counted from when it answered, and answers none of that epoch afterwards. What an earlier process of it answered
-//!    is over after its own start and the longest lease.
-//! 4. A process that starts again is not the one that the row names. It asks for a new epoch, and holds nothing before that.
+//! 1. A lease is for one process in one epoch, and the shard's row names one process per epoch (I1). So two holders
+//!    would be in different epochs. The later epoch begins with a promotion, which waits until both leases of earlier
+//!    primaries have ended.
+//! 2. The managers' lease: the leader grants none once the failover begins, and waits for the longest lease after its
+//!    last response to that process. The holder counts its lease from when it sent the heartbeat, so the lease ends
+//!    before the leader's wait does. An earlier leader granted leases only while a majority had acknowledged it within
+//!    the election timeout. A new leader waits for that timeout plus the longest lease.
+//! 3. The witness lease needs responses from every replica that may be in the row's witness set: those in the newest
+//!    row that the primary knows, and those that it requested to add. A replica enters the set only by such a request,
+//!    at exactly the revision that the primary knew. The last witness leaves only after the primary has released the
+//!    lease. So sealing one witness ends the lease. A witness accepts a seal only when a whole lease length has passed
+//!    since it last responded to a beacon. It then responds to no more beacons of that epoch. After a restart it waits
+//!    for the longest lease, which covers the responses of its earlier processes.
+//! 4. A restarted process is not the one that the row names. It requests a new epoch, and holds no lease until then.
 
 use super::{Checked, Violation};
 use std::collections::BTreeSet;
@@ -29,7 +33,7 @@ pub struct Holder {
     pub epoch: Epoch,
 }
 
-pub(super) fn one_holder(shard: ShardId, holders: &[Holder]) -> Checked {
+pub(super) fn check_one_holder(shard: ShardId, holders: &[Holder]) -> Checked {
     match holders {
         [one, rest @ ..] if rest.iter().any(|other| other.process != one.process) => {
             let each = holders
@@ -45,14 +49,15 @@ pub(super) fn one_holder(shard: ShardId, holders: &[Holder]) -> Checked {
     }
 }
 
-/// Whoever holds a lease is the primary of the newest row: another is promoted only when both leases are over.
-pub(super) fn holder_is_named(
+/// Checks that every lease holder is the primary in the newest row. Another is promoted only after both leases have
+/// ended.
+pub(super) fn holder_is_primary(
     shard: ShardId,
     holders: &[Holder],
-    named: Option<(ProcessId, Epoch)>,
+    primary: Option<(ProcessId, Epoch)>,
 ) -> Checked {
     for holder in holders {
-        if let Some((process, epoch)) = named
+        if let Some((process, epoch)) = primary
             && process != holder.process
         {
             let what = format!(
@@ -65,18 +70,18 @@ pub(super) fn holder_is_named(
     Ok(())
 }
 
-/// A process that holds the lease from its witnesses needs the answers of every copy whose promise would end it.
+/// Checks that a holder of the witness lease requires responses from every replica whose promise would end that lease.
 pub(super) fn needs_every_witness(
     shard: ShardId,
     process: ProcessId,
-    set: &BTreeSet<CopyId>,
-    demanded: &BTreeSet<CopyId>,
+    witnesses: &BTreeSet<CopyId>,
+    required: &BTreeSet<CopyId>,
 ) -> Checked {
-    if !set.is_empty() && set.is_subset(demanded) {
+    if !witnesses.is_empty() && witnesses.is_subset(required) {
         return Ok(());
     }
     let what = format!(
-        "shard {shard}: {process} has a lease from {demanded:?}, but the witness set is {set:?}"
+        "shard {shard}: {process} has a lease from {required:?}, but the witness set is {witnesses:?}"
     );
     Err(Violation::new("I2", what))
 }
@@ -85,16 +90,17 @@ pub(super) fn served_inside_its_lease(
     process: ProcessId,
     shard: ShardId,
     serving: Option<Epoch>,
-    holds: bool,
+    has_lease: bool,
 ) -> Checked {
     match serving {
-        Some(_) if holds => Ok(()),
+        Some(_) if has_lease => Ok(()),
         Some(epoch) => {
             let what = format!("shard {shard}: {process} serves in epoch {epoch} without a lease");
             Err(Violation::new("I2", what))
         }
         None => {
-            let what = format!("shard {shard}: {process} answers as primary and is none");
+            let what =
+                format!("shard {shard}: {process} responds as primary but is not the primary");
             Err(Violation::new("I2", what))
         }
     }

@@ -1,60 +1,67 @@
-//! I3: along a log versions rise by one and epochs never fall; a log position is never used for two attempts.
+//! I3: along a log, versions rise by one and epochs never fall. A log position is never used for two different records.
 //!
-//! Also that each epoch begins with its epoch-start record and that the copy's list of epoch starts is that of its log:
-//! cuts are computed from the list.
+//! This file also checks that each epoch begins with its epoch-start record, and that a replica's list of epoch starts
+//! matches its log. Divergence points are computed from that list.
 //!
 //! # Why it holds
 //!
-//! Only the primary of an epoch numbers records, and there is one (I1). It begins behind the end of its log with the epoch start, and
-//! counts on. If its process restarts, it may have lost the last numbers that it gave; so it gives none in that epoch any more, and asks
-//! for a new one.
+//! Only an epoch's primary assigns log positions, and there is only one (I1). It appends the epoch start to its log,
+//! and counts on from there. After a restart it may have lost the last positions that it assigned. So it assigns no
+//! more in that epoch, and requests a new one.
 
 use super::{Branches, Checked, CopyShadow, Violation};
 use crate::record::{EncodedRecord, Record};
 use crate::store::Stored;
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
-fn broken(what: String) -> Checked {
+fn violation(what: String) -> Checked {
     Err(Violation::new("I3", what))
 }
 
-/// Judged when the batch is formed: an attempt that a crash destroyed has used its log position up as well.
-pub(super) fn pair_is_used_once(
+/// Checks a record when its batch is formed, because a record that a crash destroyed has still used up its position.
+pub(super) fn position_is_used_once(
     branches: &mut Branches,
     shard: ShardId,
     copy: CopyId,
     record: &EncodedRecord,
 ) -> Checked {
-    if branches.learn(shard, record)? {
+    if branches.insert(shard, record)? {
         return Ok(());
     }
-    let pair = record.pair;
-    broken(format!(
-        "shard {shard} at {copy}: {pair} is used for a second attempt"
+    let position = record.position;
+    violation(format!(
+        "shard {shard} at {copy}: {position} is used for a second attempt"
     ))
 }
 
-pub(super) fn follows(copy: CopyId, shard: ShardId, last: LogPosition, record: &Record) -> Checked {
-    let pair = record.pair;
+/// Checks that `record` directly continues a log that ends at `last`.
+pub(super) fn check_next(
+    copy: CopyId,
+    shard: ShardId,
+    last: LogPosition,
+    record: &Record,
+) -> Checked {
+    let position = record.position;
     let at = format!("shard {shard} at {copy}");
     if record.previous != last {
         let previous = record.previous;
-        return broken(format!(
-            "{at}: {pair} follows {previous}, the log ends with {last}"
+        return violation(format!(
+            "{at}: {position} follows {previous}, the log ends with {last}"
         ));
     }
-    if pair.version != last.version.next() || pair.epoch < last.epoch {
-        return broken(format!("{at}: {pair} after {last}"));
+    if position.version != last.version.next() || position.epoch < last.epoch {
+        return violation(format!("{at}: {position} after {last}"));
     }
-    if record.is_epoch_start() != (pair.epoch > last.epoch) {
-        return broken(format!(
-            "{at}: {pair} after {last}, and an epoch begins with its start"
+    if record.is_epoch_start() != (position.epoch > last.epoch) {
+        return violation(format!(
+            "{at}: {position} after {last}, and an epoch begins with its start"
         ));
     }
     Ok(())
 }
 
-pub(super) fn meta_fits(
+/// Checks that the replica's list of epoch starts matches its log.
+pub(super) fn check_epoch_starts(
     copy: CopyId,
     shard: ShardId,
     shadow: &CopyShadow,
@@ -65,23 +72,24 @@ pub(super) fn meta_fits(
     };
     let mut expected = Vec::new();
     let mut epoch = Epoch::ZERO;
-    for pair in &shadow.path {
-        if pair.epoch > epoch {
-            epoch = pair.epoch;
-            expected.push(*pair);
+    for position in &shadow.path {
+        if position.epoch > epoch {
+            epoch = position.epoch;
+            expected.push(*position);
         }
     }
     debug_assert!(expected.iter().all(|p| branches.get(shard, *p).is_some()));
     if meta.live.epoch_starts != expected {
         let have = &meta.live.epoch_starts;
-        return broken(format!(
+        return violation(format!(
             "shard {shard} at {copy}: epoch starts {have:?} are kept, the log has {expected:?}"
         ));
     }
     Ok(())
 }
 
-/// An epoch that answers anything has a durable record: else (epoch, version) would not order the branches.
+/// Checks that a primary responds only once its epoch has a durable record. Otherwise (epoch, version) would not order
+/// the branches.
 pub(super) fn answering_epoch_has_a_record(
     process: ProcessId,
     shard: ShardId,
@@ -89,15 +97,16 @@ pub(super) fn answering_epoch_has_a_record(
     position: LogPosition,
 ) -> Checked {
     match serving {
-        Some(epoch) if position.epoch != epoch => broken(format!(
+        Some(epoch) if position.epoch != epoch => violation(format!(
             "shard {shard}: {process} answers in epoch {epoch}, its log ends with {position}"
         )),
         _ => Ok(()),
     }
 }
 
-/// The log on disk is the end of the path, without a hole.
-pub(super) fn whole_log(
+/// Checks that the log on disk is a suffix, without gaps, of the log in the shadow (the checker's model of the
+/// replica).
+pub(super) fn check_log(
     copy: CopyId,
     shard: ShardId,
     shadow: &CopyShadow,
@@ -111,10 +120,14 @@ pub(super) fn whole_log(
         .records(shard, shadow.generation(), base.version.next(), usize::MAX)
         .map_err(|error| Violation::new("I3", format!("shard {shard} at {copy}: {error}")))?;
     let expected = &shadow.path[(base.version.0 as usize).min(shadow.path.len())..];
-    if !records.iter().map(|r| r.pair).eq(expected.iter().copied()) {
-        let (have, wanted) = (records.len(), expected.len());
-        return broken(format!(
-            "shard {shard} at {copy}: {have} records after {base} are on disk, {wanted} should be"
+    if !records
+        .iter()
+        .map(|r| r.position)
+        .eq(expected.iter().copied())
+    {
+        let (have, needed) = (records.len(), expected.len());
+        return violation(format!(
+            "shard {shard} at {copy}: {have} records after {base} are on disk, {needed} should be"
         ));
     }
     Ok(())

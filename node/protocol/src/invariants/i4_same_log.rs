@@ -1,13 +1,13 @@
-//! I4: two copies with the same (shard, epoch, version) have the same record, and the same log before it.
+//! I4: two replicas with the same (shard, epoch, version) have the same record there, and the same log before it.
 //!
-//! A record bears the checksum of the one before: equal bytes mean equal logs up to there.
+//! Each record contains its predecessor's checksum, so equal bytes imply equal logs up to that record.
 //!
 //! # Why it holds
 //!
-//! A copy takes a record only if it is the next of its log, and of the epoch that it promised or a later one. Each record bears the running
-//! checksum of the log before it, and the copy compares that with its own. When it begins to follow, the two logs are compared by their
-//! epoch starts: up to the smaller end of the highest epoch that both have, one primary wrote them both (I3). What the copy has beyond is
-//! undone first.
+//! A replica accepts a record only if it is the next one in its log, and from the promised epoch or a later one. Each
+//! record contains the running checksum of the log before it, which the replica compares with its own. When a replica
+//! begins to follow a primary, the two logs are compared by their epoch starts. Up to the smaller end of the highest
+//! epoch that both have, one primary wrote both logs (I3). The replica first undoes all its records after that point.
 
 use super::{Branches, Checked, Violation};
 use crate::record::EncodedRecord;
@@ -19,10 +19,12 @@ pub(super) fn same_record(
     shard: ShardId,
     record: &EncodedRecord,
 ) -> Checked {
-    if branches.learn(shard, record)? {
+    if branches.insert(shard, record)? {
         return Ok(());
     }
-    let pair = record.pair;
-    let what = format!("shard {shard} at {copy}: {pair} is another record than elsewhere");
+    let position = record.position;
+    let what = format!(
+        "shard {shard} at {copy}: {position} differs from the record at that position elsewhere"
+    );
     Err(Violation::new("I4", what))
 }

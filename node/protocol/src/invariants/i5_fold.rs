@@ -1,14 +1,16 @@
-//! I5: the objects of any copy at a version equal the fold of the log up to it.
+//! I5: a replica's objects at a version equal the fold of the log up to that version.
 //!
-//! The fold is written here once more, without the protocol's own arithmetic.
+//! The *fold* is the result of applying the records in order. It is implemented independently here, without the
+//! protocol's own code. A *shadow* is the checker's model of a replica's disk. A full copy or delta is *staged* beside
+//! the live contents until it is complete.
 //!
 //! # Why it holds
 //!
-//! A record and what it makes of the objects reach the disk in one batch, in the order of the log. An undo takes both back in one batch,
-//! and staged contents take the place of the old ones with their log position. The copy makes the same objects as the primary, because the
-//! record has the new values; where only operations are sent, it forms the record itself, and takes it only if the running checksum is the
-//! primary's. A chunk of a full copy or a delta is taken only if it was read after the staged log begins, so the records bring all that it
-//! lacks.
+//! A record and its object changes reach the disk in one batch, in log order. An undo reverts both in one batch, and
+//! staged contents replace the old ones together with their log position. A replica computes the same objects as the
+//! primary, because the record contains the new values. If only operations are sent, the replica forms the record
+//! itself, and accepts it only if the running checksum matches the primary's. A chunk of a full copy or a delta is
+//! accepted only if it was read after the staged log begins, so the records supply everything that it lacks.
 
 use super::shadow::Touched;
 use super::{Branches, Checked, CopyShadow, Violation};
@@ -19,15 +21,15 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
 
-fn broken(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
+fn violation(copy: CopyId, shard: ShardId, what: impl std::fmt::Display) -> Violation {
     Violation::new("I5", format!("shard {shard} at {copy}: {what}"))
 }
 
-/// The object after the change.
+/// Returns the object after the change.
 pub(super) fn fold(
     old: Option<&Object>,
     change: &ObjectChange,
-    pair: LogPosition,
+    position: LogPosition,
     request: RequestId,
 ) -> Option<Object> {
     let mut components: BTreeMap<Bytes, Component> = old
@@ -39,10 +41,20 @@ pub(super) fn fold(
         let before = components.remove(&part.name).map(|c| c.value);
         if let Some(value) = fold_value(before, &part.change) {
             let name = part.name.clone();
-            components.insert(part.name.clone(), Component { name, value, pair });
+            components.insert(
+                part.name.clone(),
+                Component {
+                    name,
+                    value,
+                    pair: position,
+                },
+            );
         }
     }
-    let last = LastWrite { pair, request };
+    let last = LastWrite {
+        pair: position,
+        request,
+    };
     let components: Vec<Component> = components.into_values().collect();
     (!components.is_empty()).then_some(Object { last, components })
 }
@@ -61,6 +73,7 @@ fn fold_value(before: Option<Value>, change: &Change) -> Option<Value> {
     }
 }
 
+/// Checks the objects that one batch touched against the shadow.
 pub(super) fn touched_objects(
     copy: CopyId,
     shard: ShardId,
@@ -69,20 +82,20 @@ pub(super) fn touched_objects(
     stored: &dyn Stored,
 ) -> Checked {
     for key in &touched.keys {
-        let have = stored
+        let actual = stored
             .object(shard, shadow.generation(), key)
-            .map_err(|error| broken(copy, shard, error))?;
-        let wanted = shadow.objects.get(key);
-        if have.as_ref() != wanted {
+            .map_err(|error| violation(copy, shard, error))?;
+        let expected = shadow.objects.get(key);
+        if actual.as_ref() != expected {
             let position = shadow.position();
-            let what = format!("at {position} {key:?} is {have:?}, the log says {wanted:?}");
-            return Err(broken(copy, shard, what));
+            let what = format!("at {position} {key:?} is {actual:?}, the log says {expected:?}");
+            return Err(violation(copy, shard, what));
         }
     }
     Ok(())
 }
 
-/// The disk against the shadow.
+/// Checks the objects on disk against the shadow.
 pub(super) fn stored_objects(
     copy: CopyId,
     shard: ShardId,
@@ -91,17 +104,17 @@ pub(super) fn stored_objects(
 ) -> Checked {
     let page = stored
         .objects_after(shard, shadow.generation(), None, usize::MAX)
-        .map_err(|error| broken(copy, shard, error))?;
-    let have: BTreeMap<Bytes, Object> = page.items.into_iter().collect();
-    if have != shadow.objects {
-        let (have, wanted) = (have.len(), shadow.objects.len());
-        let what = format!("{have} objects differ from the {wanted} of the log");
-        return Err(broken(copy, shard, what));
+        .map_err(|error| violation(copy, shard, error))?;
+    let actual: BTreeMap<Bytes, Object> = page.items.into_iter().collect();
+    if actual != shadow.objects {
+        let (actual, expected) = (actual.len(), shadow.objects.len());
+        let what = format!("{actual} objects differ from the {expected} of the log");
+        return Err(violation(copy, shard, what));
     }
     Ok(())
 }
 
-/// The disk against the shadow, and the shadow against a fold from the first record on.
+/// Checks the disk against the shadow, and the shadow against a fold from the first record.
 pub(super) fn all_objects(
     copy: CopyId,
     shard: ShardId,
@@ -110,21 +123,22 @@ pub(super) fn all_objects(
     stored: &dyn Stored,
 ) -> Checked {
     stored_objects(copy, shard, shadow, stored)?;
-    let mut again = CopyShadow {
+    let mut replayed = CopyShadow {
         meta: shadow.meta.clone(),
         ..CopyShadow::default()
     };
-    for pair in &shadow.path {
-        let known = branches.get(shard, *pair);
-        let known = known.ok_or_else(|| broken(copy, shard, format!("{pair} is unknown")))?;
-        again.push(&known.record);
+    for position in &shadow.path {
+        let known = branches.get(shard, *position);
+        let known =
+            known.ok_or_else(|| violation(copy, shard, format!("{position} is unknown")))?;
+        replayed.push(&known.record);
     }
     if shadow.is_in_sync() {
-        let held = shadow.path[..shadow.held()].last().copied();
-        again.hold_upto(shard, held.unwrap_or(LogPosition::ZERO), branches)?;
+        let applied = shadow.path[..shadow.applied_count()].last().copied();
+        replayed.apply_upto(shard, applied.unwrap_or(LogPosition::ZERO), branches)?;
     }
-    if again.objects != shadow.objects || again.dedup != shadow.dedup {
-        return Err(broken(
+    if replayed.objects != shadow.objects || replayed.dedup != shadow.dedup {
+        return Err(violation(
             copy,
             shard,
             "the undo did not restore what was before",
@@ -133,7 +147,7 @@ pub(super) fn all_objects(
     Ok(())
 }
 
-/// The token of a read lies in the log of the copy that was read.
+/// Checks that a read's token is in the log of the replica that served it.
 pub(super) fn token_is_reached(
     process: ProcessId,
     shard: ShardId,
@@ -144,5 +158,5 @@ pub(super) fn token_is_reached(
         return Ok(());
     }
     let what = format!("a read is answered with {token}, which is not durable there");
-    Err(broken(process.copy(), shard, what))
+    Err(violation(process.copy(), shard, what))
 }

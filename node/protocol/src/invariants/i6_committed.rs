@@ -1,29 +1,38 @@
-//! I6: in_sync: an acknowledged write is in the log of every later primary; histories are linearizable.
+//! I6 (in_sync): an acknowledged write is in the log of every later primary, and histories are linearizable.
 //!
-//! What primaries say is committed has to be one growing log per shard: durable with every member of the set that the managers
-//! know, and with whoever they hold for eligible; formed in, or committed together with a record of, the committing epoch. A
-//! read at a primary sees exactly the fold of that log, a read elsewhere only what lies on it; nothing of it is ever undone.
-//! Whenever a row changes, everybody whom it lets be promoted has that log: a loss is seen when it becomes possible.
-//! A forced promotion cuts it off where the promoted copy's log parts from it: what was beyond is judged as in a lazy shard
-//! (I7), and may still be read where it is.
+//! An *eligible* replica has left the in-sync set but can still be promoted. In a *forced* promotion the operator
+//! chooses the replica, and accepts that writes may be lost. The *fold* of a log is the state that its records produce.
+//! A *shadow* is the checker's model of a replica's disk.
+//!
+//! The commit points that primaries report must form one growing log per shard. A committed record must be durable on
+//! every in-sync member and every eligible replica that the managers know. It must be from the committing epoch, or be
+//! committed together with a record of that epoch. A read at a primary sees exactly the fold of that log, and a read
+//! elsewhere sees only states on it. No part of it is ever undone.
+//!
+//! Whenever a row changes, every replica that it makes promotable must have that log, so a loss is detected as soon as
+//! it becomes possible. A forced promotion truncates the committed log where the promoted replica's log diverges. The
+//! records after that point are checked as in a lazy shard (I7), and may still be read on the replicas that have them.
 //!
 //! # Why it holds
 //!
-//! Call *candidates* the members of the in-sync set and the eligible copies, of the newest row. Every candidate has every record that was
-//! ever committed:
+//! The *candidates* are the in-sync members and the eligible replicas of the newest row. Every candidate has every
+//! record that was ever committed:
 //!
 //! 1. The first row's members are all empty, and nothing is committed.
-//! 2. In an epoch a record is committed when every member has it. The primary counts the members of the newest row that it knows and those
-//!    that it asked to add. A copy enters only by such a question, at the very revision that the primary knew, so no row has a member whom
-//!    the primary does not count. One that left is at worst counted for too long.
-//! 3. A copy enters with the epoch start and what was committed since. What earlier epochs committed is in the log before the epoch start:
-//!    by this argument the promoted copy, a candidate, had it.
-//! 4. A copy that leaves stays a candidate only where the set is too small for anything to be committed until it is forgotten.
-//! 5. A promotion takes a sealed candidate, and makes the sealed members the new set. They promised the new epoch, so the old primary
-//!    commits nothing beyond what they have; and nothing of an earlier epoch is committed anew but together with the new epoch start.
-//! 6. A candidate gives up nothing that was committed. It undoes only what its primary lacks. A full copy takes the place of its contents
-//!    only when the new log ends at no lower position than the old one. Both what was committed and the new log are beginnings of the
-//!    primary's log, so the new log has all of it that the old one had.
+//! 2. Within an epoch, a record is committed when every member has it. The primary counts the members of the newest row
+//!    that it knows, and those that it requested to add. A replica enters only by such a request, at exactly the
+//!    revision that the primary knew, so no row has a member that the primary does not count. At worst, a replica that
+//!    left is counted for too long.
+//! 3. A replica enters with the epoch start and everything committed since. The records that earlier epochs committed
+//!    precede the epoch start, because by induction the promoted replica, a candidate, had them.
+//! 4. A replica that leaves stays a candidate (eligible) only if the set is too small to commit anything until that
+//!    status is removed.
+//! 5. A promotion chooses a sealed candidate, and makes the sealed members the new set. They promised the new epoch, so
+//!    the old primary commits nothing beyond what they have. Further records of earlier epochs are committed only
+//!    together with the new epoch start.
+//! 6. A candidate never discards a committed record. It undoes only records that its primary lacks. A full copy
+//!    replaces its contents only if the new log does not end below the old one. The committed log and the new log are
+//!    both prefixes of the primary's log, so the new log has every committed record that the old one had.
 
 use super::i5_fold::fold;
 use super::{Branches, Checked, CopyShadow, Row, Violation};
@@ -33,24 +42,24 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
-/// A primary moved its commit point.
+/// A primary's new commit point.
 #[derive(Clone, Debug)]
 pub struct Commit {
     pub copy: CopyId,
     pub epoch: Epoch,
-    pub pair: LogPosition,
-    /// As the primary knows it.
+    pub position: LogPosition,
+    /// The in-sync set as the primary knows it.
     pub set: InSyncSet,
 }
 
-/// The committed log of a shard, and what it folds to.
+/// A shard's committed log, and the objects that result from it.
 #[derive(Debug, Default)]
 struct CommittedLog {
     path: Vec<LogPosition>,
     objects: BTreeMap<Bytes, Object>,
-    /// What it was before each forced promotion that cut it off.
-    former: Vec<Vec<LogPosition>>,
-    /// The epoch of the newest one.
+    /// The committed log before each forced promotion that truncated it.
+    former_paths: Vec<Vec<LogPosition>>,
+    /// The epoch of the newest forced promotion.
     forced: Epoch,
 }
 
@@ -59,18 +68,18 @@ impl CommittedLog {
         self.path.last().copied().unwrap_or(LogPosition::ZERO)
     }
 
-    fn holds(&self, pair: LogPosition) -> bool {
-        let at = pair.version.0.wrapping_sub(1) as usize;
-        pair == LogPosition::ZERO || self.path.get(at) == Some(&pair)
+    fn contains(&self, position: LogPosition) -> bool {
+        let at = position.version.0.wrapping_sub(1) as usize;
+        position == LogPosition::ZERO || self.path.get(at) == Some(&position)
     }
 
-    /// Whether both, the first not after the second, lie on this log or on one that it was.
-    fn held(&self, first: LogPosition, then: LogPosition) -> bool {
-        let at = |path: &Vec<LogPosition>, pair: LogPosition| match pair {
+    /// Returns whether both positions are on this log or on one former log, with `first` not after `then`.
+    fn is_ordered(&self, first: LogPosition, then: LogPosition) -> bool {
+        let at = |path: &Vec<LogPosition>, position: LogPosition| match position {
             LogPosition::ZERO => Some(0),
-            pair => path.iter().position(|p| *p == pair).map(|at| at + 1),
+            position => path.iter().position(|p| *p == position).map(|at| at + 1),
         };
-        let paths = std::iter::once(&self.path).chain(&self.former);
+        let paths = std::iter::once(&self.path).chain(&self.former_paths);
         paths.into_iter().any(|path| {
             at(path, then)
                 .is_some_and(|then| at(path, first) <= Some(then) && at(path, first).is_some())
@@ -94,15 +103,15 @@ impl CommittedLog {
 #[derive(Debug, Default)]
 pub(super) struct Committed {
     logs: BTreeMap<ShardId, CommittedLog>,
-    /// What was committed when each copy last decided to undo records.
+    /// The commit point at the time when each replica last decided to undo records.
     at_undo: BTreeMap<(ShardId, CopyId), LogPosition>,
 }
 
-fn broken(shard: ShardId, what: impl std::fmt::Display) -> Violation {
+fn violation(shard: ShardId, what: impl std::fmt::Display) -> Violation {
     Violation::new("I6", format!("shard {shard}: {what}"))
 }
 
-/// Only a member of the set, or who is eligible, is made primary.
+/// Checks that only an in-sync member or an eligible replica is promoted.
 pub(super) fn promoted_is_in_sync(shard: ShardId, old: Option<&Row>, row: &Row) -> Checked {
     let Some(old) = old.filter(|old| old.primary.is_some() && old.epoch < row.epoch) else {
         return Ok(());
@@ -116,7 +125,7 @@ pub(super) fn promoted_is_in_sync(shard: ShardId, old: Option<&Row>, row: &Row) 
         return Ok(());
     }
     let what = format!("{copy} is promoted and was neither in sync nor eligible");
-    Err(broken(shard, what))
+    Err(violation(shard, what))
 }
 
 impl Committed {
@@ -129,41 +138,48 @@ impl Committed {
         copies: &BTreeMap<(ShardId, CopyId), CopyShadow>,
     ) -> Checked {
         let Commit {
-            copy, epoch, pair, ..
+            copy,
+            epoch,
+            position,
+            ..
         } = *commit;
         let forced = self.logs.get(&shard).map_or(Epoch::ZERO, |log| log.forced);
         if epoch < forced {
-            // A primary that a forced promotion passed over commits what it has, without a lease: it answers nobody.
+            // A primary that a forced promotion replaced may still commit, but it has no lease and responds to no
+            // client.
             return Ok(());
         }
-        if pair.epoch != epoch {
-            let what = format!("{copy} commits {pair} in epoch {epoch}, without its epoch start");
-            return Err(broken(shard, what));
+        if position.epoch != epoch {
+            let what =
+                format!("{copy} commits {position} in epoch {epoch}, without its epoch start");
+            return Err(violation(shard, what));
         }
-        if !commit.set.commits() {
+        if !commit.set.can_commit() {
             let (have, min) = (commit.set.members.len(), commit.set.min);
-            let what = format!("{copy} commits {pair} with {have} in sync of {min}");
-            return Err(broken(shard, what));
+            let what = format!("{copy} commits {position} with {have} in sync of {min}");
+            return Err(violation(shard, what));
         }
-        let known = row.filter(|row| row.epoch == epoch);
-        let known = known.into_iter().flat_map(|row| {
+        let required = row.filter(|row| row.epoch == epoch);
+        let required = required.into_iter().flat_map(|row| {
             let members = row.in_sync.iter().flat_map(|set| &set.members);
             members.chain(&row.eligible)
         });
-        // Not those of an older row that the primary still goes by: who left the set may have been deleted since.
-        for member in known {
+        // Ignore the members of an older row that the primary may still use. A replica that left the set may have been
+        // deleted since.
+        for member in required {
             let holds = copies
                 .get(&(shard, *member))
-                .is_some_and(|shadow| shadow.holds(pair));
+                .is_some_and(|shadow| shadow.holds(position));
             if !holds {
-                let what = format!("{copy} commits {pair}, which {member} does not have");
-                return Err(broken(shard, what));
+                let what = format!("{copy} commits {position}, which {member} does not have");
+                return Err(violation(shard, what));
             }
         }
-        self.grow(shard, pair, branches)
+        self.extend_to(shard, position, branches)
     }
 
-    /// Whoever the row holds for in sync, or for eligible, may be promoted next: it has the whole committed log on its disk.
+    /// Checks that every in-sync or eligible replica has the whole committed log on disk, because any of them may be
+    /// promoted next.
     pub(super) fn members_have_all(
         &self,
         shard: ShardId,
@@ -181,24 +197,24 @@ impl Committed {
                 let at = shadow.map_or(LogPosition::ZERO, CopyShadow::position);
                 let what =
                     format!("{copy} may be promoted with {at}, and lacks the committed {end}");
-                return Err(broken(shard, what));
+                return Err(violation(shard, what));
             }
         }
         Ok(())
     }
 
-    fn grow(&mut self, shard: ShardId, pair: LogPosition, branches: &Branches) -> Checked {
+    fn extend_to(&mut self, shard: ShardId, position: LogPosition, branches: &Branches) -> Checked {
         let log = self.logs.entry(shard).or_default();
-        if log.holds(pair) {
-            // A primary that was replaced learned late what its successor knows.
+        if log.contains(position) {
+            // A replaced primary has learned of a commit that its successor already reported.
             return Ok(());
         }
-        let path = branches.path(shard, pair);
-        let path = path.map_err(|at| broken(shard, format!("{at} was never formed")))?;
+        let path = branches.path(shard, position);
+        let path = path.map_err(|at| violation(shard, format!("{at} was never formed")))?;
         let end = log.end();
         if path.get(..log.path.len()) != Some(&log.path[..]) {
-            let what = format!("{pair} is committed on a branch without the committed {end}");
-            return Err(broken(shard, what));
+            let what = format!("{position} is committed on a branch without the committed {end}");
+            return Err(violation(shard, what));
         }
         for at in path.into_iter().skip(log.path.len()) {
             log.fold(shard, at, branches);
@@ -207,8 +223,8 @@ impl Committed {
         Ok(())
     }
 
-    /// A forced promotion: of the committed log only what the promoted copy has goes on.
-    pub(super) fn passed_over(
+    /// Truncates the committed log to the part that the force-promoted replica has.
+    pub(super) fn on_forced_promotion(
         &mut self,
         shard: ShardId,
         epoch: Epoch,
@@ -218,13 +234,13 @@ impl Committed {
         let Some(log) = self.logs.get_mut(&shard) else {
             return Ok(());
         };
-        let kept = branches.path(shard, last);
-        let kept = kept.map_err(|at| broken(shard, format!("{at} was never formed")))?;
-        let both = log.path.iter().zip(&kept).take_while(|(a, b)| a == b);
+        let new_path = branches.path(shard, last);
+        let new_path = new_path.map_err(|at| violation(shard, format!("{at} was never formed")))?;
+        let both = log.path.iter().zip(&new_path).take_while(|(a, b)| a == b);
         let common = both.count();
         log.forced = epoch;
         if common < log.path.len() {
-            log.former.push(log.path.clone());
+            log.former_paths.push(log.path.clone());
             log.path.truncate(common);
             log.objects.clear();
             for at in log.path.clone() {
@@ -234,57 +250,65 @@ impl Committed {
         Ok(())
     }
 
-    /// What was answered is committed.
-    pub(super) fn answered(&self, shard: ShardId, pair: LogPosition) -> Checked {
-        if self.logs.get(&shard).is_some_and(|log| log.holds(pair)) {
+    /// Checks that an acknowledged write is committed.
+    pub(super) fn check_acked(&self, shard: ShardId, position: LogPosition) -> Checked {
+        if self
+            .logs
+            .get(&shard)
+            .is_some_and(|log| log.contains(position))
+        {
             return Ok(());
         }
-        Err(broken(
+        Err(violation(
             shard,
-            format!("{pair} is acknowledged and not committed"),
+            format!("{position} is acknowledged and not committed"),
         ))
     }
 
-    /// What a subscriber shows is committed, or was.
-    pub(super) fn shown(&self, shard: ShardId, at: LogPosition) -> Checked {
+    /// Checks that the state that a subscriber exposes is committed, or was before a forced promotion.
+    pub(super) fn check_exposed(&self, shard: ShardId, at: LogPosition) -> Checked {
         let log = self.logs.get(&shard);
-        if at == LogPosition::ZERO || log.is_some_and(|log| log.held(LogPosition::ZERO, at)) {
+        if at == LogPosition::ZERO || log.is_some_and(|log| log.is_ordered(LogPosition::ZERO, at)) {
             return Ok(());
         }
-        Err(broken(shard, format!("{at} is shown and not committed")))
+        Err(violation(shard, format!("{at} is shown and not committed")))
     }
 
-    /// The copy emitted a batch that undoes records.
-    pub(super) fn undo_is_formed(&mut self, copy: CopyId, shard: ShardId) {
+    /// Records that the replica emitted a batch that undoes records.
+    pub(super) fn on_undo_formed(&mut self, copy: CopyId, shard: ShardId) {
         if let Some(log) = self.logs.get(&shard) {
             self.at_undo.insert((shard, copy), log.end());
         }
     }
 
-    /// The undo is durable. While it was on its way to the disk, others may have committed the record without this copy.
+    /// Checks a durable undo. While the batch was being written, others may have committed the record without this
+    /// replica.
     pub(super) fn not_undone(
         &self,
         copy: CopyId,
         shard: ShardId,
-        pair: LogPosition,
+        position: LogPosition,
         row: Option<&Row>,
     ) -> Checked {
         let is_candidate = row.is_none_or(|row| {
             let mut members = row.in_sync.iter().flat_map(|set| &set.members);
             members.any(|member| *member == copy) || row.eligible.contains(&copy)
         });
-        let then = self.at_undo.get(&(shard, copy));
-        let was_committed = then.is_some_and(|then| pair.version <= then.version);
-        let is_committed = self.logs.get(&shard).is_some_and(|log| log.holds(pair));
+        let commit = self.at_undo.get(&(shard, copy));
+        let was_committed = commit.is_some_and(|commit| position.version <= commit.version);
+        let is_committed = self
+            .logs
+            .get(&shard)
+            .is_some_and(|log| log.contains(position));
         if is_committed && (was_committed || is_candidate) {
-            let what = format!("{copy} undoes {pair}, which is committed");
-            return Err(broken(shard, what));
+            let what = format!("{copy} undoes {position}, which is committed");
+            return Err(violation(shard, what));
         }
         Ok(())
     }
 
-    /// A read at the primary is the newest committed state; elsewhere an earlier one.
-    pub(super) fn read(
+    /// Checks that a read at the primary sees the newest committed state, and a read elsewhere some committed state.
+    pub(super) fn check_read(
         &self,
         process: ProcessId,
         shard: ShardId,
@@ -292,25 +316,25 @@ impl Committed {
         token: LogPosition,
         objects: &[(Bytes, Option<Object>)],
     ) -> Checked {
-        let nothing = CommittedLog::default();
-        let log = self.logs.get(&shard).unwrap_or(&nothing);
+        let empty = CommittedLog::default();
+        let log = self.logs.get(&shard).unwrap_or(&empty);
         let end = log.end();
-        if !log.held(LogPosition::ZERO, token) || (newest && token != end) {
+        if !log.is_ordered(LogPosition::ZERO, token) || (newest && token != end) {
             let what = format!("{process} reads at {token}, committed is {end}");
-            return Err(broken(shard, what));
+            return Err(violation(shard, what));
         }
         for (key, object) in objects {
             if newest && log.objects.get(key) != object.as_ref() {
-                let wanted = log.objects.get(key);
-                let what = format!("{process} reads {key:?} as {object:?}, not {wanted:?}");
-                return Err(broken(shard, what));
+                let expected = log.objects.get(key);
+                let what = format!("{process} reads {key:?} as {object:?}, not {expected:?}");
+                return Err(violation(shard, what));
             }
             let last = object
                 .as_ref()
                 .map_or(LogPosition::ZERO, |object| object.last.pair);
-            if !log.held(last, token) {
+            if !log.is_ordered(last, token) {
                 let what = format!("{process} reads {key:?} of {last} at {token}");
-                return Err(broken(shard, what));
+                return Err(violation(shard, what));
             }
         }
         Ok(())

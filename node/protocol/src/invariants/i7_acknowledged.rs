@@ -1,31 +1,39 @@
-//! I7 (lazy): an acknowledged write is in the primary's log, an orphan log, a conflict, or on a listed store of an open cut.
+//! I7 (lazy): an acknowledged write is in the primary's log, in an orphan log, in a conflict, or on a store that an
+//! open cut lists.
 //!
-//! It need not stand under the log position with which it was answered: what counts is its request id with the same outcome and the same
-//! operations, or a conflict that has it. The operations matter because two attempts of a computed request can differ in nothing else.
-//! A store that is lost stays in the shadow: it counts as a place only while an open cut lists it.
-//! `i7_secondaries.rs` checks that whoever may be promoted has what is kept nowhere else.
-//! An acknowledged write of an in_sync shard has one place, the primary's log (I6), but for what a forced promotion passed
-//! over: that may be in all of these.
+//! A *shadow* is the checker's model of a replica's disk. A *computed* request calls a function, which returns the
+//! operations. A full copy is *staged* beside the replica's live contents until it is complete.
+//!
+//! The write need not be at the log position with which it was acknowledged. It counts as kept if its request id
+//! appears with the same outcome and the same operations, or if a conflict contains it. The operations matter because
+//! two attempts of a computed request can differ in nothing else. A lost store keeps its shadow, but counts only while
+//! an open cut lists it. `i7_secondaries.rs` checks that every promotable replica has the records that are kept nowhere
+//! else.
+//!
+//! An acknowledged write of an in_sync shard must be in the primary's log (I6). If a forced promotion orphaned it, the
+//! rules for lazy shards apply.
 //!
 //! # Why it holds
 //!
-//! What is acknowledged in a lazy shard is on the primary's disk. It could get lost when it leaves that log, or when another copy is
-//! promoted:
+//! An acknowledged write of a lazy shard is on the primary's disk. It could be lost when it leaves that log, or when
+//! another replica is promoted:
 //!
-//! 1. Call *candidates* the secondaries of the managers' newest row. The primary may not know that row. But within an epoch a copy becomes
-//!    a secondary only when the primary asks for it, at the very revision that it knows. So whoever is a candidate is a secondary of the
-//!    row that the primary has, or was asked for upon it: the primary counts both (`shard/primary/tracker.rs`).
-//! 2. The primary trims only what every candidate has on its disk, in its own contents: what is staged beside them may be given up, and
-//!    does not count. It asks for a copy only while its log has all that the copy lacks, and counts it from before it asks. The other
-//!    copies trim what the primary did.
-//! 3. So the promoted copy, a candidate, lacks nothing that was trimmed anywhere. What it lacks is past the cut, in the logs of others. Of
-//!    those that were sealed it is the most advanced (I14); all others are in the open cut. Only where a cut lists the promoted copy
-//!    can a sealed one be of another branch, and then the new cut lists that, too.
-//! 4. While a cut is open, nobody trims what comes after it, and nothing is lost on the way back (`shard/local/orphans.rs`,
-//!    `shard/primary/reconcile.rs`).
+//! 1. The *candidates* are the secondaries in the managers' newest row. The primary may not know that row. But within
+//!    an epoch a replica becomes a secondary only at the primary's request, at exactly the revision that the primary
+//!    knows. So every candidate is either a secondary in the primary's row or was requested on top of it, and the
+//!    primary counts both (`shard/primary/tracker.rs`).
+//! 2. The primary trims only records that every candidate has on disk, in its live contents. Staged contents may be
+//!    discarded, and do not count. The primary requests a new secondary only while its log has everything that the
+//!    replica lacks, and counts the replica from before the request. The other replicas trim as far as the primary did.
+//! 3. So the promoted replica, a candidate, lacks nothing that was trimmed anywhere. Whatever it lacks is after the
+//!    divergence point, in other replicas' logs. It is the most advanced of the sealed replicas (I14), and all unsealed
+//!    ones are in the open cut. A sealed replica can be on another branch only if a cut lists the promoted replica, and
+//!    then the new cut lists the sealed one too.
+//! 4. While a cut is open, no replica trims the records after it, and resubmission loses nothing
+//!    (`shard/local/orphans.rs`, `shard/primary/reconcile.rs`).
 //!
-//! A secondary that counts for an answer of the level `copies` has the record and the start of the answering epoch. So in the next failover
-//! only a copy of the same log can be more advanced, and that has the record too.
+//! A secondary that counts towards the durability level `copies` has the record and the start of the responding epoch.
+//! So in the next failover only a replica with the same log can be more advanced, and that one has the record too.
 
 use super::{Branches, Checked, CopyShadow, Row, Violation};
 use crate::dedup::DedupEntry;
@@ -39,11 +47,11 @@ use understudy_proto::{CopyId, LogPosition, NodeId, ProcessId, RequestId, ShardI
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged {
     writes: BTreeMap<ShardId, BTreeMap<LogPosition, RequestId>>,
-    /// Stores that a person declared lost.
-    given_up: BTreeSet<CopyId>,
+    /// The stores that the operator declared lost.
+    lost: BTreeSet<CopyId>,
 }
 
-/// The lowest and the highest copy id, for ranges over one shard.
+/// The lowest and the highest replica id, for ranges over one shard.
 const FIRST: CopyId = CopyId {
     node: NodeId(0),
     store: StoreId(0),
@@ -55,7 +63,7 @@ const LAST: CopyId = CopyId {
 
 pub(super) type CopyShadows = BTreeMap<(ShardId, CopyId), CopyShadow>;
 
-/// What a client was told of a request.
+/// The outcome of a request as it was acknowledged to the client.
 pub(super) struct AcknowledgedOutcome<'a> {
     pub id: RequestId,
     pub fingerprint: u64,
@@ -64,34 +72,38 @@ pub(super) struct AcknowledgedOutcome<'a> {
     ops: &'a [Op],
 }
 
-/// The operations of the attempt whose outcome is in the dedup entry of that record.
-fn ops_at(pair: LogPosition, shard: ShardId, branches: &Branches) -> &[Op] {
-    match branches.get(shard, pair).map(|known| &known.record.body) {
+/// Returns the operations of the attempt whose outcome is in the dedup entry of the record at `position`.
+fn ops_at(position: LogPosition, shard: ShardId, branches: &Branches) -> &[Op] {
+    match branches
+        .get(shard, position)
+        .map(|known| &known.record.body)
+    {
         Some(Body::Request(body)) => &body.ops,
         Some(Body::Conflict(body)) => match &body.replaced {
-            Some(replaced) => ops_at(replaced.pair, shard, branches),
-            None => ops_of_conflict(&body.conflict, pair, shard, branches),
+            Some(replaced) => ops_at(replaced.position, shard, branches),
+            None => ops_of_conflict(&body.conflict, position, shard, branches),
         },
         _ => &[],
     }
 }
 
-/// A salvaged conflict has only some of the operations. The tree still has the record that was lost.
+/// Returns a conflict's operations. A conflict that was salvaged from a lost record has only some of them, so they are
+/// taken from that record in `branches`.
 fn ops_of_conflict<'a>(
     conflict: &'a Conflict,
     logged_at: LogPosition,
     shard: ShardId,
     branches: &'a Branches,
 ) -> &'a [Op] {
-    match conflict.lacks_its_record() && conflict.cut_off.pair < logged_at {
-        true => ops_at(conflict.cut_off.pair, shard, branches),
+    match conflict.lacks_its_record() && conflict.orphan.position < logged_at {
+        true => ops_at(conflict.orphan.position, shard, branches),
         false => &conflict.request().ops,
     }
 }
 
 impl<'a> AcknowledgedOutcome<'a> {
-    /// What the record says; of a conflict, the side that was cut off.
-    pub fn by(
+    /// Returns the outcome in a record. For a conflict, that is the orphan's outcome.
+    pub fn of_record(
         record: &'a Record,
         shard: ShardId,
         branches: &'a Branches,
@@ -100,7 +112,7 @@ impl<'a> AcknowledgedOutcome<'a> {
             Body::Request(body) => (&**body, &body.ops[..]),
             Body::Conflict(body) => (
                 body.conflict.request(),
-                ops_of_conflict(&body.conflict, record.pair, shard, branches),
+                ops_of_conflict(&body.conflict, record.position, shard, branches),
             ),
             Body::EpochStart | Body::Expiry(_) => return None,
         };
@@ -122,55 +134,55 @@ impl<'a> AcknowledgedOutcome<'a> {
             id,
             fingerprint: entry.fingerprint,
             outcome: &entry.outcome,
-            ops: ops_at(entry.pair, shard, branches),
+            ops: ops_at(entry.position, shard, branches),
         }
     }
 
-    /// The operations that changed objects of clients.
-    fn effect(&self) -> impl Iterator<Item = &Op> {
+    /// Returns the operations that changed clients' objects.
+    fn writes(&self) -> impl Iterator<Item = &Op> {
         let applied = matches!(self.outcome, Outcome::Applied(_));
         let ops = self.ops.iter();
         ops.filter(move |op| applied && !is_reserved(op.key()) && !matches!(op, Op::Get { .. }))
     }
 
-    /// Whether nothing is lost if only `other` is kept.
+    /// Returns whether nothing is lost if only `other` is kept.
     fn is_kept_by(&self, other: &AcknowledgedOutcome<'_>) -> bool {
         self.id == other.id
             && self.fingerprint == other.fingerprint
             && self.outcome.is_same_as(other.outcome)
-            && (self.effect().next().is_none() || self.effect().eq(other.effect()))
+            && (self.writes().next().is_none() || self.writes().eq(other.writes()))
     }
 
-    /// Whether the copy's log has it, logged or recorded again at any position; or says that the record there was lost.
+    /// Returns whether the replica's log has this outcome at any position, or reports the record at `position` as lost.
     pub fn is_in_log(
         &self,
-        pair: LogPosition,
+        position: LogPosition,
         copy: &CopyShadow,
         shard: ShardId,
         branches: &Branches,
     ) -> bool {
-        let entry = copy.ever(self.id);
-        copy.says_lost(pair, shard, branches)
+        let entry = copy.any_entry(self.id);
+        copy.marks_lost(position, shard, branches)
             || entry.is_some_and(|entry| self.is_in(entry, shard, branches))
     }
 
-    /// Whether a log whose dedup entry for the request is this one has it: as what took effect, or as a conflict.
+    /// Returns whether a log with this dedup entry has the outcome, either applied or as a conflict.
     pub fn is_in(&self, entry: &DedupEntry, shard: ShardId, branches: &Branches) -> bool {
-        let stands = AcknowledgedOutcome::of_entry(self.id, entry, shard, branches);
-        let cut_off = |pair: &LogPosition| {
-            let record = branches.get(shard, *pair).map(|known| &known.record);
+        let current = AcknowledgedOutcome::of_entry(self.id, entry, shard, branches);
+        let in_conflict = |position: &LogPosition| {
+            let record = branches.get(shard, *position).map(|known| &known.record);
             record
-                .and_then(|record| AcknowledgedOutcome::by(record, shard, branches))
-                .is_some_and(|told| self.is_kept_by(&told))
+                .and_then(|record| AcknowledgedOutcome::of_record(record, shard, branches))
+                .is_some_and(|orphan| self.is_kept_by(&orphan))
         };
-        self.is_kept_by(&stands) || entry.conflicts.iter().any(cut_off)
+        self.is_kept_by(&current) || entry.conflicts.iter().any(in_conflict)
     }
 
-    /// Whether one of the copy's orphans has it.
+    /// Returns whether one of the replica's orphans has this outcome.
     pub fn is_orphan_of(&self, copy: &CopyShadow, shard: ShardId, branches: &Branches) -> bool {
-        copy.orphans.iter().any(|pair| {
-            let record = branches.get(shard, *pair).map(|known| &known.record);
-            // A conflict speaks also for what stood under its id when it was logged.
+        copy.orphans.iter().any(|position| {
+            let record = branches.get(shard, *position).map(|known| &known.record);
+            // A conflict also covers the dedup entry that it replaced.
             let entry = record.and_then(Record::dedup);
             entry.is_some_and(|(id, entry)| id == self.id && self.is_in(&entry, shard, branches))
         })
@@ -178,18 +190,18 @@ impl<'a> AcknowledgedOutcome<'a> {
 }
 
 impl Acknowledged {
-    pub(super) fn add(&mut self, shard: ShardId, pair: LogPosition, id: RequestId) {
-        self.writes.entry(shard).or_default().insert(pair, id);
+    pub(super) fn add(&mut self, shard: ShardId, position: LogPosition, id: RequestId) {
+        self.writes.entry(shard).or_default().insert(position, id);
     }
 
-    pub(super) fn give_up(&mut self, copy: CopyId) {
-        self.given_up.insert(copy);
+    pub(super) fn mark_lost(&mut self, copy: CopyId) {
+        self.lost.insert(copy);
     }
 
     pub(super) fn newest(&self, shard: ShardId) -> LogPosition {
         let writes = self.writes.get(&shard);
         let newest = writes.and_then(|writes| writes.last_key_value());
-        newest.map_or(LogPosition::ZERO, |(pair, _)| *pair)
+        newest.map_or(LogPosition::ZERO, |(position, _)| *position)
     }
 
     pub(super) fn count(&self) -> usize {
@@ -203,9 +215,9 @@ impl Acknowledged {
         copies: &CopyShadows,
         branches: &Branches,
     ) -> Checked {
-        let pairs = self.writes.get(&shard).into_iter().flatten();
-        for (pair, _) in pairs {
-            self.one_is_kept(shard, *pair, row, copies, branches)?;
+        let positions = self.writes.get(&shard).into_iter().flatten();
+        for (position, _) in positions {
+            self.one_is_kept(shard, *position, row, copies, branches)?;
         }
         Ok(())
     }
@@ -213,48 +225,53 @@ impl Acknowledged {
     pub(super) fn one_is_kept(
         &self,
         shard: ShardId,
-        pair: LogPosition,
+        position: LogPosition,
         row: &Row,
         copies: &CopyShadows,
         branches: &Branches,
     ) -> Checked {
-        let id = self.writes[&shard][&pair];
+        let id = self.writes[&shard][&position];
         let primary = row.primary.map(ProcessId::copy);
-        // Most writes stand where they were answered.
-        let as_answered = |copy: CopyId| copies.get(&(shard, copy)).is_some_and(|c| c.holds(pair));
-        if primary.is_some_and(as_answered) {
+        // Most writes are still at the position with which they were acknowledged.
+        let has_position = |copy: CopyId| {
+            copies
+                .get(&(shard, copy))
+                .is_some_and(|c| c.holds(position))
+        };
+        if primary.is_some_and(has_position) {
             return Ok(());
         }
-        let record = branches.get(shard, pair).map(|known| &known.record);
-        // What was told with a conflict's log position is what its entry says.
+        let record = branches.get(shard, position).map(|known| &known.record);
+        // If the position is a conflict's, the client got the outcome in its dedup entry.
         let entry = record.and_then(Record::dedup).map(|(_, entry)| entry);
-        let told = entry
+        let acked = entry
             .as_ref()
             .map(|entry| AcknowledgedOutcome::of_entry(id, entry, shard, branches));
         let in_log = |shadow: &CopyShadow| {
-            let has = |told: &AcknowledgedOutcome| told.is_in_log(pair, shadow, shard, branches);
-            shadow.holds(pair) || told.as_ref().is_some_and(has)
+            let has_outcome =
+                |acked: &AcknowledgedOutcome| acked.is_in_log(position, shadow, shard, branches);
+            shadow.holds(position) || acked.as_ref().is_some_and(has_outcome)
         };
         let holds = |copy: CopyId| copies.get(&(shard, copy)).is_some_and(in_log);
-        if primary.is_some_and(holds) || row.listed.iter().any(|copy| holds(*copy)) {
+        if primary.is_some_and(holds) || row.cut_stores.iter().any(|copy| holds(*copy)) {
             return Ok(());
         }
-        if row.in_sync.is_some() && !row.may_be_passed_over(pair) {
-            let id = self.writes[&shard][&pair];
+        if row.in_sync.is_some() && !row.precedes_forced(position) {
+            let id = self.writes[&shard][&position];
             let what = format!(
-                "shard {shard}: the acknowledged {pair} ({id}) is not in the log of the primary {primary:?}"
+                "shard {shard}: the acknowledged {position} ({id}) is not in the log of the primary {primary:?}"
             );
             return Err(Violation::new("I6", what));
         }
         let of_shard = copies.range((shard, FIRST)..=(shard, LAST));
-        let orphan = |copy: &CopyShadow| {
-            copy.has_orphan(pair)
-                || (told.as_ref()).is_some_and(|told| told.is_orphan_of(copy, shard, branches))
+        let has_orphan = |copy: &CopyShadow| {
+            copy.has_orphan(position)
+                || (acked.as_ref()).is_some_and(|acked| acked.is_orphan_of(copy, shard, branches))
         };
-        if of_shard.clone().any(|(_, copy)| orphan(copy)) {
+        if of_shard.clone().any(|(_, copy)| has_orphan(copy)) {
             return Ok(());
         }
-        if self.given_up.iter().any(|copy| holds(*copy)) {
+        if self.lost.iter().any(|copy| holds(*copy)) {
             return Ok(());
         }
         let elsewhere: Vec<String> = of_shard
@@ -264,25 +281,26 @@ impl Acknowledged {
         Err(Violation::new(
             "I7",
             format!(
-                "shard {shard}: the acknowledged {pair} ({id}) is neither with the primary {primary:?} nor an orphan nor a \
+                "shard {shard}: the acknowledged {position} ({id}) is neither with the primary {primary:?} nor an orphan nor a \
                  conflict nor on a listed store {:?}; only with {elsewhere:?}",
-                row.listed
+                row.cut_stores
             ),
         ))
     }
 }
 
-/// A record of a request leaves a log only into the orphan log; an undone epoch start or expiry is nobody's write.
-pub(super) fn only_own_records_go(
+/// Checks that a request's record leaves a log only for the orphan log. Internal records, such as an epoch start or an
+/// expiry, may be dropped.
+pub(super) fn only_internal_dropped(
     copy: CopyId,
     shard: ShardId,
-    pair: LogPosition,
+    position: LogPosition,
     branches: &Branches,
 ) -> Checked {
-    let known = branches.get(shard, pair);
-    if known.is_none_or(|known| known.record.is_own()) {
+    let known = branches.get(shard, position);
+    if known.is_none_or(|known| known.record.is_internal()) {
         return Ok(());
     }
-    let what = format!("shard {shard} at {copy}: {pair} is removed and not kept as an orphan");
+    let what = format!("shard {shard} at {copy}: {position} is removed and not kept as an orphan");
     Err(Violation::new("I7", what))
 }

@@ -1,6 +1,7 @@
-//! What I7 demands of the copies that may be promoted, at the moment in which they count: a loss is seen when it becomes possible.
+//! The conditions that I7 (no acknowledged write is lost) places on promotable replicas. They are checked as soon as a
+//! replica becomes promotable, so a loss is detected when it becomes possible.
 //!
-//! These are steps 1 and 2 of the argument in `i7_acknowledged.rs`.
+//! A *shadow* is the checker's model of a replica's disk. A log's *base* is the last position that was trimmed from it.
 
 use super::i7_acknowledged::CopyShadows;
 use super::{Checked, CopyShadow, Row, Violation};
@@ -8,11 +9,11 @@ use crate::shard::effect::WriteAnswer;
 use crate::store::{Batch, StoreChange};
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
-/// A copy whose log did not grow for so long may be left behind: ten of the shortest intervals.
+/// A replica whose log has not grown for this long may be left behind. This is ten of the shortest heartbeat intervals.
 const LEFT_BEHIND_US: u64 = 500_000;
 
-/// An answer says how many copies have the write besides the primary. Only those count that may be promoted: the secondaries of the
-/// row that the primary knows. Who left the newest row had it, and may be deleted by now.
+/// Checks a response's count of the secondaries that have the write. Only promotable replicas count: the secondaries in
+/// the row that the primary knows. One that has left the newest row had the write, but may have been deleted since.
 pub(super) fn counted_copies_have_it(
     shard: ShardId,
     answer: &WriteAnswer,
@@ -20,38 +21,40 @@ pub(super) fn counted_copies_have_it(
     row: &Row,
     copies: &CopyShadows,
 ) -> Checked {
-    let has = |copy: &&CopyId| {
+    let has_write = |copy: &&CopyId| {
         let shadow = copies.get(&(shard, **copy));
         let left = !row.secondaries.contains(copy);
         left || shadow.is_some_and(|shadow| shadow.holds(answer.pair))
     };
-    let have = secondaries.iter().filter(has).count();
-    if have >= answer.copies_durable as usize {
+    let count = secondaries.iter().filter(has_write).count();
+    if count >= answer.copies_durable as usize {
         return Ok(());
     }
-    let (pair, told) = (answer.pair, answer.copies_durable);
-    let what =
-        format!("shard {shard}: {pair} is said to be on {told} secondaries, and {have} have it");
+    let (position, claimed) = (answer.pair, answer.copies_durable);
+    let what = format!(
+        "shard {shard}: {position} is said to be on {claimed} secondaries, and {count} have it"
+    );
     Err(Violation::new("I7", what))
 }
 
-/// Everybody stopped in good order: any copy may be promoted next, and nothing is cut off.
+/// Checks that after a clean shutdown of all nodes, any replica can be promoted without orphaning an acknowledged
+/// write.
 pub(super) fn all_copies_have(
     shard: ShardId,
     newest: LogPosition,
     row: &Row,
     copies: &CopyShadows,
-    was_told: impl Fn(CopyId, Epoch) -> bool,
+    knows_epoch: impl Fn(CopyId, Epoch) -> bool,
 ) -> Checked {
-    let has = |copy: &CopyId| {
+    let has_newest = |copy: &CopyId| {
         let shadow = copies.get(&(shard, *copy));
         shadow.is_some_and(|shadow| shadow.holds(newest))
     };
     let primary = row.primary.map(ProcessId::copy);
     let all = row.secondaries.iter().copied().chain(primary);
-    let all = all.filter(|copy| was_told(*copy, newest.epoch));
-    // What an earlier failover cut off stands elsewhere in all logs, if anywhere.
-    let (have, lack): (Vec<CopyId>, Vec<CopyId>) = all.partition(has);
+    let all = all.filter(|copy| knows_epoch(*copy, newest.epoch));
+    // A write that an earlier failover orphaned is at a different position in all logs, or in none.
+    let (have, lack): (Vec<CopyId>, Vec<CopyId>) = all.partition(has_newest);
     let Some(copy) = lack.first().filter(|_| !have.is_empty()) else {
         return Ok(());
     };
@@ -60,14 +63,9 @@ pub(super) fn all_copies_have(
     Err(Violation::new("I7", what))
 }
 
-/// A primary trims only what every secondary of the managers' newest row has. One that lacks some of it could be promoted, and then the
-/// primary's store could not undo it any more.
-pub(super) fn have_what_is_trimmed(
-    copy: CopyId,
-    batch: &Batch,
-    row: &Row,
-    copies: &CopyShadows,
-) -> Checked {
+/// Checks that a primary trims only records that every secondary in the managers' newest row has. A secondary that
+/// lacks one could be promoted, and the old primary could then no longer undo the record.
+pub(super) fn check_trim(copy: CopyId, batch: &Batch, row: &Row, copies: &CopyShadows) -> Checked {
     let [StoreChange::TrimLog { .. }, StoreChange::PutMeta(meta)] = &batch.changes[..] else {
         return Ok(());
     };
@@ -77,8 +75,8 @@ pub(super) fn have_what_is_trimmed(
     all_have(batch.shard, row.secondaries.iter(), meta.live.base, copies)
 }
 
-/// A copy that its primary made a secondary has everything before that primary's log.
-pub(super) fn enter_with_the_log(
+/// Checks that a new secondary has all records that its primary has trimmed.
+pub(super) fn check_new_secondaries(
     shard: ShardId,
     old: Option<&Row>,
     row: &Row,
@@ -99,8 +97,8 @@ fn all_have<'a>(
     base: LogPosition,
     copies: &CopyShadows,
 ) -> Checked {
-    let has = |copy: &CopyId| copies.get(&(shard, *copy)).is_some_and(|it| it.holds(base));
-    let Some(copy) = secondaries.find(|copy| base != LogPosition::ZERO && !has(copy)) else {
+    let has_base = |copy: &CopyId| copies.get(&(shard, *copy)).is_some_and(|it| it.holds(base));
+    let Some(copy) = secondaries.find(|copy| base != LogPosition::ZERO && !has_base(copy)) else {
         return Ok(());
     };
     let what =
@@ -108,14 +106,10 @@ fn all_have<'a>(
     Err(Violation::new("I7", what))
 }
 
-/// The same where the primary's log begins as it does because a full copy made it. Nobody waited then for a secondary that got no further,
-/// and a person who forces a promotion accepts it.
-pub(super) fn reach_the_log(
-    shard: ShardId,
-    row: &Row,
-    copies: &CopyShadows,
-    now_us: u64,
-) -> Checked {
+/// Checks that the secondaries have the base of a primary whose log starts late, because it came from a full copy.
+/// Stalled secondaries are exempt, because nothing waited for them. So are forced promotions, where the operator
+/// accepts the risk.
+pub(super) fn check_base(shard: ShardId, row: &Row, copies: &CopyShadows, now_us: u64) -> Checked {
     let Some(primary) = row.primary.map(ProcessId::copy) else {
         return Ok(());
     };
@@ -128,9 +122,9 @@ pub(super) fn reach_the_log(
     }
     for copy in &row.secondaries {
         let shadow = copies.get(&(shard, *copy));
-        // One that never had anything is left behind, too.
+        // A replica that never had any record is left behind too.
         let lacks = |shadow: &&CopyShadow| {
-            !shadow.holds(base) && now_us < shadow.went_on_us + LEFT_BEHIND_US
+            !shadow.holds(base) && now_us < shadow.advanced_us + LEFT_BEHIND_US
         };
         if let Some(shadow) = shadow.filter(lacks) {
             let at = shadow.position();

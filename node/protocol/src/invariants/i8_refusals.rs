@@ -1,18 +1,19 @@
-//! I8 for errors: `applied = no` is true. A client that believes a false `no` sends the write under a new id, and it runs twice.
+//! I8 for errors: an error with `applied = no` is truthful. A client that believes a false `no` resends the write under
+//! a new id, and it runs twice.
 //!
 //! Two claims are checked:
 //!
-//! 1. **Any `no`**: this attempt does not run, now or later. A copy never executes a request more often than it received attempts that it
-//!    did not refuse.
-//! 2. **A `no` that ends the retries**: no earlier attempt ran either. Neither the primary nor a store that an open cut lists has the
-//!    request, or has forgotten it.
+//! 1. **Any `no`**: this attempt does not run, now or later. A replica never executes a request more often than it
+//!    received attempts that it did not reject.
+//! 2. **A `no` that ends the retries**: no earlier attempt ran either. Neither the primary nor a store that may hold
+//!    orphans (listed in an open cut) has the request, or had it before its entry expired.
 //!
 //! # Why it holds
 //!
-//! A primary says `no` only before it forms a record; afterwards it says `unknown` (`shard/primary/answers.rs`). It ends the retries only
-//! after it has looked up the dedup entry and the client's floor, so its own log cannot have the request. While a cut is open another store
-//! may have it, and the refusal says `unknown` (`shard/primary/write.rs`). A node that cannot register a client id says `no` only if the id
-//! was never registered (`shard/forwarding.rs`).
+//! A primary responds `no` only before it forms a record, and `unknown` afterwards (`shard/primary/answers.rs`). It
+//! ends the retries only after it has looked up the dedup entry and the client's floor, so its own log cannot have the
+//! request. While a cut is open another store may have it, and the rejection says `unknown` (`shard/primary/write.rs`).
+//! A node that cannot register a client id responds `no` only if the id was never registered (`shard/forwarding.rs`).
 
 use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
 use super::{Branches, Checked, CopyShadow, Row, Violation};
@@ -22,7 +23,7 @@ use std::collections::BTreeMap;
 use understudy_proto::failure::{Applied, Failure};
 use understudy_proto::{CopyId, LogPosition, ProcessId, RequestId, ShardId};
 
-/// For each copy, request id and fingerprint: the attempts that have neither run nor been refused.
+/// The number of attempts that have neither run nor been rejected, by replica, request id and fingerprint.
 #[derive(Debug, Default)]
 pub(super) struct OpenAttempts(BTreeMap<(CopyId, ShardId, RequestId, u64), u64>);
 
@@ -45,7 +46,7 @@ impl OpenAttempts {
         }
     }
 
-    /// The copy is the first one to have this record.
+    /// Counts an attempt as run. The replica must be the first to have this record.
     pub(super) fn on_formed(&mut self, copy: CopyId, shard: ShardId, record: &Record) -> Checked {
         match &record.body {
             Body::Request(body) if body.earlier.is_empty() => {
@@ -67,6 +68,7 @@ impl OpenAttempts {
     }
 }
 
+/// Checks that the request has not run if the error says `no` and ends the retries.
 pub(super) fn final_no_is_true(
     shard: ShardId,
     request: &Request,
@@ -79,19 +81,20 @@ pub(super) fn final_no_is_true(
         return Ok(());
     }
     let id = request.id;
-    let is_attempt = |pair: &LogPosition| {
-        let known = branches.get(shard, *pair);
-        let attempt = known.and_then(|it| AcknowledgedOutcome::by(&it.record, shard, branches));
+    let is_attempt = |position: &LogPosition| {
+        let known = branches.get(shard, *position);
+        let attempt =
+            known.and_then(|it| AcknowledgedOutcome::of_record(&it.record, shard, branches));
         attempt.is_some_and(|it| it.id == id && it.fingerprint == request.fingerprint)
     };
     let has_request = |shadow: &CopyShadow| {
-        let in_log = shadow.ever(id).is_some_and(|entry| {
+        let in_log = shadow.any_entry(id).is_some_and(|entry| {
             entry.fingerprint == request.fingerprint || entry.conflicts.iter().any(is_attempt)
         });
         in_log || shadow.orphans.iter().any(is_attempt)
     };
     let primary = row.primary.map(ProcessId::copy);
-    let mut stores = row.listed.iter().copied().chain(primary);
+    let mut stores = row.cut_stores.iter().copied().chain(primary);
     let Some(copy) = stores.find(|copy| copies.get(&(shard, *copy)).is_some_and(has_request))
     else {
         return Ok(());

@@ -1,13 +1,15 @@
-//! I9: session reads never go backwards and see the session's own writes, or say FORKED; and a bounded read misses
-//! nothing that was acknowledged longer ago than its bound. Both show the objects as the log up to their token makes them.
+//! I9: session reads never go backwards and see the session's own writes, or else fail with `FORKED`. A
+//! bounded-staleness read misses no write that was acknowledged longer ago than its bound. Both return the objects as
+//! of the log up to their token.
 //!
-//! What a session saw is what its client kept, and when a write was acknowledged is told by the driver's one clock: no
-//! arithmetic of the copies is believed.
+//! The check takes a session's history from its client, and acknowledgement times from the driver's single clock. It
+//! trusts no computation of the replicas.
 //!
 //! # Why it holds
 //!
-//! A token is a log position. A copy answers only if the position lies on its own branch, by its epoch starts, and at or before its end; so
-//! what the session saw is in that copy's log (I4). A position that a failover cut off lies on no branch, and the answer is `FORKED`.
+//! A token is a log position. A replica responds only if its epoch starts show that the position is on its own branch,
+//! at or before its log end. So everything that the session saw is in that replica's log (I4). A position that a
+//! failover orphaned is on no replica's branch, and the response is `FORKED`.
 
 use super::i5_fold::fold;
 use super::{Branches, Checked, Violation};
@@ -16,21 +18,23 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, ProcessId, ShardId};
 
-/// For each moment of an acknowledgement the highest log position acknowledged by then, in microseconds of the driver's clock.
-/// (epoch, version) orders all branches: whoever has a higher log position has the lower ones, or a failover cut them off.
+/// The highest log position acknowledged so far, by the time of each acknowledgement in microseconds. (epoch, version)
+/// orders all branches: a replica with a higher position also has the lower ones, unless a failover orphaned them.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements(BTreeMap<ShardId, BTreeMap<u64, LogPosition>>);
 
 impl Acknowledgements {
-    pub(super) fn add(&mut self, shard: ShardId, pair: LogPosition, at_us: u64) {
-        let highest = self.upto(shard, at_us).max(pair);
+    pub(super) fn add(&mut self, shard: ShardId, position: LogPosition, at_us: u64) {
+        let highest = self.highest_at(shard, at_us).max(position);
         self.0.entry(shard).or_default().insert(at_us, highest);
     }
 
-    fn upto(&self, shard: ShardId, at_us: u64) -> LogPosition {
+    fn highest_at(&self, shard: ShardId, at_us: u64) -> LogPosition {
         let known = self.0.get(&shard).into_iter();
         let mut earlier = known.flat_map(|known| known.range(..=at_us).next_back());
-        earlier.next().map_or(LogPosition::ZERO, |(_, pair)| *pair)
+        earlier
+            .next()
+            .map_or(LogPosition::ZERO, |(_, position)| *position)
     }
 
     pub(super) fn all_are_reached(
@@ -40,7 +44,7 @@ impl Acknowledgements {
         token: LogPosition,
         upto_us: u64,
     ) -> Checked {
-        let highest = self.upto(shard, upto_us);
+        let highest = self.highest_at(shard, upto_us);
         if token >= highest {
             return Ok(());
         }
@@ -52,17 +56,17 @@ impl Acknowledgements {
     }
 }
 
-/// Everything that the session saw lies in the log that the answer was read from.
-pub(super) fn sees_what_the_session_saw(
+/// Checks that every position that the session saw is in the log that the response was read from.
+pub(super) fn includes_session_history(
     branches: &Branches,
     shard: ShardId,
-    saw: &[LogPosition],
+    history: &[LogPosition],
     token: LogPosition,
 ) -> Checked {
     let path = path(branches, shard, token)?;
-    match saw
+    match history
         .iter()
-        .find(|pair| **pair != LogPosition::ZERO && !path.contains(pair))
+        .find(|position| **position != LogPosition::ZERO && !path.contains(position))
     {
         None => Ok(()),
         Some(missing) => {
@@ -74,8 +78,8 @@ pub(super) fn sees_what_the_session_saw(
     }
 }
 
-/// The objects are those of the log up to the token.
-pub(super) fn shows_the_log(
+/// Checks that the objects equal the log's state at the token.
+pub(super) fn matches_log(
     branches: &Branches,
     shard: ShardId,
     token: LogPosition,
@@ -83,25 +87,26 @@ pub(super) fn shows_the_log(
     objects: &[Option<Object>],
 ) -> Checked {
     let path = path(branches, shard, token)?;
-    let mut wanted: BTreeMap<&Bytes, Option<Object>> = keys.iter().map(|key| (key, None)).collect();
-    for pair in path {
-        let Some(known) = branches.get(shard, pair) else {
+    let mut expected: BTreeMap<&Bytes, Option<Object>> =
+        keys.iter().map(|key| (key, None)).collect();
+    for position in path {
+        let Some(known) = branches.get(shard, position) else {
             continue;
         };
         let Some(request) = known.record.request_id() else {
             continue;
         };
         for change in known.record.changes().iter().filter(|c| c.is_write()) {
-            if let Some(object) = wanted.get_mut(&change.key) {
-                *object = fold(object.as_ref(), change, pair, request);
+            if let Some(object) = expected.get_mut(&change.key) {
+                *object = fold(object.as_ref(), change, position, request);
             }
         }
     }
-    for (key, have) in keys.iter().zip(objects) {
-        let wanted = wanted.get(key).and_then(Option::as_ref);
-        if have.as_ref() != wanted {
+    for (key, actual) in keys.iter().zip(objects) {
+        let expected = expected.get(key).and_then(Option::as_ref);
+        if actual.as_ref() != expected {
             let what = format!(
-                "shard {shard}: a read at {token} shows {key:?} as {have:?}, the log says {wanted:?}"
+                "shard {shard}: a read at {token} shows {key:?} as {actual:?}, the log says {expected:?}"
             );
             return Err(Violation::new("I5", what));
         }

@@ -1,8 +1,13 @@
-//! The numbered invariants of docs/protocol.md as checks over many copies at once, one file each.
+//! Checks of the numbered invariants in docs/protocol.md across all replicas, one file per invariant.
 //!
-//! [`Invariants`] is fed with what happens anywhere (a batch formed, a batch durable, a row changed, a copy sealed, an
-//! answer given) and keeps a shadow of every copy's disk, so that each event costs only what it touched. It looks at
-//! everything and changes nothing; the simulator runs it after every event, tests may run it over what they wrote.
+//! [`Invariants`] receives every event in the cluster: a batch formed or made durable, a shard's row changed, a replica
+//! sealed, a response sent. It keeps a *shadow*, a model of each replica's disk, so an event costs only as much as it
+//! touched. The checks only observe. The simulator runs them after every event, and tests may run them on what they
+//! wrote.
+//!
+//! A batch or record is *formed* when a replica has built it, which is before it is durable. A *branch* is one of the
+//! logs that diverged in failovers. A *forced* promotion is one in which the operator chose the replica, and accepted
+//! that writes may be lost.
 
 mod i10_consent;
 mod i12_position;
@@ -44,10 +49,10 @@ use understudy_proto::failure::Failure;
 use understudy_proto::scope::Scope;
 use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, RequestId, ShardId, SubscriberId};
 
-/// What was broken, and how it was seen.
+/// A violated invariant, and the observation that shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// Its number in docs/protocol.md.
+    /// The invariant's number in docs/protocol.md.
     pub invariant: &'static str,
     pub what: String,
 }
@@ -69,17 +74,18 @@ impl std::error::Error for Violation {}
 
 pub type Checked = Result<(), Violation>;
 
-/// A shard's row in the naming table, as far as the checks need it.
+/// The parts of a shard's row in the managers' tables that the checks need.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Row {
     pub epoch: Epoch,
     pub primary: Option<ProcessId>,
     /// The stores that an open cut lists.
-    pub listed: BTreeSet<CopyId>,
-    /// Copies that are complete.
+    pub cut_stores: BTreeSet<CopyId>,
+    /// The complete replicas other than the primary.
     pub secondaries: BTreeSet<CopyId>,
-    /// Of an in_sync shard.
+    /// `None` for a lazy shard.
     pub in_sync: Option<InSyncSet>,
+    /// The replicas that have left the in-sync set but can still be promoted.
     pub eligible: BTreeSet<CopyId>,
     pub witnesses: BTreeSet<CopyId>,
     /// The newest epoch that a forced promotion began.
@@ -87,13 +93,13 @@ pub struct Row {
 }
 
 impl Row {
-    /// Whether what was acknowledged under that log position may have been passed over by a forced promotion.
-    fn may_be_passed_over(&self, pair: LogPosition) -> bool {
-        self.forced.is_some_and(|forced| pair.epoch < forced)
+    /// Returns whether a forced promotion may have orphaned the write that was acknowledged at `position`.
+    fn precedes_forced(&self, position: LogPosition) -> bool {
+        self.forced.is_some_and(|forced| position.epoch < forced)
     }
 }
 
-/// All checks and what they remember.
+/// The state of all checks.
 #[derive(Debug, Default)]
 pub struct Invariants {
     branches: Branches,
@@ -105,7 +111,7 @@ pub struct Invariants {
     seals: i14_most_advanced::Seals,
     acknowledgements: i9_session::Acknowledgements,
     reconciled: reconciled::Reconciled,
-    never: i8_once::NeverRun,
+    never_run: i8_once::NeverRun,
     attempts: i8_refusals::OpenAttempts,
     consents: i10_consent::Consents,
     deltas: usize,
@@ -115,24 +121,25 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// The driver's time, where it has one.
+    /// Sets the current time, for drivers that have a clock.
     pub fn set_time(&mut self, now_us: u64) {
         self.now_us = now_us;
     }
 
-    /// A replica emitted a batch. Its records exist from now on, whether or not the batch ever becomes durable.
+    /// Checks a batch that a replica has emitted. Its records exist from now on, even if the batch never becomes
+    /// durable.
     pub fn on_formed(&mut self, copy: CopyId, batch: &Batch) -> Checked {
         for change in &batch.changes {
             if let StoreChange::MoveToOrphans { .. } | StoreChange::RemoveRecord { .. } = change {
-                self.committed.undo_is_formed(copy, batch.shard);
+                self.committed.on_undo_formed(copy, batch.shard);
             }
             if let StoreChange::AppendRecord { record, .. } = change {
-                let is_new = self.branches.get(batch.shard, record.pair).is_none();
-                i3_versions::pair_is_used_once(&mut self.branches, batch.shard, copy, record)?;
-                self.never
-                    .holds(copy, batch.shard, record.pair, &self.branches)?;
-                if let Some(known) = self.branches.get(batch.shard, record.pair) {
-                    self.consents.formed(batch.shard, &known.record)?;
+                let is_new = self.branches.get(batch.shard, record.position).is_none();
+                i3_versions::position_is_used_once(&mut self.branches, batch.shard, copy, record)?;
+                self.never_run
+                    .check_record(copy, batch.shard, record.position, &self.branches)?;
+                if let Some(known) = self.branches.get(batch.shard, record.position) {
+                    self.consents.on_formed(batch.shard, &known.record)?;
                     if is_new {
                         self.attempts.on_formed(copy, batch.shard, &known.record)?;
                     }
@@ -141,107 +148,108 @@ impl Invariants {
         }
         let row = self.rows.get(&batch.shard);
         match row.filter(|_| !self.deleted.contains(&batch.shard)) {
-            Some(row) => i7_secondaries::have_what_is_trimmed(copy, batch, row, &self.copies),
+            Some(row) => i7_secondaries::check_trim(copy, batch, row, &self.copies),
             None => Ok(()),
         }
     }
 
-    /// A batch of that copy is durable; `stored` shows the store with it.
+    /// Checks a batch that has become durable. `stored` is the store with the batch applied.
     pub fn on_durable(&mut self, copy: CopyId, batch: &Batch, stored: &dyn Stored) -> Checked {
         let shard = batch.shard;
         let shadow = self.copies.entry((shard, copy)).or_default();
         let (before, base) = (shadow.position(), shadow.base());
-        let follows = shadow
+        let promised = shadow
             .meta
             .as_ref()
             .map_or(Epoch::ZERO, |meta| meta.promise);
-        let touched = shadow.follow(copy, batch, &mut self.branches, stored)?;
+        let touched = shadow.apply_batch(copy, batch, &mut self.branches, stored)?;
         let trimmed = shadow.base() != base;
         if shadow.position() > before {
-            shadow.went_on_us = self.now_us;
+            shadow.advanced_us = self.now_us;
         }
-        i12_position::went_back_only_by_undo(copy, shard, before, shadow.position(), &touched)?;
+        i12_position::check_decrease(copy, shard, before, shadow.position(), &touched)?;
         i5_fold::touched_objects(copy, shard, shadow, &touched, stored)?;
         i8_once::touched_entries(copy, shard, shadow, &touched, stored)?;
         for orphan in &touched.orphans_gone {
-            self.reconciled.went_in_time(
+            self.reconciled.check_dropped(
                 copy,
                 shard,
-                follows,
+                promised,
                 *orphan,
                 &self.branches,
                 &self.copies,
             )?;
         }
-        for pair in &touched.undone {
+        for position in &touched.undone {
             let row = self.rows.get(&shard);
-            self.committed.not_undone(copy, shard, *pair, row)?;
+            self.committed.not_undone(copy, shard, *position, row)?;
         }
         self.deltas += usize::from(touched.by_delta);
         if touched.removed {
             self.check_acknowledged(shard)?;
         }
-        // Copies of a deleted shard go one by one.
+        // The replicas of a deleted shard are removed one by one, so skip the check.
         let row = self.rows.get(&shard);
         if let Some(row) = row.filter(|_| trimmed && !self.deleted.contains(&shard)) {
-            i7_secondaries::reach_the_log(shard, row, &self.copies, self.now_us)?;
+            i7_secondaries::check_base(shard, row, &self.copies, self.now_us)?;
         }
         Ok(())
     }
 
-    /// How many coalesced deltas were switched in.
+    /// Returns the number of coalesced deltas that replicas have installed.
     pub fn deltas(&self) -> usize {
         self.deltas
     }
 
-    /// A copy submits orphans to the primary of an epoch.
+    /// Checks that a replica submits its orphans to the primary of `epoch` in order.
     pub fn on_submit(
         &mut self,
         copy: CopyId,
         shard: ShardId,
         epoch: Epoch,
-        pairs: &[LogPosition],
+        positions: &[LogPosition],
     ) -> Checked {
         let orphans = self
             .copies
             .get(&(shard, copy))
             .map(|shadow| &shadow.orphans);
-        self.reconciled.in_order(copy, shard, epoch, pairs, orphans)
+        self.reconciled
+            .in_order(copy, shard, epoch, positions, orphans)
     }
 
-    /// A process started and opened its copy: it stands where its disk stands.
+    /// Checks that a replica that was opened after a process start is at its disk's log position.
     pub fn on_opened(&self, copy: CopyId, shard: ShardId, durable: LogPosition) -> Checked {
         let position = self.position(copy, shard);
-        i12_position::opened_where_the_disk_stands(copy, shard, position, durable)
+        i12_position::opened_at_disk_position(copy, shard, position, durable)
     }
 
-    /// A process says that it serves as primary.
+    /// Checks a process's report that it serves as primary.
     pub fn on_serving(&mut self, process: ProcessId, shard: ShardId, epoch: Epoch) -> Checked {
-        self.primaries.serves(process, shard, epoch)
+        self.primaries.check_primary(process, shard, epoch)
     }
 
-    /// The processes that hold a lease for the shard at this moment.
+    /// Checks the set of processes that currently hold a lease for the shard.
     pub fn on_holders(&self, shard: ShardId, holders: &[Holder]) -> Checked {
-        i2_leases::one_holder(shard, holders)?;
+        i2_leases::check_one_holder(shard, holders)?;
         let row = self.rows.get(&shard);
-        let named = row.and_then(|row| Some((row.primary?, row.epoch)));
-        i2_leases::holder_is_named(shard, holders, named)
+        let primary = row.and_then(|row| Some((row.primary?, row.epoch)));
+        i2_leases::holder_is_primary(shard, holders, primary)
     }
 
-    /// The process holds the lease from its witnesses at this moment, by the answers of these.
+    /// Checks a process that currently holds the witness lease, based on responses from the replicas in `required`.
     pub fn on_witnessed(
         &self,
         shard: ShardId,
         process: ProcessId,
-        demanded: &BTreeSet<CopyId>,
+        required: &BTreeSet<CopyId>,
     ) -> Checked {
         match self.rows.get(&shard) {
-            Some(row) => i2_leases::needs_every_witness(shard, process, &row.witnesses, demanded),
+            Some(row) => i2_leases::needs_every_witness(shard, process, &row.witnesses, required),
             None => Ok(()),
         }
     }
 
-    /// The process answered, as primary, something about the shard; `holds` is its lease at that moment.
+    /// Checks a response that a process sent as primary. `holds` is whether it had a lease at that moment.
     pub fn on_served(
         &self,
         process: ProcessId,
@@ -254,7 +262,7 @@ impl Invariants {
         i3_versions::answering_epoch_has_a_record(process, shard, serving, position)
     }
 
-    /// The process answered a write.
+    /// Checks the response to a write.
     pub fn on_answer(
         &mut self,
         process: ProcessId,
@@ -268,7 +276,7 @@ impl Invariants {
             i8_once::unrecorded_is_the_first(copy, shard, shadow, request, answer)?;
             let row = self.rows.entry(shard).or_default();
             return match row.in_sync.is_some() {
-                true => self.committed.answered(shard, answer.pair),
+                true => self.committed.check_acked(shard, answer.pair),
                 false => Ok(()),
             };
         }
@@ -276,18 +284,19 @@ impl Invariants {
         self.acknowledged.add(shard, answer.pair, request.id);
         let row = self.rows.entry(shard).or_default();
         if row.in_sync.is_some() {
-            self.committed.answered(shard, answer.pair)?;
+            self.committed.check_acked(shard, answer.pair)?;
         }
         self.acknowledged
             .one_is_kept(shard, answer.pair, row, &self.copies, &self.branches)
     }
 
-    /// The copy received an attempt of a write. Not for updates with consent, which each new primary may complete again.
+    /// Records that the replica received an attempt of a write. Do not call this for updates with consent, which each
+    /// new primary may complete again.
     pub fn on_attempt(&mut self, copy: CopyId, shard: ShardId, request: &Request) {
         self.attempts.on_received(copy, shard, request);
     }
 
-    /// The copy, or its node, responded to an attempt of a write with an error.
+    /// Checks an error with which the replica, or its node, responded to an attempt of a write.
     pub fn on_failure(
         &mut self,
         copy: CopyId,
@@ -302,7 +311,7 @@ impl Invariants {
         i8_refusals::final_no_is_true(shard, request, failure, row, &self.copies, &self.branches)
     }
 
-    /// An answer names copies that have the write; `secondaries`: of the row that the primary knows.
+    /// Checks a response's count of the replicas that have the write. `secondaries` are those that the primary knows.
     pub fn on_counted(
         &self,
         shard: ShardId,
@@ -321,19 +330,19 @@ impl Invariants {
         }
     }
 
-    /// The process answered a read: with what is durable there, and with a token that it has reached.
+    /// Checks that the token in a read response is durable on the responding replica.
     pub fn on_read(&self, process: ProcessId, shard: ShardId, token: LogPosition) -> Checked {
         let shadow = self.copies.get(&(shard, process.copy()));
         i5_fold::token_is_reached(process, shard, shadow, token)
     }
 
-    /// A write was answered at this time of the driver's clock, in microseconds.
-    pub fn on_acknowledged(&mut self, shard: ShardId, pair: LogPosition, at_us: u64) {
-        self.acknowledgements.add(shard, pair, at_us);
+    /// Records that a write was acknowledged at `at_us` on the driver's clock.
+    pub fn on_acknowledged(&mut self, shard: ShardId, position: LogPosition, at_us: u64) {
+        self.acknowledgements.add(shard, position, at_us);
     }
 
-    /// The process answered a read of these keys. `upto_us`: for a bounded read, the time (on the clock of
-    /// [`Invariants::on_acknowledged`]) up to which it may miss nothing.
+    /// Checks the response to a read of `keys`. A bounded-staleness read must include all writes acknowledged up to
+    /// `upto_us`, on the clock of [`Invariants::on_acknowledged`].
     pub fn on_fresh_read(
         &self,
         process: ProcessId,
@@ -344,7 +353,7 @@ impl Invariants {
     ) -> Checked {
         self.on_read(process, shard, answer.token)?;
         let objects: &[Option<Object>] = &answer.objects;
-        i9_session::shows_the_log(&self.branches, shard, answer.token, keys, objects)?;
+        i9_session::matches_log(&self.branches, shard, answer.token, keys, objects)?;
         match upto_us {
             None => Ok(()),
             Some(upto_us) => {
@@ -354,62 +363,64 @@ impl Invariants {
         }
     }
 
-    /// A session that saw these log positions of the shard got an answer with this token.
+    /// Checks a read response with `token` against the log positions that its session saw earlier.
     pub fn on_session_read(
         &self,
         shard: ShardId,
         saw: &[LogPosition],
         token: LogPosition,
     ) -> Checked {
-        i9_session::sees_what_the_session_saw(&self.branches, shard, saw, token)
+        i9_session::includes_session_history(&self.branches, shard, saw, token)
     }
 
-    /// Somebody was told that nobody has the request, and that it never runs.
-    pub fn on_never(&mut self, shard: ShardId, id: RequestId) -> Checked {
+    /// Checks a response that says that the request has not run and never will.
+    pub fn on_never_runs(&mut self, shard: ShardId, id: RequestId) -> Checked {
         let row = self.rows.entry(shard).or_default();
-        self.never.told(shard, id, row, &self.copies)
+        self.never_run.add(shard, id, row, &self.copies)
     }
 
-    /// A node sends the request again under another id.
-    pub fn on_sent_anew(&self, shard: ShardId, id: RequestId) -> Checked {
-        i8_once::has_not_run(shard, id, &self.copies)
+    /// Checks that a request that a node resends under a new id has not run.
+    pub fn on_resent(&self, shard: ShardId, id: RequestId) -> Checked {
+        i8_once::check_not_run(shard, id, &self.copies)
     }
 
-    /// A subscriber has the new values of what was opened there on its disk, and its application accepts them.
+    /// Records that a subscriber has stored the update that was opened at `opened`, and that its application accepts
+    /// it.
     pub fn on_accepted(&mut self, shard: ShardId, opened: LogPosition, subscriber: SubscriberId) {
-        self.consents.accepts(shard, opened, subscriber);
+        self.consents.on_accepted(shard, opened, subscriber);
     }
 
-    /// A subscriber shows this as the state at that record, of all objects in its scope.
-    pub fn on_shown(
+    /// Checks the objects that a subscriber exposes as the state of its scope at `at`.
+    pub fn on_subscriber_state(
         &self,
         shard: ShardId,
         scope: &Scope,
         at: LogPosition,
-        shown: &BTreeMap<Bytes, Vec<(Bytes, Value)>>,
+        objects: &BTreeMap<Bytes, Vec<(Bytes, Value)>>,
     ) -> Checked {
-        self.committed.shown(shard, at)?;
-        i10_consent::shows_the_log(&self.branches, shard, scope, at, shown)
+        self.committed.check_exposed(shard, at)?;
+        i10_consent::check_subscriber_state(&self.branches, shard, scope, at, objects)
     }
 
-    /// An update that waits for consent at that record.
+    /// Returns an update that still waits for consent at `at`, if any.
     pub fn left_open(&self, shard: ShardId, at: LogPosition) -> Option<RequestId> {
         self.consents.left_open(shard, at)
     }
 
-    /// How many updates took effect with consent, and how many were declined, on any branch.
+    /// Returns the numbers of applied and of declined updates with consent, over all branches.
     pub fn consents(&self) -> (usize, usize) {
         self.consents.decided()
     }
 
-    /// The primary of an in_sync shard moved its commit point.
+    /// Checks a new commit point of an in_sync shard's primary.
     pub fn on_committed(&mut self, shard: ShardId, commit: &Commit) -> Checked {
         let row = self.rows.get(&shard);
         self.committed
             .add(shard, commit, row, &self.branches, &self.copies)
     }
 
-    /// The process answered a read of an in_sync shard; `newest`: at the level of a primary.
+    /// Checks the response to a read of an in_sync shard. `newest` means that the read level requires the primary's
+    /// latest state.
     pub fn on_committed_read(
         &self,
         process: ProcessId,
@@ -418,70 +429,74 @@ impl Invariants {
         token: LogPosition,
         objects: &[(Bytes, Option<Object>)],
     ) -> Checked {
-        self.committed.read(process, shard, newest, token, objects)
+        self.committed
+            .check_read(process, shard, newest, token, objects)
     }
 
-    /// The row of the shard changed in the managers' tables.
+    /// Checks a change of the shard's row in the managers' tables.
     pub fn on_row(&mut self, shard: ShardId, row: Row) -> Checked {
         let old = self.rows.get(&shard);
         self.primaries.row_changed(shard, old, &row)?;
         self.reconciled.row_changed(shard, &row);
         i6_committed::promoted_is_in_sync(shard, old, &row)?;
-        i7_secondaries::enter_with_the_log(shard, old, &row, &self.copies)?;
-        let since = old.map_or(Epoch::ZERO, |old| old.epoch);
-        if row.forced > Some(since) {
+        i7_secondaries::check_new_secondaries(shard, old, &row, &self.copies)?;
+        let old_epoch = old.map_or(Epoch::ZERO, |old| old.epoch);
+        if row.forced > Some(old_epoch) {
             let promoted = row.primary.map(ProcessId::copy);
             let last = promoted.map_or(LogPosition::ZERO, |copy| self.position(copy, shard));
             self.committed
-                .passed_over(shard, row.epoch, last, &self.branches)?;
+                .on_forced_promotion(shard, row.epoch, last, &self.branches)?;
         }
         self.committed.members_have_all(shard, &row, &self.copies)?;
-        i7_secondaries::reach_the_log(shard, &row, &self.copies, self.now_us)?;
+        i7_secondaries::check_base(shard, &row, &self.copies, self.now_us)?;
         self.rows.insert(shard, row);
         self.check_acknowledged(shard)
     }
 
-    /// The newest row of the shard.
+    /// Returns the shard's newest row.
     pub fn row(&self, shard: ShardId) -> Option<&Row> {
         self.rows.get(&shard)
     }
 
-    /// Whether the primary does not know of an acknowledged write: somebody else has to bring it, or to tell that it is committed.
-    pub fn hangs_by_a_thread(&self, shard: ShardId) -> bool {
+    /// Returns whether the primary lacks an acknowledged write, or does not know that it is committed, and so depends
+    /// on another replica for it.
+    pub fn primary_lacks_acked(&self, shard: ShardId) -> bool {
         let row = self.rows.get(&shard);
         let Some(primary) = row.and_then(|row| row.primary) else {
             return false;
         };
         let shadow = self.copies.get(&(shard, primary.copy()));
         let newest = self.acknowledged.newest(shard);
-        shadow.is_some_and(|shadow| shadow.knows_upto() < newest)
+        shadow.is_some_and(|shadow| shadow.applied_upto() < newest)
     }
 
     pub fn on_deleted(&mut self, shard: ShardId) {
         self.deleted.insert(shard);
     }
 
-    /// All nodes stopped in good order, with nothing broken. `was_told`: whether a copy has heard of that epoch.
+    /// Checks the state after all nodes shut down cleanly, without faults. `knows_epoch` returns whether a replica has
+    /// learned of an epoch.
     pub fn on_all_stopped(
         &self,
         shard: ShardId,
-        was_told: impl Fn(CopyId, Epoch) -> bool,
+        knows_epoch: impl Fn(CopyId, Epoch) -> bool,
     ) -> Checked {
         let newest = self.acknowledged.newest(shard);
         match self.rows.get(&shard).filter(|row| row.in_sync.is_none()) {
             Some(row) => {
-                i7_secondaries::all_copies_have(shard, newest, row, &self.copies, was_told)
+                i7_secondaries::all_copies_have(shard, newest, row, &self.copies, knows_epoch)
             }
             None => Ok(()),
         }
     }
 
-    /// A person declared the store lost: what is nowhere else may go with it.
-    pub fn on_given_up(&mut self, copy: CopyId) {
-        self.acknowledged.give_up(copy);
+    /// Records that the operator declared the store lost. Writes that exist only there may be lost with it.
+    pub fn on_declared_lost(&mut self, copy: CopyId) {
+        self.acknowledged.mark_lost(copy);
     }
 
-    /// A copy promised an epoch and told its last log position. `follows`: it has a row of that epoch or a later one by now.
+    /// Checks a replica's promise of `epoch`, in which it reported `last` as its log end. `follows` means that the
+    /// replica already has an assignment of that epoch or a later one.
     pub fn on_sealed(
         &mut self,
         copy: CopyId,
@@ -490,16 +505,16 @@ impl Invariants {
         last: LogPosition,
         follows: bool,
     ) -> Checked {
-        // A copy is deleted also after it promised.
+        // A replica of a deleted shard is removed even after it has promised.
         if follows || self.deleted.contains(&shard) {
             return Ok(());
         }
         self.seals.add(copy, shard, epoch, last);
         let position = self.position(copy, shard);
-        i14_most_advanced::seal_tells_the_end(copy, shard, epoch, position, last)
+        i14_most_advanced::seal_reports_log_end(copy, shard, epoch, position, last)
     }
 
-    /// The managers promoted a copy; `candidates` are those of the row before.
+    /// Checks a promotion. `candidates` are those of the previous row.
     pub fn on_promoted(
         &self,
         shard: ShardId,
@@ -509,58 +524,59 @@ impl Invariants {
         candidates: &BTreeSet<CopyId>,
     ) -> Checked {
         self.seals
-            .most_advanced(shard, epoch, promoted, sealed, candidates)
+            .check_promoted(shard, epoch, promoted, sealed, candidates)
     }
 
-    /// Everything about one copy against its disk.
+    /// Checks a replica's whole disk against its shadow.
     pub fn check_copy(&self, copy: CopyId, shard: ShardId, stored: &dyn Stored) -> Checked {
         let Some(shadow) = self.copies.get(&(shard, copy)) else {
             return Ok(());
         };
-        i3_versions::whole_log(copy, shard, shadow, stored)?;
+        i3_versions::check_log(copy, shard, shadow, stored)?;
         i5_fold::all_objects(copy, shard, shadow, &self.branches, stored)?;
         i8_once::all_entries(copy, shard, shadow, stored)
     }
 
-    /// Every acknowledged write of the shard is somewhere.
+    /// Checks that no acknowledged write of the shard is lost.
     pub fn check_acknowledged(&mut self, shard: ShardId) -> Checked {
         let row = self.rows.entry(shard).or_default();
         self.acknowledged
             .all_are_kept(shard, row, &self.copies, &self.branches)
     }
 
-    /// Where the copy's disk stands.
+    /// Returns the last durable log position of the replica.
     pub fn position(&self, copy: CopyId, shard: ShardId) -> LogPosition {
         let shadow = self.copies.get(&(shard, copy));
         shadow.map_or(LogPosition::ZERO, CopyShadow::position)
     }
 
-    /// How many acknowledged writes were seen.
+    /// Returns the number of acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged.count()
     }
 
-    /// How many records were applied again, and how many conflicts were logged, on any branch.
+    /// Returns the numbers of reapplied records and of conflicts, over all branches.
     pub fn reconciled(&self) -> (usize, usize) {
         self.branches.reconciled()
     }
 
-    /// How many conflicts were resolved, on any branch.
-    pub fn decided(&self) -> usize {
-        self.branches.decided()
+    /// Returns the number of resolved conflicts, over all branches.
+    pub fn resolved_conflicts(&self) -> usize {
+        self.branches.resolved_conflicts()
     }
 
-    /// What the shard's namespace wants done with orphans; it never changes.
+    /// Sets the conflict policy of the shard's namespace, which never changes.
     pub fn set_policy(&mut self, shard: ShardId, policy: ConflictPolicy) {
         self.branches.set_policy(shard, policy);
     }
 
-    /// How many dedup entries expiry records removed, and how many conflicts were logged because of that, on any branch.
-    pub fn forgotten(&self) -> (usize, usize) {
-        self.branches.forgotten()
+    /// Returns the number of expired dedup entries, and the number of conflicts that their expiry caused, over all
+    /// branches.
+    pub fn expiry_counts(&self) -> (usize, usize) {
+        self.branches.expiry_counts()
     }
 
-    /// How many records are in orphan logs.
+    /// Returns the number of records in all orphan logs.
     pub fn orphans(&self) -> usize {
         self.copies.values().map(|c| c.orphans.len()).sum()
     }

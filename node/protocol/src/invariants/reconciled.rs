@@ -1,5 +1,7 @@
-//! I7 and I8 while orphans go back: they are submitted in the order of their log positions, and each leaves the orphan log only when
-//! the record with its outcome is durable in the copy's own log, at the primary and at every secondary that is not joining.
+//! I7 and I8 during the resubmission of orphans, the records that a failover left on one store only.
+//!
+//! Orphans are submitted in log position order. Each leaves the orphan log only when the record with its outcome is
+//! durable in the replica's own log, on the primary, and on every secondary that is not joining.
 
 use super::i7_acknowledged::{AcknowledgedOutcome, CopyShadows};
 use super::{Branches, Checked, CopyShadow, Row, Violation};
@@ -8,7 +10,8 @@ use understudy_proto::{CopyId, Epoch, LogPosition, ProcessId, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Reconciled {
-    /// For each epoch the primary and the secondaries of each of its rows: what a copy was told may go by an earlier one.
+    /// The primary and secondaries of every row of each epoch. A replica may have acted on an earlier row than the
+    /// newest.
     rows: BTreeMap<(ShardId, Epoch), BTreeSet<BTreeSet<CopyId>>>,
     submitted: BTreeMap<(ShardId, CopyId), (Epoch, BTreeSet<LogPosition>)>,
 }
@@ -26,41 +29,43 @@ impl Reconciled {
             .insert(copies);
     }
 
-    /// Every orphan before the last one of the message was submitted before, or is in it, in order.
+    /// Checks that the submission is sorted, and that every orphan before its last one is in it or was submitted
+    /// earlier.
     pub(super) fn in_order(
         &mut self,
         copy: CopyId,
         shard: ShardId,
         epoch: Epoch,
-        pairs: &[LogPosition],
+        positions: &[LogPosition],
         orphans: Option<&BTreeSet<LogPosition>>,
     ) -> Checked {
-        let (known, submitted) = self.submitted.entry((shard, copy)).or_default();
-        if *known != epoch {
-            *known = epoch;
+        let (last_epoch, submitted) = self.submitted.entry((shard, copy)).or_default();
+        if *last_epoch != epoch {
+            *last_epoch = epoch;
             submitted.clear();
         }
-        let Some(last) = pairs.last() else {
+        let Some(last) = positions.last() else {
             return Ok(());
         };
-        submitted.extend(pairs);
-        let left = orphans
+        submitted.extend(positions);
+        let skipped = orphans
             .into_iter()
             .flatten()
             .find(|orphan| *orphan < last && !submitted.contains(orphan));
-        if let Some(left) = left {
-            let what = format!("shard {shard} at {copy}: {last} is submitted before {left}");
+        if let Some(skipped) = skipped {
+            let what = format!("shard {shard} at {copy}: {last} is submitted before {skipped}");
             return Err(Violation::new("I8", what));
         }
-        if !pairs.is_sorted() {
-            let what = format!("shard {shard} at {copy}: {pairs:?} are submitted out of order");
+        if !positions.is_sorted() {
+            let what = format!("shard {shard} at {copy}: {positions:?} are submitted out of order");
             return Err(Violation::new("I8", what));
         }
         Ok(())
     }
 
-    /// `epoch`: in which the copy follows, or is the primary.
-    pub(super) fn went_in_time(
+    /// Checks that an orphan left the orphan log only after its outcome was durable everywhere. `epoch` is the one in
+    /// which the replica follows or leads.
+    pub(super) fn check_dropped(
         &self,
         copy: CopyId,
         shard: ShardId,
@@ -70,26 +75,29 @@ impl Reconciled {
         copies: &CopyShadows,
     ) -> Checked {
         let record = branches.get(shard, orphan).map(|known| &known.record);
-        let Some((told, record)) = record
-            .and_then(|record| Some((AcknowledgedOutcome::by(record, shard, branches)?, record)))
-        else {
+        let Some((acked, record)) = record.and_then(|record| {
+            Some((
+                AcknowledgedOutcome::of_record(record, shard, branches)?,
+                record,
+            ))
+        }) else {
             return Ok(());
         };
-        // As what took effect or as a conflict in its log, or cut off since.
-        let in_log = |shadow: &CopyShadow| told.is_in_log(orphan, shadow, shard, branches);
-        let has = |copy: &CopyId| {
+        // A replica has the outcome if it is applied or a conflict in its log, or was orphaned again.
+        let in_log = |shadow: &CopyShadow| acked.is_in_log(orphan, shadow, shard, branches);
+        let has_outcome = |copy: &CopyId| {
             copies
                 .get(&(shard, *copy))
-                .is_some_and(|shadow| in_log(shadow) || told.is_orphan_of(shadow, shard, branches))
+                .is_some_and(|shadow| in_log(shadow) || acked.is_orphan_of(shadow, shard, branches))
         };
         let own = copies.get(&(shard, copy)).is_some_and(in_log);
         let mut rows = self.rows.get(&(shard, epoch)).into_iter().flatten();
-        if own && rows.any(|row| row.iter().all(has)) {
+        if own && rows.any(|row| row.iter().all(has_outcome)) {
             return Ok(());
         }
-        let pair = record.pair;
+        let position = record.position;
         let what = format!(
-            "shard {shard} at {copy}: {pair} left the orphan log in epoch {epoch} before its outcome was durable everywhere"
+            "shard {shard} at {copy}: {position} left the orphan log in epoch {epoch} before its outcome was durable everywhere"
         );
         Err(Violation::new("I7", what))
     }

@@ -1,7 +1,11 @@
-//! What the disk of one copy of one shard should hold, told from the batches that became durable and the records alone.
+//! A model (shadow) of one replica's disk, derived only from the durable batches and the records.
 //!
-//! Objects are folded by arithmetic of this folder, not by the protocol's own, so that a mistake there is seen here.
-//! In a lazy shard a record and its new values are one batch; in an in_sync one the objects follow with the commit point.
+//! The objects are computed by this module's own *fold*, which applies the records in order. The protocol's code is not
+//! used, so that a bug there is detected. In a lazy shard a record and its new values are in one batch. In an in_sync
+//! shard the objects follow the commit point.
+//!
+//! A *generation* is one set of a replica's contents on disk. A full copy is *staged* in a new generation, beside the
+//! live one, until it is complete.
 
 use super::i5_fold::fold;
 use super::{Branches, Violation, i3_versions, i4_same_log, i7_acknowledged, i8_once};
@@ -17,54 +21,56 @@ use understudy_proto::{CopyId, LogPosition, RequestId, ShardId};
 #[derive(Debug, Default)]
 pub struct CopyShadow {
     pub(super) meta: Option<Meta>,
-    /// Every log position of the log from version 1 on, also of records that were trimmed or came in a full copy.
+    /// Every log position from version 1 on, including records that were trimmed or covered by a full copy.
     pub(super) path: Vec<LogPosition>,
-    /// For each record of the path that the objects hold, what they were before: lazy all, in_sync up to the commit point.
-    pub(super) befores: Vec<Vec<(Bytes, Option<Object>)>>,
+    /// The previous objects for each applied record. A lazy shard applies all records, an in_sync shard those up to the
+    /// commit point.
+    pub(super) undo_log: Vec<Vec<(Bytes, Option<Object>)>>,
     pub(super) objects: BTreeMap<Bytes, Object>,
     pub(super) dedup: BTreeMap<RequestId, DedupEntry>,
-    /// What expiry records of the log removed.
+    /// The dedup entries that expiry records removed.
     pub(super) expired: BTreeMap<RequestId, DedupEntry>,
     pub(super) orphans: BTreeSet<LogPosition>,
-    /// When its log last grew.
-    pub(super) went_on_us: u64,
-    /// Orphans that say that something was lost: the last such record, and the one before the first.
+    /// The time at which the log last grew.
+    pub(super) advanced_us: u64,
+    /// The orphans that mark lost records. Each maps the last lost position to the position before the first.
     pub(super) lost: BTreeMap<LogPosition, LogPosition>,
 }
 
-/// What one batch concerned.
+/// The effects of one batch.
 #[derive(Debug, Default)]
 pub(super) struct Touched {
     pub keys: BTreeSet<Bytes>,
     pub ids: BTreeSet<RequestId>,
     /// Records that were undone, from the last to the first.
     pub undone: Vec<LogPosition>,
-    /// A staged copy was switched in.
-    pub switched: bool,
-    /// A staged delta was.
+    /// True if a staged full copy or delta was installed.
+    pub installed: bool,
+    /// True if a staged delta was installed.
     pub by_delta: bool,
-    /// The copy was deleted.
+    /// True if the replica was deleted.
     pub dropped: bool,
-    /// A record may have gone from the places where it was.
+    /// True if a record may have been removed from the log or the orphan log.
     pub removed: bool,
     /// Orphans that left the orphan log.
     pub orphans_gone: Vec<LogPosition>,
 }
 
 impl CopyShadow {
-    /// The last record of the log.
+    /// Returns the position of the log's last record.
     pub fn position(&self) -> LogPosition {
         self.path.last().copied().unwrap_or(LogPosition::ZERO)
     }
 
-    /// Up to where the objects are as the log wants them: lazy all of it, in_sync what is known to be committed.
-    pub(super) fn knows_upto(&self) -> LogPosition {
+    /// Returns the position up to which the log is applied to the objects: its end if lazy, the known commit point if
+    /// in_sync.
+    pub(super) fn applied_upto(&self) -> LogPosition {
         let live = self.meta.as_ref().map(|meta| &meta.live);
         live.and_then(|live| live.applied)
             .unwrap_or(self.position())
     }
 
-    /// The log holds the records after this one.
+    /// Returns the position after which the stored log begins.
     pub(super) fn base(&self) -> LogPosition {
         let live = self.meta.as_ref().map(|meta| &meta.live);
         live.map_or(LogPosition::ZERO, |live| live.base)
@@ -74,19 +80,19 @@ impl CopyShadow {
         self.meta.as_ref().map_or(0, |meta| meta.live.generation)
     }
 
-    /// Whether the record lies in the log.
-    pub fn holds(&self, pair: LogPosition) -> bool {
-        let at = pair.version.0.wrapping_sub(1) as usize;
-        self.path.get(at) == Some(&pair)
+    /// Returns whether the record at `position` is in the log.
+    pub fn holds(&self, position: LogPosition) -> bool {
+        let at = position.version.0.wrapping_sub(1) as usize;
+        self.path.get(at) == Some(&position)
     }
 
-    /// The records of the orphan log.
+    /// Returns the positions of the records in the orphan log.
     pub fn orphans(&self) -> impl Iterator<Item = LogPosition> + '_ {
         self.orphans.iter().copied()
     }
 
-    /// Does to the shadow what the batch should have done to the disk.
-    pub(super) fn follow(
+    /// Applies a durable batch to the shadow.
+    pub(super) fn apply_batch(
         &mut self,
         copy: CopyId,
         batch: &Batch,
@@ -99,8 +105,8 @@ impl CopyShadow {
             match change {
                 StoreChange::AppendRecord { generation, record } => {
                     i4_same_log::same_record(branches, copy, shard, record)?;
-                    let came_with_it = touched.switched && self.holds(record.pair);
-                    if *generation == self.generation() && !came_with_it {
+                    let installed = touched.installed && self.holds(record.position);
+                    if *generation == self.generation() && !installed {
                         self.append(copy, shard, record, branches, &mut touched)?;
                     }
                 }
@@ -122,32 +128,35 @@ impl CopyShadow {
                     generation, record, ..
                 } => {
                     if *generation == self.generation() {
-                        self.undo(copy, shard, record.pair, branches, &mut touched)?;
+                        self.undo(copy, shard, record.position, branches, &mut touched)?;
                     }
-                    self.orphans.insert(record.pair);
+                    self.orphans.insert(record.position);
                     let decoded = Record::decode(&record.bytes).ok();
-                    let before = decoded.and_then(|(record, _)| record.before_lost());
-                    self.lost.extend(before.map(|before| (record.pair, before)));
+                    let last_kept = decoded.and_then(|(record, _)| record.lost_after());
+                    self.lost
+                        .extend(last_kept.map(|last_kept| (record.position, last_kept)));
                     touched.removed = true;
                 }
                 StoreChange::RemoveRecord { generation, .. } => {
                     if *generation == self.generation() {
-                        let pair = self.position();
+                        let position = self.position();
                         if !self.is_in_sync() {
-                            i7_acknowledged::only_own_records_go(copy, shard, pair, branches)?;
+                            i7_acknowledged::only_internal_dropped(
+                                copy, shard, position, branches,
+                            )?;
                         }
-                        self.undo(copy, shard, pair, branches, &mut touched)?;
+                        self.undo(copy, shard, position, branches, &mut touched)?;
                     }
                     touched.removed = true;
                 }
-                StoreChange::DropOrphan { pair } => {
-                    self.orphans.remove(pair);
-                    self.lost.remove(pair);
-                    touched.orphans_gone.push(*pair);
+                StoreChange::DropOrphan { position } => {
+                    self.orphans.remove(position);
+                    self.lost.remove(position);
+                    touched.orphans_gone.push(*position);
                     touched.removed = true;
                 }
                 StoreChange::DropCopy => {
-                    self.empty();
+                    self.clear();
                     touched.dropped = true;
                     touched.removed = true;
                 }
@@ -157,7 +166,7 @@ impl CopyShadow {
                 | StoreChange::PutStaged { .. } => {}
             }
         }
-        i3_versions::meta_fits(copy, shard, self, branches)?;
+        i3_versions::check_epoch_starts(copy, shard, self, branches)?;
         Ok(touched)
     }
 
@@ -169,10 +178,10 @@ impl CopyShadow {
         branches: &Branches,
         touched: &mut Touched,
     ) -> Result<(), Violation> {
-        let known = branches.get(shard, encoded.pair).expect("just learned");
-        i3_versions::follows(copy, shard, self.position(), &known.record)?;
+        let known = branches.get(shard, encoded.position).expect("just learned");
+        i3_versions::check_next(copy, shard, self.position(), &known.record)?;
         i8_once::takes_effect_once(copy, shard, self, &known.record)?;
-        i8_once::recorded_again_as_it_was(copy, shard, &known.record, branches)?;
+        i8_once::check_reapplied(copy, shard, &known.record, branches)?;
         self.push(&known.record);
         touched
             .keys
@@ -192,9 +201,9 @@ impl CopyShadow {
         for (id, entry) in expired_by(record) {
             self.expired.insert(id, entry.clone());
         }
-        self.path.push(record.pair);
+        self.path.push(record.position);
         if !self.is_in_sync() {
-            self.hold(record);
+            self.apply_record(record);
         }
     }
 
@@ -207,59 +216,67 @@ impl CopyShadow {
         }
     }
 
-    /// What the log has under the id, whether or not it was forgotten since.
-    pub(super) fn ever(&self, id: RequestId) -> Option<&DedupEntry> {
+    /// Returns the log's dedup entry for `id`, even if it has expired.
+    pub(super) fn any_entry(&self, id: RequestId) -> Option<&DedupEntry> {
         self.dedup.get(&id).or_else(|| self.expired.get(&id))
     }
 
-    /// Whether its log says that the record there was lost, and nothing more of it.
-    pub(super) fn says_lost(&self, pair: LogPosition, shard: ShardId, branches: &Branches) -> bool {
-        let ids = id_of_unreadable(pair)..id_of_unreadable(LogPosition::new(u64::MAX, u64::MAX));
+    /// Returns whether the log marks the record at `position` as lost.
+    pub(super) fn marks_lost(
+        &self,
+        position: LogPosition,
+        shard: ShardId,
+        branches: &Branches,
+    ) -> bool {
+        let ids =
+            id_of_unreadable(position)..id_of_unreadable(LogPosition::new(u64::MAX, u64::MAX));
         let entries = self.dedup.range(ids.clone()).chain(self.expired.range(ids));
-        let logged = entries.filter_map(|(_, entry)| branches.get(shard, entry.pair));
-        let mut lost = logged.filter_map(|logged| logged.record.before_lost());
-        lost.any(|before| before < pair)
+        let logged = entries.filter_map(|(_, entry)| branches.get(shard, entry.position));
+        let mut lost = logged.filter_map(|logged| logged.record.lost_after());
+        lost.any(|before| before < position)
     }
 
-    /// Whether one of its orphans is the record, or says that it was lost.
-    pub(super) fn has_orphan(&self, pair: LogPosition) -> bool {
-        let mut lost = self.lost.range(pair..);
-        self.orphans.contains(&pair) || lost.any(|(_, before)| *before < pair)
+    /// Returns whether an orphan is the record at `position`, or marks it as lost.
+    pub(super) fn has_orphan(&self, position: LogPosition) -> bool {
+        let mut lost = self.lost.range(position..);
+        self.orphans.contains(&position) || lost.any(|(_, before)| *before < position)
     }
 
-    /// How many records the objects hold.
-    pub(super) fn held(&self) -> usize {
-        self.befores.len()
+    /// Returns the number of records that are applied to the objects.
+    pub(super) fn applied_count(&self) -> usize {
+        self.undo_log.len()
     }
 
-    /// The commit point of the copy is there now.
-    pub(super) fn hold_upto(
+    /// Applies or reverts records until the objects match the commit point `applied`.
+    pub(super) fn apply_upto(
         &mut self,
         shard: ShardId,
         applied: LogPosition,
         branches: &Branches,
     ) -> Result<(), Violation> {
-        let broken = |what: String| Violation::new("I5", format!("shard {shard}: {what}"));
+        let violation = |what: String| Violation::new("I5", format!("shard {shard}: {what}"));
         if applied != LogPosition::ZERO && !self.holds(applied) {
-            return Err(broken(format!("the commit point {applied} is not there")));
+            return Err(violation(format!(
+                "the commit point {applied} is not there"
+            )));
         }
-        let wanted = applied.version.0 as usize;
-        while self.held() < wanted {
-            let pair = self.path[self.held()];
-            let known = branches.get(shard, pair);
-            let known = known.ok_or_else(|| broken(format!("{pair} was never formed")))?;
-            self.hold(&known.record);
+        let target = applied.version.0 as usize;
+        while self.applied_count() < target {
+            let position = self.path[self.applied_count()];
+            let known = branches.get(shard, position);
+            let known = known.ok_or_else(|| violation(format!("{position} was never formed")))?;
+            self.apply_record(&known.record);
         }
-        while self.held() > wanted {
-            self.let_go();
+        while self.applied_count() > target {
+            self.revert_last();
         }
         Ok(())
     }
 
-    fn let_go(&mut self) -> Vec<Bytes> {
-        let befores = self.befores.pop().unwrap_or_default();
-        let keys = befores.iter().map(|(key, _)| key.clone()).collect();
-        for (key, old) in befores {
+    fn revert_last(&mut self) -> Vec<Bytes> {
+        let previous = self.undo_log.pop().unwrap_or_default();
+        let keys = previous.iter().map(|(key, _)| key.clone()).collect();
+        for (key, old) in previous {
             match old {
                 Some(old) => self.objects.insert(key, old),
                 None => self.objects.remove(&key),
@@ -268,42 +285,42 @@ impl CopyShadow {
         keys
     }
 
-    fn hold(&mut self, record: &Record) {
-        let mut before = Vec::new();
+    fn apply_record(&mut self, record: &Record) {
+        let mut old_objects = Vec::new();
         if let Some(request) = record.request_id() {
             for change in record.changes().iter().filter(|c| c.is_write()) {
                 let old = self.objects.remove(&change.key);
-                if let Some(new) = fold(old.as_ref(), change, record.pair, request) {
+                if let Some(new) = fold(old.as_ref(), change, record.position, request) {
                     self.objects.insert(change.key.clone(), new);
                 }
-                before.push((change.key.clone(), old));
+                old_objects.push((change.key.clone(), old));
             }
         }
-        self.befores.push(before);
+        self.undo_log.push(old_objects);
     }
 
     fn undo(
         &mut self,
         copy: CopyId,
         shard: ShardId,
-        pair: LogPosition,
+        position: LogPosition,
         branches: &Branches,
         touched: &mut Touched,
     ) -> Result<(), Violation> {
-        if self.position() != pair {
+        if self.position() != position {
             let what = format!(
                 "shard {shard} at {copy}: {} is undone while the log ends with {}",
-                pair,
+                position,
                 self.position()
             );
             return Err(Violation::new("I12", what));
         }
-        if self.held() == self.path.len() {
-            let keys = self.let_go();
+        if self.applied_count() == self.path.len() {
+            let keys = self.revert_last();
             touched.keys.extend(keys);
         }
         self.path.pop();
-        if let Some(known) = branches.get(shard, pair) {
+        if let Some(known) = branches.get(shard, position) {
             let entries = known.record.dedup_before();
             touched.ids.extend(entries.iter().map(|(id, _)| *id));
             self.put_dedup(entries);
@@ -311,7 +328,7 @@ impl CopyShadow {
                 self.expired.remove(&id);
             }
         }
-        touched.undone.push(pair);
+        touched.undone.push(position);
         Ok(())
     }
 
@@ -335,25 +352,26 @@ impl CopyShadow {
         }
         let live = old.map_or(0, |old| old.live.generation);
         if meta.live.generation != live && !touched.dropped {
-            touched.switched = true;
+            touched.installed = true;
             touched.removed = true;
-            return self.switch(copy, shard, meta, branches, stored);
+            return self.rebuild(copy, shard, meta, branches, stored);
         }
         if meta.live.base > self.position() && !touched.dropped {
-            // No trim goes so far.
-            touched.switched = true;
+            // A trim never passes the log's end, so a delta was installed.
+            touched.installed = true;
             touched.by_delta = true;
             touched.removed = true;
-            return self.switch(copy, shard, meta, branches, stored);
+            return self.rebuild(copy, shard, meta, branches, stored);
         }
         match meta.live.applied {
-            Some(applied) if !touched.dropped => self.hold_upto(shard, applied, branches),
+            Some(applied) if !touched.dropped => self.apply_upto(shard, applied, branches),
             _ => Ok(()),
         }
     }
 
-    /// The staged copy is the live one now: where it stands is read from the disk, what it holds is told by the records.
-    fn switch(
+    /// Rebuilds the shadow after staged contents became live. The log position is read from the disk, and the contents
+    /// are derived from the records.
+    fn rebuild(
         &mut self,
         copy: CopyId,
         shard: ShardId,
@@ -361,7 +379,7 @@ impl CopyShadow {
         branches: &Branches,
         stored: &dyn Stored,
     ) -> Result<(), Violation> {
-        let broken = |what: String| {
+        let violation = |what: String| {
             Violation::new(
                 "I5",
                 format!("shard {shard} at {copy}, switched in: {what}"),
@@ -370,25 +388,27 @@ impl CopyShadow {
         let from = meta.live.base.version.next();
         let records = stored
             .records(shard, meta.live.generation, from, usize::MAX)
-            .map_err(|error| broken(error.to_string()))?;
-        let end = records.last().map_or(meta.live.base, |record| record.pair);
+            .map_err(|error| violation(error.to_string()))?;
+        let end = records
+            .last()
+            .map_or(meta.live.base, |record| record.position);
         let path = branches
             .path(shard, end)
-            .map_err(|at| broken(format!("{at} was never formed")))?;
-        self.empty();
-        for pair in path {
-            self.push(&branches.get(shard, pair).expect("on the path").record);
+            .map_err(|at| violation(format!("{at} was never formed")))?;
+        self.clear();
+        for position in path {
+            self.push(&branches.get(shard, position).expect("on the path").record);
         }
         if let Some(applied) = meta.live.applied {
-            self.hold_upto(shard, applied, branches)?;
+            self.apply_upto(shard, applied, branches)?;
         }
         i8_once::all_entries(copy, shard, self, stored)?;
         super::i5_fold::stored_objects(copy, shard, self, stored)
     }
 
-    fn empty(&mut self) {
+    fn clear(&mut self) {
         self.path.clear();
-        self.befores.clear();
+        self.undo_log.clear();
         self.objects.clear();
         self.dedup.clear();
         self.expired.clear();

@@ -1,10 +1,12 @@
 //! Keeps the record of a conflict within `RECORD_BYTES_MAX`.
 //!
-//! A conflict holds a whole record, and its own record adds the last writers and perhaps a dedup entry. So it can be larger than any
-//! request, and would grow with every resolution that a failover cuts off. Such a conflict loses its largest object changes.
+//! A conflict contains a whole orphaned record, and its own record adds the last writers and perhaps a dedup entry. So
+//! it can be larger than any request, and would grow each time that a failover orphans its resolution. Such a conflict
+//! loses its largest object changes.
 //!
-//! No acknowledged write is lost by that (I7): the operations, the conditions and the outcome stay, and `--take` needs only the
-//! operations. A conflict is never applied or undone by its changes. They only show the old values, and which objects to look at.
+//! That loses no acknowledged write (I7): the operations, the preconditions and the outcome stay, and the operator's
+//! command that applies the orphan (`--take`) needs only the operations. A conflict's changes are never applied or
+//! undone. They only show the old values, and which objects to inspect.
 
 use super::change::{Change, ObjectChange};
 use super::conflict::Conflict;
@@ -22,28 +24,32 @@ const _: () = assert!(
 );
 
 impl Conflict {
-    /// Removes as few object changes as it takes for the conflict to fit into one record with the dedup entry that it replaces.
+    /// Removes as few object changes as necessary for the conflict to fit into one record with the dedup entry that it
+    /// replaces.
     pub(super) fn abridge(&mut self, replaced: Option<&DedupEntry>) {
-        let beside = RECORD_OVERHEAD + replaced.map_or(0, |entry| entry.encode().len());
-        let mut excess = (self.encode().len() + beside).saturating_sub(RECORD_BYTES_MAX);
+        let overhead = RECORD_OVERHEAD + replaced.map_or(0, |entry| entry.encode().len());
+        let mut excess = (self.encode().len() + overhead).saturating_sub(RECORD_BYTES_MAX);
         if excess == 0 {
             return;
         }
-        let changes = std::mem::take(&mut self.cut_off.body.changes);
-        let mut kept: Vec<_> = changes.into_iter().zip(self.stands.drain(..)).collect();
-        kept.sort_by_cached_key(|(change, _)| Reverse(least_size(change)));
-        kept.retain(|(change, _)| {
+        let changes = std::mem::take(&mut self.orphan.body.changes);
+        let mut entries: Vec<_> = changes
+            .into_iter()
+            .zip(self.last_writers.drain(..))
+            .collect();
+        entries.sort_by_cached_key(|(change, _)| Reverse(min_size(change)));
+        entries.retain(|(change, _)| {
             let fits = excess == 0;
-            excess = excess.saturating_sub(least_size(change));
+            excess = excess.saturating_sub(min_size(change));
             fits
         });
-        kept.sort_by(|(a, _), (b, _)| a.key.cmp(&b.key));
-        (self.cut_off.body.changes, self.stands) = kept.into_iter().unzip();
+        entries.sort_by(|(a, _), (b, _)| a.key.cmp(&b.key));
+        (self.orphan.body.changes, self.last_writers) = entries.into_iter().unzip();
     }
 }
 
-/// A lower bound of the bytes that the change takes in a record, in every format.
-fn least_size(change: &ObjectChange) -> usize {
+/// Returns a lower bound on the change's encoded size, in every format.
+fn min_size(change: &ObjectChange) -> usize {
     let components = change.components.iter().map(|component| {
         let value = match &component.change {
             Change::Set {

@@ -1,5 +1,5 @@
-//! What a record did to an object: enough to do it again, to undo it exactly, and to see whether the object is still as
-//! the record found it.
+//! A record's change to one object, with enough detail to apply it, to undo it exactly, and to check whether the object
+//! is still as the record found it.
 //!
 //! # Stored form
 //!
@@ -9,13 +9,13 @@
 //! | tag | change | fields |
 //! |---|---|---|
 //! | 1 | set: absent before, absent after | - |
-//! | 2 | set: present before, absent after | old stored value, its pair |
+//! | 2 | set: present before, absent after | old stored value, its position |
 //! | 3 | set: absent before, present after | new stored value |
-//! | 4 | set: present before and after | old stored value, its pair, new stored value |
-//! | 5 | add | pair of the old counter ((0, 0): absent, counts from 0), signed delta |
-//! | 6 | append | pair of the old bytes ((0, 0): absent), varint old length, data |
-//! | 7 | format 2, in place of 3: the last operation that set the component left the new value | varint: its place in the list of operations, from 0 |
-//! | 8 | format 2, in place of 4 | old stored value, its pair, varint as in 7 |
+//! | 4 | set: present before and after | old stored value, its position, new stored value |
+//! | 5 | add | position of the old counter ((0, 0): absent, counts from 0), signed delta |
+//! | 6 | append | position of the old bytes ((0, 0): absent), varint old length, data |
+//! | 7 | format 2, in place of 3: the last operation that set the component left the new value | varint: its index in the list of operations, from 0 |
+//! | 8 | format 2, in place of 4 | old stored value, its position, varint as in 7 |
 
 use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
@@ -23,45 +23,45 @@ use crate::object::{Component, LastWrite, Object, Value};
 use bytes::{BufMut, Bytes};
 use understudy_proto::{LogPosition, RequestId};
 
-/// What a record read, tested or wrote of one object.
+/// A record's access to one object: a read, a test or a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectChange {
     pub key: Bytes,
-    /// The object's last writer before; `None`: the object was absent.
+    /// The object's previous last writer, or `None` if it was absent.
     pub before: Option<LastWrite>,
-    /// In the order of their names. Empty: the object was only read or tested.
+    /// Sorted by name. Empty if the object was only read or tested.
     pub components: Vec<ComponentChange>,
 }
 
-/// What a record did to one component.
+/// A record's change to one component.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ComponentChange {
     pub name: Bytes,
     pub change: Change,
 }
 
-/// Each form has its exact inverse.
+/// A change of a component's value. Each variant can be undone exactly.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A value in place of another; `None`: absent.
+    /// Replaces the value. `None` means absent.
     Set {
         old: Option<(Value, LogPosition)>,
         new: Option<Value>,
     },
-    /// Added to a counter; an absent one counts from 0.
+    /// Adds to a counter. An absent counter starts at 0.
     Add {
-        old_pair: Option<LogPosition>,
+        old_position: Option<LogPosition>,
         delta: i64,
     },
-    /// Appended to bytes; an absent one is empty.
+    /// Appends to a byte string. An absent one is empty.
     Append {
-        old_pair: Option<LogPosition>,
+        old_position: Option<LogPosition>,
         old_length: u64,
         data: Bytes,
     },
 }
 
-/// The object is not what the record found, or not what it left.
+/// The object is not in the state that applying or undoing the change requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mismatch;
 
@@ -70,16 +70,17 @@ impl ObjectChange {
         !self.components.is_empty()
     }
 
-    /// The object that the record found, where it replaced or deleted all of it: then each old component is among the changes.
+    /// Reconstructs the old object. Only valid if the record replaced or deleted all of it, so that every old component
+    /// is among the changes.
     pub(crate) fn replaced(&self, last: LastWrite) -> Object {
         let old = |component: &ComponentChange| match &component.change {
             Change::Set {
-                old: Some((value, pair)),
+                old: Some((value, position)),
                 ..
             } => Some(Component {
                 name: component.name.clone(),
                 value: value.clone(),
-                pair: *pair,
+                pair: *position,
             }),
             _ => None,
         };
@@ -89,18 +90,18 @@ impl ObjectChange {
         }
     }
 
-    /// The object after the record. The object must be as the record found it.
+    /// Applies the change. The object must be as the record found it.
     pub fn apply(
         &self,
         object: Option<Object>,
-        pair: LogPosition,
+        position: LogPosition,
         request: RequestId,
     ) -> Result<Option<Object>, Mismatch> {
         if object.as_ref().map(|o| o.last) != self.before {
             return Err(Mismatch);
         }
         if !self.is_write() {
-            // Looking at an object does not make the record its last writer.
+            // Reading an object does not make the record its last writer.
             return Ok(object);
         }
         let mut components = object.map(|o| o.components).unwrap_or_default();
@@ -108,23 +109,29 @@ impl ObjectChange {
             let at = find(&components, &change.name);
             let old = at.ok().map(|at| &components[at]);
             let value = change.change.apply(old)?;
-            let value = value.map(|value| (value, pair));
+            let value = value.map(|value| (value, position));
             replace(&mut components, at, &change.name, value);
         }
-        Ok(object_of(components, Some(LastWrite { pair, request })))
+        Ok(object_of(
+            components,
+            Some(LastWrite {
+                pair: position,
+                request,
+            }),
+        ))
     }
 
-    /// The object before the record. The object must be as the record left it.
+    /// Undoes the change. The object must be as the record left it.
     pub fn undo(
         &self,
         object: Option<Object>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<Object>, Mismatch> {
         if !self.is_write() {
             let untouched = object.as_ref().map(|o| o.last) == self.before;
             return untouched.then_some(object).ok_or(Mismatch);
         }
-        if object.as_ref().is_some_and(|o| o.last.pair != pair) {
+        if object.as_ref().is_some_and(|o| o.last.pair != position) {
             return Err(Mismatch);
         }
         let mut components = object.map(|o| o.components).unwrap_or_default();
@@ -140,7 +147,7 @@ impl ObjectChange {
         Ok(object_of(components, self.before))
     }
 
-    pub(crate) fn encode(&self, given: &OperationValues<'_>, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, op_values: &OperationValues<'_>, out: &mut Vec<u8>) {
         out.put_bytes_field(&self.key);
         match self.before {
             None => out.put_u8(0),
@@ -153,19 +160,19 @@ impl ObjectChange {
         out.put_varint(self.components.len() as u64);
         for component in &self.components {
             out.put_bytes_field(&component.name);
-            let referred = match &component.change {
+            let op_index = match &component.change {
                 Change::Set {
                     new: Some(Value::Data(new)),
                     ..
-                } => given.find(&self.key, &component.name, new),
+                } => op_values.find(&self.key, &component.name, new),
                 _ => None,
             };
-            component.change.encode(referred, out);
+            component.change.encode(op_index, out);
         }
     }
 
     pub(crate) fn decode(
-        given: &OperationValues<'_>,
+        op_values: &OperationValues<'_>,
         reader: &mut Reader,
     ) -> Result<ObjectChange, Malformed> {
         let key = reader.bytes_field()?;
@@ -179,7 +186,7 @@ impl ObjectChange {
         let components = reader.list(|reader| {
             Ok(ComponentChange {
                 name: reader.bytes_field()?,
-                change: Change::decode(given, reader)?,
+                change: Change::decode(op_values, reader)?,
             })
         })?;
         Ok(ObjectChange {
@@ -194,17 +201,17 @@ fn find(components: &[Component], name: &[u8]) -> Result<usize, usize> {
     components.binary_search_by(|component| component.name[..].cmp(name))
 }
 
-/// `at`: where the component is, or where it would be. `None`: it goes.
+/// Sets a component, or removes it if `value` is `None`. `at` is the result of `find`.
 fn replace(
     components: &mut Vec<Component>,
     at: Result<usize, usize>,
     name: &Bytes,
     value: Option<(Value, LogPosition)>,
 ) {
-    let component = value.map(|(value, pair)| Component {
+    let component = value.map(|(value, position)| Component {
         name: name.clone(),
         value,
-        pair,
+        pair: position,
     });
     match (at, component) {
         (Ok(at), Some(component)) => components[at] = component,
@@ -251,72 +258,78 @@ impl Change {
     fn undo(&self, new: Option<&Component>) -> Result<Option<(Value, LogPosition)>, Mismatch> {
         match self {
             Change::Set { old, .. } => Ok(old.clone()),
-            Change::Add { old_pair, delta } => match (new.map(|c| &c.value), old_pair) {
+            Change::Add {
+                old_position,
+                delta,
+            } => match (new.map(|c| &c.value), old_position) {
                 (Some(Value::Counter(_)), None) => Ok(None),
-                (Some(Value::Counter(counter)), Some(pair)) => counter
+                (Some(Value::Counter(counter)), Some(position)) => counter
                     .checked_sub(*delta)
-                    .map(|before| Some((Value::Counter(before), *pair)))
+                    .map(|before| Some((Value::Counter(before), *position)))
                     .ok_or(Mismatch),
                 _ => Err(Mismatch),
             },
             Change::Append {
-                old_pair,
+                old_position,
                 old_length,
                 data,
-            } => match (new.map(|c| &c.value), old_pair) {
+            } => match (new.map(|c| &c.value), old_position) {
                 (Some(Value::Data(bytes)), _)
                     if bytes.len() as u64 != old_length + data.len() as u64 =>
                 {
                     Err(Mismatch)
                 }
                 (Some(Value::Data(_)), None) => Ok(None),
-                (Some(Value::Data(bytes)), Some(pair)) => Ok(Some((
+                (Some(Value::Data(bytes)), Some(position)) => Ok(Some((
                     Value::Data(bytes.slice(..*old_length as usize)),
-                    *pair,
+                    *position,
                 ))),
                 _ => Err(Mismatch),
             },
         }
     }
 
-    /// `referred`: the operation that gave the new value, in place of the value.
-    fn encode(&self, referred: Option<usize>, out: &mut Vec<u8>) {
+    /// Encodes the change. If `op_index` is set, that operation's index is written instead of the new value.
+    fn encode(&self, op_index: Option<usize>, out: &mut Vec<u8>) {
         match self {
             Change::Set { old, new } => {
-                out.put_u8(match referred {
+                out.put_u8(match op_index {
                     None => 1 + u8::from(old.is_some()) + 2 * u8::from(new.is_some()),
                     Some(_) => 7 + u8::from(old.is_some()),
                 });
-                if let Some((value, pair)) = old {
+                if let Some((value, position)) = old {
                     value.encode(out);
-                    out.put_log_position(*pair);
+                    out.put_log_position(*position);
                 }
-                match (referred, new) {
+                match (op_index, new) {
                     (Some(op), _) => out.put_varint(op as u64),
                     (None, Some(value)) => value.encode(out),
                     (None, None) => {}
                 }
             }
-            Change::Add { old_pair, delta } => {
+            Change::Add {
+                old_position,
+                delta,
+            } => {
                 out.put_u8(5);
-                out.put_log_position(old_pair.unwrap_or(LogPosition::ZERO));
+                out.put_log_position(old_position.unwrap_or(LogPosition::ZERO));
                 out.put_signed(*delta);
             }
             Change::Append {
-                old_pair,
+                old_position,
                 old_length,
                 data,
             } => {
                 out.put_u8(6);
-                out.put_log_position(old_pair.unwrap_or(LogPosition::ZERO));
+                out.put_log_position(old_position.unwrap_or(LogPosition::ZERO));
                 out.put_varint(*old_length);
                 out.put_bytes_field(data);
             }
         }
     }
 
-    fn decode(given: &OperationValues<'_>, reader: &mut Reader) -> Result<Change, Malformed> {
-        let some = |pair: LogPosition| (pair != LogPosition::ZERO).then_some(pair);
+    fn decode(op_values: &OperationValues<'_>, reader: &mut Reader) -> Result<Change, Malformed> {
+        let non_zero = |position: LogPosition| (position != LogPosition::ZERO).then_some(position);
         Ok(match reader.u8()? {
             tag @ 1..=4 => {
                 let old = match (tag - 1) & 1 {
@@ -330,11 +343,11 @@ impl Change {
                 Change::Set { old, new }
             }
             5 => Change::Add {
-                old_pair: some(reader.log_position()?),
+                old_position: non_zero(reader.log_position()?),
                 delta: reader.signed()?,
             },
             6 => Change::Append {
-                old_pair: some(reader.log_position()?),
+                old_position: non_zero(reader.log_position()?),
                 old_length: reader.varint()?,
                 data: reader.bytes_field()?,
             },
@@ -344,14 +357,14 @@ impl Change {
                     _ => Some((Value::decode(reader)?, reader.log_position()?)),
                 };
                 let op = usize::try_from(reader.varint()?).ok();
-                let new = op.and_then(|op| given.value(op));
-                let new = new.ok_or(Malformed("a value that no operation gave"))?;
+                let new = op.and_then(|op| op_values.value(op));
+                let new = new.ok_or(Malformed("invalid reference to an operation's value"))?;
                 Change::Set {
                     old,
                     new: Some(Value::Data(new.clone())),
                 }
             }
-            _ => return Err(Malformed("kind of change")),
+            _ => return Err(Malformed("unknown kind of change")),
         })
     }
 }

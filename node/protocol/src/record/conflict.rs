@@ -1,40 +1,43 @@
-//! Conflicts: records that a failover cut off and that cannot be applied again, with both sides.
+//! Conflicts: orphans that cannot be reapplied. A conflict holds both the orphan and the current last writers of its
+//! objects. *This branch* is the log that the failover kept. The record kinds are listed in `entry.rs`: 1 is a request,
+//! and 5 a reapplied request.
 //!
-//! A conflict is kept as an object under a key that no client can name, so that it outlives the log, travels with full
-//! copies, is undone exactly, and can be read and written by the request that resolves it. The bytes are below.
+//! A conflict is stored as an object under a reserved key. It therefore outlives the log, is included in full copies,
+//! can be undone exactly, and can be read and written by the request that resolves it.
 //!
 //! # Stored form
 //!
-//! Kind 4 is a conflict.
+//! A record of kind 4 is a conflict.
 //!
 //! | field | form |
 //! |---|---|
-//! | request id | of the request that was cut off |
-//! | replaced | optional bytes: the dedup entry that stood under this id. Only an outcome conflict has one |
-//! | change | one object change: it puts the conflict, as a plain value, under the conflict's key |
+//! | request id | the orphan's |
+//! | replaced | optional bytes: the previous dedup entry of this id. Only an outcome conflict has one |
+//! | change | one object change, which puts the conflict as a plain value under the conflict's key |
 //!
-//! The conflict's key is `ff ff 63`, client (16), sequence (u64), and epoch (u64) and version (u64) of the record that was cut off. Clients cannot name keys that
-//! begin with `ff ff`, and scans leave them out. The conflict itself:
+//! The conflict's key is `ff ff 63`, client (16), sequence (u64), and the orphan's epoch (u64) and version (u64).
+//! Clients cannot name keys that begin with `ff ff`, and scans skip them. The conflict itself:
 //!
 //! | field | form |
 //! |---|---|
 //! | format | u8: 1 |
-//! | reason | u8: 1 an object has another last writer, 2 the request id has another outcome or fingerprint, 3 the request may have run and its entry was removed, 4 it cannot be told any more, 5 it could be applied, but the namespace's policy does not want that |
-//! | cut off | bytes: the record that was cut off, of kind 1, with the pair where the request ran; of kind 5 only from earlier versions |
-//! | stands | list, one for each object change of that record, in the same order: optional last writer that the object has here |
+//! | reason | u8: 1 an object has a different last writer, 2 the request id has a different outcome or fingerprint, 3 the request may have run and its entry expired, 4 the data needed to decide is gone, 5 it could be reapplied, but the namespace's policy forbids that |
+//! | orphan | bytes: the orphaned record, of kind 1, with the position at which the request ran; of kind 5 only from earlier versions |
+//! | last writers | list, one for each object change of that record, in the same order: the object's optional last writer on this branch |
 //!
-//! Its dedup entry has the record's pair, fingerprint and outcome of the replaced entry or else of the record that was cut off, and at the end of its list of
-//! conflicts the pair of that record. A conflict that is cut off itself is logged again under a new pair, with the last writers that its objects have there.
+//! The record's dedup entry has the record's position. Its fingerprint and outcome are those of the replaced entry, or
+//! else of the orphan. The orphan's position is appended to its list of conflicts. A conflict that is itself orphaned
+//! is logged again at a new position, with its objects' last writers on that branch.
 //!
-//! The decision of a conflict is a record of kind 1 or 5 whose last operation deletes the conflict's key, and whose last precondition tests the pair of the object
-//! there.
+//! A conflict is resolved by a record of kind 1 or 5 whose last operation deletes the conflict's key, and whose last
+//! precondition tests that object's position.
 //!
-//! Kind 6 is a request that a failover cut off and that the namespace's policy discards. It changes no object. Dedup entry, and being cut off again, are as in
-//! kind 4.
+//! A record of kind 6 is an orphan that the namespace's policy discards. It changes no object. Its dedup entry, and its
+//! treatment if it is orphaned again, are as for kind 4.
 //!
 //! | field | form |
 //! |---|---|
-//! | request id | of the request that was cut off |
+//! | request id | the orphan's |
 //! | replaced | as in kind 4 |
 //! | conflict | bytes: the value of a conflict, as in kind 4 |
 
@@ -48,34 +51,34 @@ use crate::request::{Op, Precondition, Request};
 use bytes::{BufMut, Bytes};
 use understudy_proto::{ClientId, LogPosition, NamespaceId, RequestId, Sequence};
 
-/// Keys that begin so are not for clients: they name what the protocol keeps among the objects.
+/// The prefix of the keys that the protocol uses for its own objects. Clients cannot name them.
 pub const RESERVED_PREFIX: &[u8] = &[0xff, 0xff];
 
 /// The prefix of the keys of conflicts.
 pub const CONFLICT_PREFIX: &[u8] = &[0xff, 0xff, b'c'];
 
-/// Whether a key is one of the protocol's own.
+/// Returns whether the key is reserved for the protocol.
 pub fn is_reserved(key: &[u8]) -> bool {
     key.starts_with(RESERVED_PREFIX)
 }
 
-/// Whether a key is that of a conflict. Whatever stands under one is about the same record that was cut off.
+/// Returns whether the key is a conflict's. Any object under one such key refers to the same orphan.
 pub fn is_conflict_key(key: &[u8]) -> bool {
     key.starts_with(CONFLICT_PREFIX)
 }
 
-/// Why a record that was cut off is not applied.
+/// The reason why an orphan is not reapplied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConflictReason {
-    /// An object that it read, tested or wrote has another last writer here.
+    /// An object that the orphan read, tested or wrote has a different last writer on this branch.
     ObjectChanged,
-    /// Its request id has another outcome or other content here.
+    /// The request id has a different outcome or content on this branch.
     OutcomeConflict,
-    /// The request may have run here: entries of its client were removed since the branches parted.
+    /// The request may have run on this branch: dedup entries of its client have expired since the logs diverged.
     MayHaveRun,
-    /// What would be needed to tell is no longer kept.
-    CannotBeTold,
-    /// It could be applied, and the namespace's policy does not want that.
+    /// The data needed to decide is no longer kept.
+    Undecidable,
+    /// The orphan could be reapplied, but the namespace's policy forbids that.
     ByPolicy,
 }
 
@@ -85,7 +88,7 @@ impl ConflictReason {
             ConflictReason::ObjectChanged => "object-changed",
             ConflictReason::OutcomeConflict => "outcome-conflict",
             ConflictReason::MayHaveRun => "may-have-run",
-            ConflictReason::CannotBeTold => "cannot-be-told",
+            ConflictReason::Undecidable => "cannot-be-told",
             ConflictReason::ByPolicy => "by-policy",
         }
     }
@@ -95,7 +98,7 @@ impl ConflictReason {
             ConflictReason::ObjectChanged => 1,
             ConflictReason::OutcomeConflict => 2,
             ConflictReason::MayHaveRun => 3,
-            ConflictReason::CannotBeTold => 4,
+            ConflictReason::Undecidable => 4,
             ConflictReason::ByPolicy => 5,
         }
     }
@@ -105,9 +108,9 @@ impl ConflictReason {
             1 => ConflictReason::ObjectChanged,
             2 => ConflictReason::OutcomeConflict,
             3 => ConflictReason::MayHaveRun,
-            4 => ConflictReason::CannotBeTold,
+            4 => ConflictReason::Undecidable,
             5 => ConflictReason::ByPolicy,
-            _ => return Err(Malformed("reason of a conflict")),
+            _ => return Err(Malformed("unknown conflict reason")),
         })
     }
 }
@@ -116,10 +119,10 @@ impl ConflictReason {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Conflict {
     pub reason: ConflictReason,
-    /// The record as it was logged first.
-    pub cut_off: RequestRecord,
-    /// For each object change of that record the last writer that the object has here; `None`: it is absent.
-    pub stands: Vec<Option<LastWrite>>,
+    /// The orphan, as it was first logged.
+    pub orphan: RequestRecord,
+    /// For each object change of the orphan, the object's last writer on this branch. `None` if the object is absent.
+    pub last_writers: Vec<Option<LastWrite>>,
 }
 
 const FORMAT: u8 = 1;
@@ -127,46 +130,46 @@ const FORMAT: u8 = 1;
 impl Conflict {
     pub fn new(
         reason: ConflictReason,
-        cut_off: RequestRecord,
-        stands: Vec<Option<LastWrite>>,
+        orphan: RequestRecord,
+        last_writers: Vec<Option<LastWrite>>,
     ) -> Conflict {
         assert_eq!(
-            stands.len(),
-            cut_off.body.changes.len(),
+            last_writers.len(),
+            orphan.body.changes.len(),
             "one last writer for each object of {}",
-            cut_off.pair
+            orphan.position
         );
         Conflict {
             reason,
-            cut_off,
-            stands,
+            orphan,
+            last_writers,
         }
     }
 
-    /// The request that was cut off.
+    /// Returns the orphaned request.
     pub fn request(&self) -> &RequestBody {
-        &self.cut_off.body
+        &self.orphan.body
     }
 
-    /// Whether it has only the values that the write left, because its record was gone (`shard/local/salvage.rs`). Then it bears no
-    /// checksum of the log before it, as every logged request does.
+    /// Returns whether the conflict was salvaged from the written values because its record was gone
+    /// (`shard/local/salvage.rs`). Unlike every logged request, it then has no checksum of the preceding log.
     pub fn lacks_its_record(&self) -> bool {
-        self.cut_off.previous_checksum == 0
+        self.orphan.previous_checksum == 0
     }
 
-    /// Under which key it is kept.
+    /// Returns the key under which the conflict is stored.
     pub fn key(&self) -> Bytes {
-        conflict_key(self.request().id, self.cut_off.pair)
+        conflict_key(self.request().id, self.orphan.position)
     }
 
     pub fn encode(&self) -> Bytes {
-        let record = self.cut_off.encode().bytes;
-        let mut out = Vec::with_capacity(record.len() + 48 * self.stands.len() + 16);
+        let record = self.orphan.encode().bytes;
+        let mut out = Vec::with_capacity(record.len() + 48 * self.last_writers.len() + 16);
         out.put_u8(FORMAT);
         out.put_u8(self.reason.tag());
         out.put_bytes_field(&record);
-        out.put_varint(self.stands.len() as u64);
-        for last in &self.stands {
+        out.put_varint(self.last_writers.len() as u64);
+        for last in &self.last_writers {
             match last {
                 None => out.put_u8(0),
                 Some(last) => {
@@ -185,8 +188,8 @@ impl Conflict {
             return Err(Malformed("conflict of an unknown format"));
         }
         let reason = ConflictReason::of_tag(reader.u8()?)?;
-        let (cut_off, _) = RequestRecord::decode(&reader.bytes_field()?)?;
-        let stands = reader.list(|reader| {
+        let (orphan, _) = RequestRecord::decode(&reader.bytes_field()?)?;
+        let last_writers = reader.list(|reader| {
             Ok(match reader.bool()? {
                 false => None,
                 true => Some(LastWrite {
@@ -196,81 +199,84 @@ impl Conflict {
             })
         })?;
         reader.finish()?;
-        if stands.len() != cut_off.body.changes.len() {
-            return Err(Malformed("one last writer for each object of a conflict"));
+        if last_writers.len() != orphan.body.changes.len() {
+            return Err(Malformed("conflict has the wrong number of last writers"));
         }
         Ok(Conflict {
             reason,
-            cut_off,
-            stands,
+            orphan,
+            last_writers,
         })
     }
 
-    /// The conflict that an object under a conflict's key holds.
+    /// Decodes the conflict in an object under a conflict's key.
     pub fn of_object(object: &Object) -> Result<Conflict, Malformed> {
         match &object.components[..] {
             [one] if one.name.is_empty() => match &one.value {
                 Value::Data(bytes) => Conflict::decode(bytes),
-                Value::Counter(_) => Err(Malformed("a counter in a conflict's place")),
+                Value::Counter(_) => Err(Malformed("expected a conflict, found a counter")),
             },
-            _ => Err(Malformed("components in a conflict's place")),
+            _ => Err(Malformed("expected a conflict, found components")),
         }
     }
 }
 
-/// The key of the conflict about a request's record.
-pub fn conflict_key(id: RequestId, cut_off: LogPosition) -> Bytes {
+/// Returns the key of the conflict for request `id` and its orphaned record.
+pub fn conflict_key(id: RequestId, orphan: LogPosition) -> Bytes {
     let mut key = Vec::with_capacity(CONFLICT_PREFIX.len() + 40);
     key.put_slice(CONFLICT_PREFIX);
     key.put_slice(&id.client.to_bytes());
     key.put_u64(id.sequence.0);
-    key.put_u64(cut_off.epoch.0);
-    key.put_u64(cut_off.version.0);
+    key.put_u64(orphan.epoch.0);
+    key.put_u64(orphan.version.0);
     key.into()
 }
 
-/// The id of a conflict about a record that could not be read and of which nothing else told. No client has it: it is no UUIDv7.
-pub fn id_of_unreadable(cut_off: LogPosition) -> RequestId {
+/// Returns a placeholder request id for an unreadable record whose own id is unknown. No client has this id, because it
+/// is not a UUIDv7.
+pub fn id_of_unreadable(orphan: LogPosition) -> RequestId {
     RequestId {
-        client: ClientId(1 << 64 | u128::from(cut_off.epoch.0)),
-        sequence: Sequence(cut_off.version.0),
+        client: ClientId(1 << 64 | u128::from(orphan.epoch.0)),
+        sequence: Sequence(orphan.version.0),
     }
 }
 
-/// Which conflict is resolved, as it was shown to whoever decided.
+/// The conflict to resolve, in the version on which the decision was based.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shown {
-    /// The request that was cut off.
+pub struct ConflictRef {
+    /// The id of the orphaned request.
     pub request: RequestId,
-    /// Its record.
-    pub cut_off: LogPosition,
-    /// The record that put the conflict.
-    pub pair: LogPosition,
+    /// The position of the orphaned record.
+    pub orphan: LogPosition,
+    /// The position of the record that stored the conflict.
+    pub position: LogPosition,
 }
 
-/// The request that resolves a conflict: what is decided, on objects as they were shown, and the conflict goes. It is run,
-/// deduplicated, logged, undone and given back like any other; the conflict is one of its objects.
+/// Builds the request that resolves a conflict. It applies `ops` if `preconditions` hold, and deletes the conflict. The
+/// request is run, deduplicated, logged, undone and resubmitted like any other, with the conflict as one of its
+/// objects.
 ///
-/// The conflict's own condition and its removal come last, so that the indexes in an outcome are those of the caller's lists.
+/// The conflict's own precondition and its deletion come last, so that the indexes in an outcome match the caller's
+/// lists.
 pub fn resolution(
     id: RequestId,
     namespace: NamespaceId,
-    shown: Shown,
+    conflict: ConflictRef,
     mut ops: Vec<Op>,
     mut preconditions: Vec<Precondition>,
     answered_upto: Sequence,
 ) -> Request {
-    let key = conflict_key(shown.request, shown.cut_off);
-    let pair = shown.pair;
+    let key = conflict_key(conflict.request, conflict.orphan);
+    let position = conflict.position;
     preconditions.push(Precondition::WrittenAt {
         key: key.clone(),
-        pair,
+        position,
     });
     ops.push(Op::Delete { key });
     Request::new(id, namespace, ops, preconditions, answered_upto)
 }
 
-/// The request and the record that a conflict's key names.
+/// Extracts the request id and the orphan's position from a conflict's key.
 pub fn parse_conflict_key(key: &[u8]) -> Option<(RequestId, LogPosition)> {
     let rest = key.strip_prefix(CONFLICT_PREFIX)?;
     let (client, rest) = rest.split_first_chunk::<16>()?;
@@ -286,20 +292,21 @@ pub fn parse_conflict_key(key: &[u8]) -> Option<(RequestId, LogPosition)> {
     Some((id, LogPosition::new(number(8), number(16))))
 }
 
-/// What a conflict's record does.
+/// The body of a conflict record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConflictBody {
     pub id: RequestId,
-    /// The dedup entry that stood under the id; only an outcome conflict finds one.
+    /// The previous dedup entry of the id. Only an outcome conflict has one.
     pub replaced: Option<DedupEntry>,
-    /// Puts the conflict under its key. `None`: it is discarded, nobody has to decide it, and this record alone tells of it.
+    /// The change that stores the conflict under its key. `None` if the orphan is discarded, in which case nothing
+    /// needs resolving and this record is its only trace.
     pub change: Option<ObjectChange>,
-    /// What it puts, or what is discarded.
+    /// The stored or discarded conflict.
     pub conflict: Conflict,
 }
 
 impl ConflictBody {
-    /// `before`: what stands under the conflict's key.
+    /// Creates a body that stores the conflict. `before` is the current object under the conflict's key.
     pub fn new(
         mut conflict: Conflict,
         replaced: Option<DedupEntry>,
@@ -328,7 +335,7 @@ impl ConflictBody {
         }
     }
 
-    /// The conflict that nobody is asked about.
+    /// Creates a body that discards the orphan.
     pub fn discarded(mut conflict: Conflict, replaced: Option<DedupEntry>) -> ConflictBody {
         conflict.abridge(replaced.as_ref());
         ConflictBody {
@@ -339,17 +346,17 @@ impl ConflictBody {
         }
     }
 
-    /// The dedup entry that goes with the record.
-    pub fn entry(&self, pair: LogPosition) -> DedupEntry {
-        let cut_off = self.conflict.request();
+    /// Returns the dedup entry for this record at `position`.
+    pub fn entry(&self, position: LogPosition) -> DedupEntry {
+        let orphan = self.conflict.request();
         let mut entry = self.replaced.clone().unwrap_or_else(|| DedupEntry {
-            pair,
-            fingerprint: cut_off.fingerprint,
-            outcome: cut_off.outcome.clone(),
+            position,
+            fingerprint: orphan.fingerprint,
+            outcome: orphan.outcome.clone(),
             conflicts: Vec::new(),
         });
-        entry.pair = pair;
-        entry.conflicts.push(self.conflict.cut_off.pair);
+        entry.position = position;
+        entry.conflicts.push(self.conflict.orphan.position);
         entry
     }
 
@@ -368,7 +375,7 @@ impl ConflictBody {
         }
     }
 
-    /// The body of a record of kind 4, or of kind 6.
+    /// Decodes the body of a record of kind 4, or of kind 6 if `discarded`.
     pub(crate) fn decode(reader: &mut Reader, discarded: bool) -> Result<ConflictBody, Malformed> {
         let id = reader.request_id()?;
         let replaced = match reader.bool()? {
@@ -399,10 +406,14 @@ impl ConflictBody {
                         },
                 },
             ] if name.is_empty() => Conflict::decode(bytes)?,
-            _ => return Err(Malformed("a conflict's record puts one plain value")),
+            _ => {
+                return Err(Malformed(
+                    "conflict record does not put exactly one plain value",
+                ));
+            }
         };
         if conflict.request().id != id || conflict.key() != change.key {
-            return Err(Malformed("a conflict under another one's key"));
+            return Err(Malformed("conflict does not match its key or request id"));
         }
         Ok(ConflictBody {
             id,

@@ -1,5 +1,5 @@
-//! What every record has, whatever it is about: its place in the log, the checksum of the log before it, and the frame of its
-//! stored form, with length and crc.
+//! The parts common to all records: the log position, the checksum of the preceding log, and the frame with length and
+//! CRC.
 //!
 //! # Stored form
 //!
@@ -11,10 +11,10 @@
 //! | 6 | 8 | shard |
 //! | 14 | 8 | epoch |
 //! | 22 | 8 | version |
-//! | 30 | pair | the record before in the log |
-//! | | pair | the newest epoch start before this record |
-//! | | 8 | running checksum up to and with the record before; 0 for the first |
-//! | | varint | milliseconds since 1970 on the primary's clock: for people and the age of the log, never for decisions |
+//! | 30 | position | the previous record in the log |
+//! | | position | the newest epoch start before this record |
+//! | | 8 | running checksum up to and including the previous record; 0 for the first |
+//! | | varint | milliseconds since 1970 on the primary's clock: for display and the age of the log, never for decisions |
 //! | | | the body, by kind |
 //! | end - 4 | 4 | CRC-32C of everything before it |
 //!
@@ -24,7 +24,7 @@
 //! An epoch start (kind 2) has no body, no request id, and changes no object.
 
 use crate::codec::{Malformed, Put, Reader};
-use crate::outcome::is_given;
+use crate::outcome::is_external;
 use crate::request::{Op, decode_content, has_short_form};
 use bytes::{BufMut, Bytes};
 use understudy_proto::{Epoch, LogPosition, ShardId, Version};
@@ -34,23 +34,24 @@ use understudy_proto::{Epoch, LogPosition, ShardId, Version};
 pub struct LogEntry<B> {
     pub format: Format,
     pub shard: ShardId,
-    pub pair: LogPosition,
+    pub position: LogPosition,
     /// The position of the record before this one in the log; (0, 0) for the first.
     pub previous: LogPosition,
     /// The position of the newest epoch-start record before this one; (0, 0) for the first.
     pub previous_epoch_start: LogPosition,
-    /// The running checksum up to and with the record before.
+    /// The running checksum up to and including the previous record.
     pub previous_checksum: u64,
-    /// Milliseconds since 1970 on the primary's clock; for people and for the age of the log, never for decisions.
+    /// Milliseconds since 1970 on the primary's clock. Used for display and for the log's age, never for protocol
+    /// decisions.
     pub time_ms: u64,
     pub body: B,
 }
 
-/// What a record is about, as it stands between the head of the stored form and its crc.
+/// A record's body, which is encoded between the header and the CRC.
 pub trait StoredBody: Sized {
     fn kind(&self) -> u8;
 
-    /// About as many bytes as its record takes, or fewer.
+    /// Returns an estimate of the encoded record's size, which may be too low.
     fn capacity(&self) -> usize;
 
     fn encode(&self, format: Format, out: &mut Vec<u8>);
@@ -58,22 +59,22 @@ pub trait StoredBody: Sized {
     fn decode(kind: u8, format: Format, reader: &mut Reader) -> Result<Self, Malformed>;
 }
 
-/// A record in its stored form.
+/// An encoded record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EncodedRecord {
-    pub pair: LogPosition,
+    pub position: LogPosition,
     pub bytes: Bytes,
-    /// The running checksum up to and with this record.
+    /// The running checksum up to and including this record.
     pub checksum: u64,
 }
 
-/// How a record is stored. A reader refuses what it does not know; it never guesses.
+/// The version of a record's encoding. A reader rejects unknown formats.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Format {
-    /// The first one.
+    /// The original format, in which changes contain their new values.
     #[default]
     Whole = 1,
-    /// A change refers to the operation that gave a new value, and does not repeat it.
+    /// A change refers to the operation that contains its new value, instead of repeating the value.
     Short = 2,
 }
 
@@ -81,13 +82,13 @@ pub(super) const KIND_REQUEST: u8 = 1;
 pub(super) const KIND_EPOCH_START: u8 = 2;
 pub(super) const KIND_EXPIRY: u8 = 3;
 pub(super) const KIND_CONFLICT: u8 = 4;
-pub(super) const KIND_RECORDED_AGAIN: u8 = 5;
+pub(super) const KIND_REAPPLIED: u8 = 5;
 pub(super) const KIND_DISCARDED: u8 = 6;
 
 /// Length (4), format (1), kind (1), shard (8), epoch (8), version (8).
-const HEAD: usize = 30;
-/// crc32c.
-const TAIL: usize = 4;
+const HEADER_LEN: usize = 30;
+/// The size of the trailing CRC-32C.
+const CRC_LEN: usize = 4;
 
 impl<B: StoredBody> LogEntry<B> {
     pub fn encode(&self) -> EncodedRecord {
@@ -96,53 +97,53 @@ impl<B: StoredBody> LogEntry<B> {
         out.put_u8(self.format as u8);
         out.put_u8(self.body.kind());
         out.put_u64(self.shard.0);
-        out.put_u64(self.pair.epoch.0);
-        out.put_u64(self.pair.version.0);
+        out.put_u64(self.position.epoch.0);
+        out.put_u64(self.position.version.0);
         out.put_log_position(self.previous);
         out.put_log_position(self.previous_epoch_start);
         out.put_u64(self.previous_checksum);
         out.put_varint(self.time_ms);
         self.body.encode(self.format, &mut out);
-        let length = u32::try_from(out.len() + TAIL - 4).expect("a record is at most 16 MiB");
+        let length = u32::try_from(out.len() + CRC_LEN - 4).expect("a record is at most 16 MiB");
         out[..4].copy_from_slice(&length.to_be_bytes());
         let checksum = running_checksum(&out);
         let crc = crc32c::crc32c(&out);
         out.put_u32(crc);
         EncodedRecord {
-            pair: self.pair,
+            position: self.position,
             bytes: out.into(),
             checksum,
         }
     }
 
-    /// Checks length, format and crc, then reads. The bytes are exactly one record.
+    /// Verifies length, format and CRC, and decodes the record. `bytes` must be exactly one record.
     pub fn decode(bytes: &Bytes) -> Result<(LogEntry<B>, EncodedRecord), Malformed> {
         let body_end = check_frame(bytes)?;
         let record = LogEntry::read(bytes.slice(4..body_end))?;
         let encoded = EncodedRecord {
-            pair: record.pair,
+            position: record.position,
             bytes: bytes.clone(),
             checksum: running_checksum(&bytes[..body_end]),
         };
         Ok((record, encoded))
     }
 
-    /// What the record says. The crc was checked where the bytes came from, and is not looked at again.
-    pub(crate) fn of_checked(encoded: &EncodedRecord) -> Result<LogEntry<B>, Malformed> {
-        let end = encoded.bytes.len().checked_sub(TAIL);
+    /// Decodes a record whose CRC was already verified, without checking it again.
+    pub(crate) fn decode_verified(encoded: &EncodedRecord) -> Result<LogEntry<B>, Malformed> {
+        let end = encoded.bytes.len().checked_sub(CRC_LEN);
         let end = end
-            .filter(|end| *end >= HEAD)
+            .filter(|end| *end >= HEADER_LEN)
             .ok_or(Malformed("truncated"))?;
         LogEntry::read(encoded.bytes.slice(4..end))
     }
 
-    /// Reads what stands between length and crc.
+    /// Decodes the bytes between the length and the CRC.
     fn read(content: Bytes) -> Result<LogEntry<B>, Malformed> {
         let mut reader = Reader::new(content);
         let format = Format::read(reader.u8()?)?;
         let kind = reader.u8()?;
         let shard = ShardId(reader.u64()?);
-        let pair = LogPosition {
+        let position = LogPosition {
             epoch: Epoch(reader.u64()?),
             version: Version(reader.u64()?),
         };
@@ -155,7 +156,7 @@ impl<B: StoredBody> LogEntry<B> {
         Ok(LogEntry {
             format,
             shard,
-            pair,
+            position,
             previous,
             previous_epoch_start,
             previous_checksum,
@@ -166,12 +167,12 @@ impl<B: StoredBody> LogEntry<B> {
 }
 
 impl EncodedRecord {
-    /// Whether it is about a client's request that was recorded for the first time.
+    /// Returns whether the record is a request that is logged for the first time.
     pub fn is_new_request(&self) -> bool {
         self.bytes.get(5) == Some(&KIND_REQUEST)
     }
 
-    /// Checks length, format, crc and shard of stored or received bytes, without reading what the record says.
+    /// Verifies the length, format, CRC and shard of stored or received bytes, without decoding the body.
     pub fn check(shard: ShardId, bytes: Bytes) -> Result<EncodedRecord, Malformed> {
         let body_end = check_frame(&bytes)?;
         Format::read(bytes[4])?;
@@ -181,25 +182,26 @@ impl EncodedRecord {
             return Err(Malformed("record of another shard"));
         }
         Ok(EncodedRecord {
-            pair: LogPosition::new(number(14), number(22)),
+            position: LogPosition::new(number(14), number(22)),
             checksum: running_checksum(&bytes[..body_end]),
             bytes,
         })
     }
 
-    /// `None`: the bytes are no record.
+    /// Returns the record's format, or `None` if the bytes are not a record.
     pub(super) fn format(&self) -> Option<Format> {
         Format::read(*self.bytes.get(4)?).ok()
     }
 
-    /// Of a request that was recorded for the first time: its time, and the part of the bytes that holds its id, fingerprint,
-    /// operations and preconditions. `None`: it is no such record, or running the request again would not give the same one.
+    /// For a request that is logged for the first time, returns its time and the bytes of its id, fingerprint,
+    /// operations and preconditions. Returns `None` for other records, and if running the request again would not
+    /// reproduce the record.
     pub(super) fn content(&self) -> Option<(u64, Bytes)> {
         if !self.is_new_request() {
             return None;
         }
-        let end = self.bytes.len().checked_sub(TAIL)?;
-        let body = self.bytes.get(HEAD..end).map(|_| HEAD..end)?;
+        let end = self.bytes.len().checked_sub(CRC_LEN)?;
+        let body = self.bytes.get(HEADER_LEN..end).map(|_| HEADER_LEN..end)?;
         let mut reader = Reader::new(self.bytes.slice(body));
         let (mut reads, mut is_small) = (false, false);
         let mut read = |reader: &mut Reader| -> Result<(u64, usize), Malformed> {
@@ -217,7 +219,7 @@ impl EncodedRecord {
         };
         let (time_ms, from) = read(&mut reader).ok()?;
         let upto = end - reader.remaining();
-        if !is_small || is_given(&mut reader, reads) {
+        if !is_small || is_external(&mut reader, reads) {
             return None;
         }
         Some((time_ms, self.bytes.slice(from..upto)))
@@ -234,16 +236,16 @@ impl Format {
     }
 }
 
-/// Where the body ends, when length and crc are right.
+/// Verifies length and CRC, and returns the offset at which the body ends.
 fn check_frame(bytes: &[u8]) -> Result<usize, Malformed> {
-    if bytes.len() < HEAD + TAIL {
+    if bytes.len() < HEADER_LEN + CRC_LEN {
         return Err(Malformed("truncated"));
     }
     let length = u32::from_be_bytes(bytes[..4].try_into().expect("four bytes")) as usize;
     if length + 4 != bytes.len() {
         return Err(Malformed("length"));
     }
-    let body_end = bytes.len() - TAIL;
+    let body_end = bytes.len() - CRC_LEN;
     let crc = u32::from_be_bytes(bytes[body_end..].try_into().expect("four bytes"));
     if crc != crc32c::crc32c(&bytes[..body_end]) {
         return Err(Malformed("crc"));

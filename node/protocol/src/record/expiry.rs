@@ -1,35 +1,37 @@
-//! What a shard forgets of its clients' requests: the body of an expiry record, and what stays of a client afterwards.
+//! Expiry records, which remove dedup entries, and the state that remains of a client afterwards. A client's *floor* is
+//! the sequence up to which its entries may be removed.
 //!
-//! The primary decides, and every copy removes exactly what the record names, so that all forget at the same version; the
-//! record bears what was there before, so that an undo restores it. What stays is kept among the dedup entries, under
-//! sequence number 0, which no request has: so it travels with full copies and is undone and checked like them.
+//! The primary decides, and every replica removes exactly the entries that the record names, so all remove them at the
+//! same version. The record contains the old entries, so that an undo can restore them. The remaining state is stored
+//! as a dedup entry with sequence 0, which no request has. It is therefore included in full copies, undone and checked
+//! like any other entry.
 //!
 //! # Stored form
 //!
-//! Dedup entries that all copies forget at this version, as the primary decides, and none from after the oldest open cut that it knows. It has no request id and
-//! changes no object. A failover that cuts it off undoes it and does not give it back.
+//! An expiry record has no request id and changes no object. It removes no entry from after the oldest open cut
+//! (unresolved failover) that the primary knows. If a failover orphans the record, it is undone and not resubmitted.
 //!
 //! | field | form |
 //! |---|---|
-//! | sessions | u64: revision of the tables by which it was judged whose session ended |
-//! | before | optional bytes: the dedup entry with the shard's state, as it was |
-//! | clients | list, at least one, in the order of their ids |
+//! | sessions | u64: the revision of the tables that determined which sessions have ended |
+//! | before | optional bytes: the previous dedup entry with the shard's state |
+//! | clients | list, at least one, sorted by id |
 //!
 //! Each client:
 //!
 //! | field | form |
 //! |---|---|
 //! | client, floor | a request id with the client's new floor as its sequence; 0 if the client's session ended |
-//! | stays | flag; 0: its session ended, and nothing of it stays |
-//! | before | optional bytes: the dedup entry with the client's state, as it was |
-//! | removed | list in the order of the sequences, none above the floor: varint sequence, bytes (the dedup entry) |
+//! | stays | flag; 0 if the session ended, and no state of the client remains |
+//! | before | optional bytes: the previous dedup entry with the client's state |
+//! | removed | list sorted by sequence, none above the floor: varint sequence, bytes (the dedup entry) |
 //!
-//! What stays is kept in dedup entries with sequence 0 and outcome 1 without results:
+//! The remaining state is stored in dedup entries with sequence 0 and outcome 1 without results:
 //!
-//! | state | client id | pair | fingerprint |
+//! | state | client id | position | fingerprint |
 //! |---|---|---|---|
-//! | of a client | the client's | the highest of its entries ever removed | its floor |
-//! | of the shard | 0, which no client has | the highest entry removed of clients of whom nothing stays | the highest revision of the tables by which a client was found to have ended |
+//! | of a client | the client's | the highest of its removed entries | its floor |
+//! | of the shard | 0, which no client has | the highest of the removed entries of ended sessions | the highest revision of the tables at which a session was found to have ended |
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::dedup::DedupEntry;
@@ -37,25 +39,25 @@ use crate::outcome::Outcome;
 use bytes::BufMut;
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence};
 
-/// Of a client of whom something was forgotten.
+/// The state of a client some of whose dedup entries have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ClientState {
-    /// At or below it a request without an entry never runs: it may have run, and been forgotten.
+    /// A request at or below this sequence that has no entry never runs, because it may have run and expired.
     pub floor: Sequence,
     /// The highest log position of an entry that was removed.
     pub removed: LogPosition,
 }
 
-/// Of a shard in which a client's session ended.
+/// The state of a shard in which a client's session has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ShardState {
-    /// No client without an entry may write by an older Sessions table.
+    /// A client without an entry may write only if it was checked against at least this revision of the Sessions table.
     pub sessions: Revision,
-    /// The highest log position of an entry that was removed of a client of whom nothing stays.
+    /// The highest log position of a removed entry of an ended session.
     pub removed: LogPosition,
 }
 
-/// Where a client's state is kept.
+/// Returns the id of the dedup entry that holds a client's state.
 pub fn client_state_id(client: ClientId) -> RequestId {
     RequestId {
         client,
@@ -63,14 +65,14 @@ pub fn client_state_id(client: ClientId) -> RequestId {
     }
 }
 
-/// Where the shard's is: no client has this id, it is no UUIDv7.
+/// Returns the id of the dedup entry that holds the shard's state. No client has this id, because it is not a UUIDv7.
 pub fn shard_state_id() -> RequestId {
     client_state_id(ClientId(0))
 }
 
-fn state_entry(pair: LogPosition, number: u64) -> DedupEntry {
+fn state_entry(position: LogPosition, number: u64) -> DedupEntry {
     DedupEntry {
-        pair,
+        position,
         fingerprint: number,
         outcome: Outcome::Applied(Default::default()),
         conflicts: Vec::new(),
@@ -78,10 +80,10 @@ fn state_entry(pair: LogPosition, number: u64) -> DedupEntry {
 }
 
 impl ClientState {
-    pub fn of(entry: &DedupEntry) -> ClientState {
+    pub fn from_entry(entry: &DedupEntry) -> ClientState {
         ClientState {
             floor: Sequence(entry.fingerprint),
-            removed: entry.pair,
+            removed: entry.position,
         }
     }
 
@@ -91,10 +93,10 @@ impl ClientState {
 }
 
 impl ShardState {
-    pub fn of(entry: &DedupEntry) -> ShardState {
+    pub fn from_entry(entry: &DedupEntry) -> ShardState {
         ShardState {
             sessions: Revision(entry.fingerprint),
-            removed: entry.pair,
+            removed: entry.position,
         }
     }
 
@@ -106,34 +108,34 @@ impl ShardState {
 /// The body of an expiry record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExpiryBody {
-    /// Of the Sessions table by which it was judged who has ended.
+    /// The revision of the Sessions table that determined which sessions have ended.
     pub sessions: Revision,
-    /// The shard's state before; looked at and changed only when a client ended.
+    /// The shard's previous state. It is read and changed only if a session ended.
     pub before: Option<DedupEntry>,
-    /// In the order of their ids.
+    /// Sorted by client id.
     pub clients: Vec<ClientExpiry>,
 }
 
-/// What goes of one client.
+/// The expiry of one client's entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientExpiry {
     pub client: ClientId,
-    /// `None`: its session ended, and nothing of it stays.
+    /// The new floor, or `None` if the session ended and no state of the client remains.
     pub floor: Option<Sequence>,
-    /// Its state before.
+    /// The client's previous state.
     pub before: Option<DedupEntry>,
-    /// The entries that go, in the order of their numbers.
+    /// The removed entries, sorted by sequence.
     pub removed: Vec<(Sequence, DedupEntry)>,
 }
 
-/// Dedup entries to be put, or removed.
+/// Dedup entries to write, or to remove if `None`.
 pub type Entries = Vec<(RequestId, Option<DedupEntry>)>;
 
 impl ClientExpiry {
-    /// The highest log position of what goes, or went before.
+    /// Returns the highest log position of the entries that are removed now or were removed earlier.
     fn highest(&self) -> LogPosition {
-        let before = self.before.iter().map(|entry| entry.pair);
-        let removed = self.removed.iter().map(|(_, entry)| entry.pair);
+        let before = self.before.iter().map(|entry| entry.position);
+        let removed = self.removed.iter().map(|(_, entry)| entry.position);
         before.chain(removed).max().unwrap_or_default()
     }
 
@@ -144,7 +146,7 @@ impl ClientExpiry {
         })
     }
 
-    fn after(&self) -> Option<DedupEntry> {
+    fn new_state(&self) -> Option<DedupEntry> {
         let state = |floor| ClientState {
             floor,
             removed: self.highest(),
@@ -154,19 +156,23 @@ impl ClientExpiry {
 }
 
 impl ExpiryBody {
-    fn ended(&self) -> impl Iterator<Item = &ClientExpiry> {
+    fn ended_clients(&self) -> impl Iterator<Item = &ClientExpiry> {
         self.clients.iter().filter(|client| client.floor.is_none())
     }
 
-    /// What the record makes of the dedup entries.
-    pub fn after(&self) -> Entries {
+    /// Returns the changes that applying the record makes to the dedup entries.
+    pub fn apply_changes(&self) -> Entries {
         let mut entries = Entries::new();
         for client in &self.clients {
             entries.extend(client.ids().map(|id| (id, None)));
-            entries.push((client_state_id(client.client), client.after()));
+            entries.push((client_state_id(client.client), client.new_state()));
         }
-        if let Some(highest) = self.ended().map(ClientExpiry::highest).max() {
-            let before = self.before.as_ref().map(ShardState::of).unwrap_or_default();
+        if let Some(highest) = self.ended_clients().map(ClientExpiry::highest).max() {
+            let before = self
+                .before
+                .as_ref()
+                .map(ShardState::from_entry)
+                .unwrap_or_default();
             let after = ShardState {
                 sessions: before.sessions.max(self.sessions),
                 removed: before.removed.max(highest),
@@ -176,22 +182,22 @@ impl ExpiryBody {
         entries
     }
 
-    /// What its undo makes of them.
-    pub fn before(&self) -> Entries {
+    /// Returns the changes that undoing the record makes to the dedup entries.
+    pub fn undo_changes(&self) -> Entries {
         let mut entries = Entries::new();
         for client in &self.clients {
             let removed = client.removed.iter().map(|(_, entry)| Some(entry.clone()));
             entries.extend(client.ids().zip(removed));
             entries.push((client_state_id(client.client), client.before.clone()));
         }
-        if self.ended().next().is_some() {
+        if self.ended_clients().next().is_some() {
             entries.push((shard_state_id(), self.before.clone()));
         }
         entries
     }
 
-    /// Entries that go.
-    pub fn removed(&self) -> usize {
+    /// Returns the number of removed entries.
+    pub fn removed_count(&self) -> usize {
         self.clients.iter().map(|client| client.removed.len()).sum()
     }
 
@@ -221,7 +227,7 @@ impl ExpiryBody {
             clients: reader.list(read_client)?,
         };
         if body.clients.is_empty() {
-            return Err(Malformed("an expiry of nothing"));
+            return Err(Malformed("expiry record without clients"));
         }
         if !body.clients.is_sorted_by(|a, b| a.client < b.client) {
             return Err(Malformed("clients out of order"));
@@ -257,18 +263,18 @@ fn read_client(reader: &mut Reader) -> Result<ClientExpiry, Malformed> {
         })?,
     };
     if !stays && floor != Sequence(0) {
-        return Err(Malformed("a floor of a client that ended"));
+        return Err(Malformed("floor for a client whose session ended"));
     }
-    let rising = expiry.removed.is_sorted_by(|a, b| a.0 < b.0);
-    let above = expiry
+    let is_sorted = expiry.removed.is_sorted_by(|a, b| a.0 < b.0);
+    let above_floor = expiry
         .removed
         .last()
         .is_some_and(|(last, _)| stays && *last > floor);
-    let first = expiry
+    let has_zero = expiry
         .removed
         .first()
         .is_some_and(|(first, _)| *first == Sequence(0));
-    if !rising || above || first {
+    if !is_sorted || above_floor || has_zero {
         return Err(Malformed("removed entries out of order"));
     }
     Ok(expiry)

@@ -1,21 +1,23 @@
-//! Records: the entries of a shard's log, and their stored forms. The head of each file here has the bytes.
+//! Records: the entries of a shard's log, and their encodings. Each file's header documents its bytes.
 //!
-//! A record is serialised once, by the primary, and stored and sent as it is. It carries everything needed to apply it,
-//! to undo it, and to judge later whether it may be applied again. Each bears the running checksum of the one before, so
-//! that the checksum of a record covers the whole log up to it.
+//! The primary encodes a record once, and it is stored and sent unchanged. It has everything needed to apply it, to
+//! undo it, and to decide later whether it can be reapplied. Each record contains its predecessor's running checksum,
+//! so its own checksum covers the whole log up to it. An *orphan* is a record that a failover left on the old primary
+//! only.
 //!
-//! | stored form of | stands in |
+//! | encoding of | documented in |
 //! |---|---|
 //! | numbers, lists, log positions | [`crate::codec`] |
-//! | frame, head, an epoch start | `entry.rs` |
-//! | a request, also one that is recorded again | `request_record.rs` |
+//! | frame, header, an epoch start | `entry.rs` |
+//! | a request, also a reapplied one | `request_record.rs` |
 //! | its operations, outcome, changes | [`crate::request`], [`crate::outcome`], [`change`] |
-//! | what is forgotten | [`expiry`] |
+//! | the expiry of dedup entries | [`expiry`] |
 //! | conflicts and discarded requests | [`conflict`] |
 //! | subscribers and updates that wait for consent | [`crate::consent`] |
-//! | what is stored beside the log | [`crate::store`] |
+//! | the data that is stored beside the log | [`crate::store`] |
 //!
-//! `tests/record_format.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old one.
+//! `tests/record_format.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old
+//! one.
 
 mod abridge;
 pub mod change;
@@ -32,77 +34,77 @@ pub use request_record::{RequestBody, RequestRecord};
 use crate::codec::{Malformed, Reader};
 use crate::dedup::DedupEntry;
 use crate::object::Object;
-use crate::request::{OWN, Op};
+use crate::request::{INTERNAL, Op};
 use change::ObjectChange;
 use conflict::{ConflictBody, id_of_unreadable};
 use entry::{KIND_CONFLICT, KIND_DISCARDED, KIND_EPOCH_START, KIND_EXPIRY, StoredBody};
 use expiry::{Entries, ExpiryBody};
 use understudy_proto::{LogPosition, RequestId};
 
-/// One entry of a shard's log, whatever it is about.
+/// One entry of a shard's log, of any kind.
 pub type Record = LogEntry<Body>;
 
-/// What a record is about.
+/// The kind-specific content of a record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
-    /// A client's request, its outcome and what it changed.
+    /// A client's request, with its outcome and changes.
     Request(Box<RequestBody>),
     /// The first record of an epoch. It changes no object.
     EpochStart,
-    /// A request that a failover cut off and that is not applied again.
+    /// An orphaned request that is not reapplied.
     Conflict(Box<ConflictBody>),
-    /// Dedup entries that all copies forget at this version. It changes no object.
+    /// The dedup entries that all replicas remove at this version. It changes no object.
     Expiry(Box<ExpiryBody>),
 }
 
 impl Record {
-    /// The dedup entry of the request that the record is about.
+    /// Returns the dedup entry of the record's request.
     pub fn dedup(&self) -> Option<(RequestId, DedupEntry)> {
         match &self.body {
-            Body::Request(body) if body.id.client == OWN => None,
+            Body::Request(body) if body.id.client == INTERNAL => None,
             Body::Request(body) => Some((
                 body.id,
                 DedupEntry {
-                    pair: self.pair,
+                    position: self.position,
                     fingerprint: body.fingerprint,
                     outcome: body.outcome.clone(),
                     conflicts: Vec::new(),
                 },
             )),
-            Body::Conflict(body) => Some((body.id, body.entry(self.pair))),
+            Body::Conflict(body) => Some((body.id, body.entry(self.position))),
             Body::EpochStart | Body::Expiry(_) => None,
         }
     }
 
-    /// What the record makes of the dedup entries.
+    /// Returns the changes that applying the record makes to the dedup entries.
     pub fn dedup_after(&self) -> impl Iterator<Item = (RequestId, Option<DedupEntry>)> + use<> {
         let expired = match &self.body {
-            Body::Expiry(body) => body.after(),
+            Body::Expiry(body) => body.apply_changes(),
             _ => Entries::new(),
         };
         let request = self.dedup().map(|(id, entry)| (id, Some(entry)));
         request.into_iter().chain(expired)
     }
 
-    /// What its undo makes of them.
+    /// Returns the changes that undoing the record makes to the dedup entries.
     pub fn dedup_before(&self) -> Entries {
         match &self.body {
-            Body::Request(body) if body.id.client == OWN => Entries::new(),
+            Body::Request(body) if body.id.client == INTERNAL => Entries::new(),
             Body::Request(body) => vec![(body.id, None)],
             Body::Conflict(body) => vec![(body.id, body.replaced.clone())],
-            Body::Expiry(body) => body.before(),
+            Body::Expiry(body) => body.undo_changes(),
             Body::EpochStart => Entries::new(),
         }
     }
 
-    /// An object as the record found it, where it tells all of that: the object was absent, or the one operation replaced or deleted
-    /// it whole. Nobody has to look the old object up then. `None`: it does not tell.
-    pub fn found(&self, change: &ObjectChange) -> Option<Option<Object>> {
+    /// Reconstructs an object's previous state from the record alone, which saves a lookup. That is possible if the
+    /// object was absent, or if the only operation replaced or deleted it. Otherwise returns `None`.
+    pub fn old_object(&self, change: &ObjectChange) -> Option<Option<Object>> {
         let Some(last) = change.before else {
             return Some(None);
         };
         match &self.body {
-            // What was recorded again may have found more than it tells.
+            // A reapplied record may not list all components of the old object.
             Body::Request(body) if body.earlier.is_empty() => match &body.ops[..] {
                 [Op::Put { .. } | Op::Delete { .. }] => Some(Some(change.replaced(last))),
                 _ => None,
@@ -127,29 +129,30 @@ impl Record {
         }
     }
 
-    /// Whether a failover that cuts the record off undoes it for good: nobody asked for it.
-    pub fn is_own(&self) -> bool {
+    /// Returns whether the primary logged this record for itself. If a failover orphans it, it is undone and not
+    /// resubmitted.
+    pub fn is_internal(&self) -> bool {
         match &self.body {
             Body::EpochStart | Body::Expiry(_) => true,
-            Body::Request(body) => body.id.client == OWN,
+            Body::Request(body) => body.id.client == INTERNAL,
             Body::Conflict(_) => false,
         }
     }
 
-    /// Of a conflict of no request, which stands for records that were lost: the one before the first of them.
-    pub fn before_lost(&self) -> Option<LogPosition> {
+    /// For a placeholder conflict that marks lost records, returns the position before the first of them.
+    pub fn lost_after(&self) -> Option<LogPosition> {
         let Body::Conflict(body) = &self.body else {
             return None;
         };
-        let cut_off = &body.conflict.cut_off;
-        (body.id == id_of_unreadable(cut_off.pair)).then_some(cut_off.previous)
+        let orphan = &body.conflict.orphan;
+        (body.id == id_of_unreadable(orphan.position)).then_some(orphan.previous)
     }
 
     pub fn is_epoch_start(&self) -> bool {
         matches!(self.body, Body::EpochStart)
     }
 
-    /// `None`: it is no request's.
+    /// Returns the record as a request record, or `None` if it is of another kind.
     pub fn into_request(self) -> Option<RequestRecord> {
         let Body::Request(body) = self.body else {
             return None;
@@ -157,7 +160,7 @@ impl Record {
         Some(LogEntry {
             format: self.format,
             shard: self.shard,
-            pair: self.pair,
+            position: self.position,
             previous: self.previous,
             previous_epoch_start: self.previous_epoch_start,
             previous_checksum: self.previous_checksum,

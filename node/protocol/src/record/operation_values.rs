@@ -1,52 +1,57 @@
-//! Which operation of a request gave a component its new value, so that the record need not say the value a second time.
+//! Finds the operation that supplied a component's new value, so that a record can refer to the operation instead of
+//! repeating the value.
 
 use crate::request::Op;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Among more operations than these the place of a component is looked up.
-const FEW: usize = 8;
+/// With more operations than this, an index replaces the linear search.
+const LINEAR_SEARCH_MAX: usize = 8;
 
-type Place<'a> = (&'a [u8], &'a [u8]);
+/// An object key and a component name.
+type ComponentKey<'a> = (&'a [u8], &'a [u8]);
 
 /// The operations of a request that set a value.
 pub(crate) struct OperationValues<'a> {
     ops: &'a [Op],
-    last: BTreeMap<Place<'a>, usize>,
+    last: BTreeMap<ComponentKey<'a>, usize>,
 }
 
 impl<'a> OperationValues<'a> {
-    /// No operations: nothing is given.
+    /// Indexes `ops`. With an empty slice, no value is ever found.
     pub fn new(ops: &'a [Op]) -> OperationValues<'a> {
-        let ops_by_place = ops.iter().enumerate().filter(|_| ops.len() > FEW);
-        let last = ops_by_place.filter_map(|(at, op)| Some((set(op)?.0, at)));
+        let indexed = ops
+            .iter()
+            .enumerate()
+            .filter(|_| ops.len() > LINEAR_SEARCH_MAX);
+        let last = indexed.filter_map(|(at, op)| Some((value_set_by(op)?.0, at)));
         OperationValues {
             last: last.collect(),
             ops,
         }
     }
 
-    /// The last operation that set the component, when it left this value.
+    /// Returns the index of the last operation that sets the component, if it sets `value`.
     pub fn find(&self, key: &[u8], name: &[u8], value: &[u8]) -> Option<usize> {
-        let place = (key, name);
-        let is_there = |op: &Op| set(op).is_some_and(|(other, _)| other == place);
+        let target = (key, name);
+        let sets_target = |op: &Op| value_set_by(op).is_some_and(|(other, _)| other == target);
         let at = match self.last.is_empty() {
-            true => self.ops.iter().rposition(is_there)?,
-            false => *self.last.get(&place)?,
+            true => self.ops.iter().rposition(sets_target)?,
+            false => *self.last.get(&target)?,
         };
         self.value(at)
-            .is_some_and(|given| given == value)
+            .is_some_and(|op_value| op_value == value)
             .then_some(at)
     }
 
-    /// What the operation gave.
+    /// Returns the value that the operation at index `at` sets.
     pub fn value(&self, at: usize) -> Option<&'a Bytes> {
-        let (_, value) = set(self.ops.get(at)?)?;
+        let (_, value) = value_set_by(self.ops.get(at)?)?;
         Some(value)
     }
 }
 
-fn set(op: &Op) -> Option<(Place<'_>, &Bytes)> {
+fn value_set_by(op: &Op) -> Option<(ComponentKey<'_>, &Bytes)> {
     match op {
         Op::Put { key, value } => Some(((key, b""), value)),
         Op::SetComponent { key, name, value } => Some(((key, name), value)),

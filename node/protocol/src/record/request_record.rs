@@ -1,8 +1,9 @@
-//! The record of a client's request: what it asked, what it came to, and what it changed.
+//! The record of a client's request: its operations and preconditions, its outcome, and its changes.
 //!
 //! # Stored form
 //!
-//! The body of kind 1. [`crate::request`], [`crate::outcome`] and [`super::change`] have the forms of its parts.
+//! A record's *kind* is the tag of its body's type. A request has kind 1, with the fields below. The modules
+//! [`crate::request`], [`crate::outcome`] and [`super::change`] document how these fields are encoded.
 //!
 //! | field | form |
 //! |---|---|
@@ -13,18 +14,21 @@
 //! | outcome | outcome |
 //! | changes | list of object changes, in the order of the keys, one for each object that was read, tested or written |
 //!
-//! Kind 5 is a request that a failover cut off, recorded again under a new pair: either applied, or its failed outcome alone.
+//! Kind 5 is a request that a failover orphaned (left on the old primary only), logged again at a new position. It is
+//! either reapplied, or holds only its failed outcome. A *branch* is one line of history of the log. A failover
+//! abandons the branch that holds the orphans.
 //!
 //! | field | form |
 //! |---|---|
-//! | earlier | list, at least one, of the pairs under which the same effect was recorded on branches that were cut off, the oldest first |
+//! | earlier | non-empty list of the request's earlier log positions, on abandoned branches, oldest first |
 //! | | then the fields of kind 1 |
 //!
-//! Operations, preconditions, fingerprint and outcome are those of the first record, last writers and old values those of this branch. A failed outcome has the
-//! changes of the first record, all without components.
+//! The operations, preconditions, fingerprint and outcome are copied from the request's original record. The last
+//! writers and old values in the changes describe the objects as they are on the current branch. If the outcome is a
+//! failure, the changes are those of the original record, without their components.
 
 use super::change::{Change, ObjectChange};
-use super::entry::{Format, KIND_RECORDED_AGAIN, KIND_REQUEST, LogEntry, StoredBody};
+use super::entry::{Format, KIND_REAPPLIED, KIND_REQUEST, LogEntry, StoredBody};
 use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
@@ -32,10 +36,10 @@ use crate::request::{Op, Precondition, decode_content, encode_content};
 use bytes::BufMut;
 use understudy_proto::{LogPosition, RequestId};
 
-/// The record of a request, where no other may stand.
+/// A record that is known to be a request's.
 pub type RequestRecord = LogEntry<RequestBody>;
 
-/// A client's request as it ran.
+/// A client's request and the result of running it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestBody {
     pub id: RequestId,
@@ -45,19 +49,20 @@ pub struct RequestBody {
     pub outcome: Outcome,
     /// One for each object that was read, tested or written, in the order of their keys.
     pub changes: Vec<ObjectChange>,
-    /// Where the same effect was recorded before, on branches that were cut off, the oldest first. Empty: it ran here.
+    /// The positions at which the same effect was logged on abandoned branches, oldest first. Empty if the request
+    /// first ran in this record.
     pub earlier: Vec<LogPosition>,
 }
 
 impl RequestBody {
-    /// Where it ran, if `pair` is the log position of its record.
-    pub fn ran_at(&self, pair: LogPosition) -> LogPosition {
-        self.earlier.first().copied().unwrap_or(pair)
+    /// Returns the position at which the request first ran, given the position of this record.
+    pub fn ran_at(&self, position: LogPosition) -> LogPosition {
+        self.earlier.first().copied().unwrap_or(position)
     }
 
-    /// About as many bytes as its record takes.
+    /// Returns the approximate size of the encoded record.
     pub fn size(&self) -> usize {
-        const HEADS: usize = 256;
+        const OVERHEAD: usize = 256;
         let components = self.changes.iter().flat_map(|change| &change.components);
         let old = components.map(|component| match &component.change {
             Change::Set {
@@ -67,7 +72,7 @@ impl RequestBody {
             _ => component.name.len(),
         });
         let ops = self.ops.iter().map(Op::size);
-        HEADS + old.chain(ops).sum::<usize>() + self.outcome.size()
+        OVERHEAD + old.chain(ops).sum::<usize>() + self.outcome.size()
     }
 }
 
@@ -75,7 +80,7 @@ impl StoredBody for RequestBody {
     fn kind(&self) -> u8 {
         match self.earlier.is_empty() {
             true => KIND_REQUEST,
-            false => KIND_RECORDED_AGAIN,
+            false => KIND_REAPPLIED,
         }
     }
 
@@ -86,8 +91,8 @@ impl StoredBody for RequestBody {
     fn encode(&self, format: Format, out: &mut Vec<u8>) {
         if !self.earlier.is_empty() {
             out.put_varint(self.earlier.len() as u64);
-            for pair in &self.earlier {
-                out.put_log_position(*pair);
+            for position in &self.earlier {
+                out.put_log_position(*position);
             }
         }
         out.put_request_id(self.id);
@@ -104,7 +109,7 @@ impl StoredBody for RequestBody {
     fn decode(kind: u8, format: Format, reader: &mut Reader) -> Result<RequestBody, Malformed> {
         let earlier = match kind {
             KIND_REQUEST => Vec::new(),
-            KIND_RECORDED_AGAIN => decode_earlier(reader)?,
+            KIND_REAPPLIED => decode_earlier(reader)?,
             _ => return Err(Malformed("record of an unknown kind")),
         };
         let id = reader.request_id()?;
@@ -125,7 +130,8 @@ impl StoredBody for RequestBody {
     }
 }
 
-/// The values to which the changes of a request refer.
+/// Returns the operations' values that an encoded change may refer to instead of repeating them. Only `Short` uses such
+/// references. In `Whole`, each change contains its own new value, so the result is empty.
 fn values_of(ops: &[Op], format: Format) -> OperationValues<'_> {
     OperationValues::new(match format {
         Format::Whole => &[],
@@ -136,7 +142,7 @@ fn values_of(ops: &[Op], format: Format) -> OperationValues<'_> {
 fn decode_earlier(reader: &mut Reader) -> Result<Vec<LogPosition>, Malformed> {
     let earlier = reader.list(Reader::log_position)?;
     match earlier.is_empty() {
-        true => Err(Malformed("recorded again, and nowhere before")),
+        true => Err(Malformed("reapplied record without an earlier position")),
         false => Ok(earlier),
     }
 }

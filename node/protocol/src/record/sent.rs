@@ -1,12 +1,13 @@
-//! A record as it is sent to a copy: whole, as the operation alone, or whole with the objects that it left.
+//! The forms in which a record is sent to a replica: whole, as its operations only, or whole with the resulting
+//! objects.
 //!
-//! Whatever is sent, the log is the same on every copy, byte for byte. A copy that gets an operation forms the record itself, and
-//! takes it only when its running checksum is the primary's (the short form below). Bytes that are not one of the forms are
-//! [`Malformed`]; nothing here panics on them.
+//! In every form, all replicas end up with the same log, byte for byte. A replica that gets only the operations forms
+//! the record itself, and accepts it only if its running checksum matches the primary's. Invalid bytes produce a
+//! [`Malformed`] error, never a panic.
 //!
 //! # Forms
 //!
-//! The message to a copy says which form a record has.
+//! The replication message says which form a record has.
 //!
 //! | form | what is sent |
 //! |---|---|
@@ -17,12 +18,12 @@
 //! | short form | |
 //! |---|---|
 //! | form | u8: the format of the record, 1 or 2 |
-//! | pair | the record's |
-//! | checksum | u64: the running checksum up to and with the record |
-//! | time | varint, as in the head |
+//! | position | the record's |
+//! | checksum | u64: the running checksum up to and including the record |
+//! | time | varint, as in the record's header |
 //! | | then request id, fingerprint, operations and preconditions as in kind 1 |
 //!
-//! The copy runs the request, and takes the record that it forms only if the checksum is the same. The short form has at most `RECORD_BYTES_MAX` bytes.
+//! The short form has at most `RECORD_BYTES_MAX` bytes.
 
 use super::entry::{EncodedRecord, Format};
 use crate::codec::{Malformed, Put, Reader};
@@ -32,59 +33,61 @@ use bytes::{BufMut, Bytes};
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{LogPosition, Sequence};
 
-/// One record on its way.
+/// A record in the form in which it is replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SentRecord {
-    /// As it is logged.
+    /// The record as it is logged.
     Record(EncodedRecord),
-    /// What the copy cannot know of it.
+    /// Only the parts that the replica cannot compute itself.
     Operation(EncodedOperation),
-    /// As it is logged, and under each key that it wrote what stood there afterwards; `None`: nothing.
+    /// The record as it is logged, and the new state of each object that it wrote.
     WithObjects(EncodedRecord, Objects),
 }
 
-/// What a record left, in the order of the keys.
+/// The objects that a record wrote, in key order. `None` marks a deletion.
 pub type Objects = Vec<(Bytes, Option<Object>)>;
 
-/// The short form of a request that was recorded for the first time, as it is sent.
+/// The encoded short form of a request that is logged for the first time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EncodedOperation {
-    pub pair: LogPosition,
+    pub position: LogPosition,
     pub bytes: Bytes,
 }
 
-/// What such a form says.
+/// A decoded short form.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// Of the record.
+    /// The format of the record to form.
     pub format: Format,
+    /// The record's log position.
     pub pair: LogPosition,
-    /// The running checksum up to and with the record that the primary formed.
+    /// The running checksum up to and including the primary's record.
     pub checksum: u64,
     pub time_ms: u64,
     pub request: Request,
 }
 
 impl Operation {
-    /// Whether a copy runs it. The record of a larger request, which resolves a large conflict, is always sent whole.
+    /// Returns whether a replica may run this request. The record of a larger request, which resolves a large conflict,
+    /// is always sent whole.
     pub fn is_within_limits(&self) -> bool {
         has_short_form(&self.request.ops, &self.request.preconditions)
     }
 }
 
-/// One for each format of a record. A reader refuses what it does not know.
+/// The short form's tags, one per record format. A reader rejects unknown tags.
 const FORM_OF_WHOLE: u8 = 1;
 const FORM_OF_SHORT: u8 = 2;
 
 impl SentRecord {
-    pub fn pair(&self) -> LogPosition {
+    pub fn position(&self) -> LogPosition {
         match self {
-            SentRecord::Record(record) | SentRecord::WithObjects(record, _) => record.pair,
-            SentRecord::Operation(operation) => operation.pair,
+            SentRecord::Record(record) | SentRecord::WithObjects(record, _) => record.position,
+            SentRecord::Operation(operation) => operation.position,
         }
     }
 
-    /// About as many bytes as it takes on its way.
+    /// Returns the approximate size on the wire.
     pub fn size(&self) -> usize {
         match self {
             SentRecord::Record(record) => record.bytes.len(),
@@ -94,7 +97,7 @@ impl SentRecord {
     }
 }
 
-/// About as many bytes as the objects take.
+/// Returns the approximate encoded size of the objects.
 pub fn size_of(objects: &Objects) -> usize {
     let size = |object: &Object| -> usize {
         let parts = object.components.iter();
@@ -107,7 +110,7 @@ pub fn size_of(objects: &Objects) -> usize {
 }
 
 impl EncodedOperation {
-    /// The short form of a record. `None`: it has none, or one that would not be smaller.
+    /// Returns the short form of a record, or `None` if it has none or it would not be smaller.
     pub fn of(record: &EncodedRecord) -> Option<EncodedOperation> {
         let (time_ms, content) = record.content()?;
         let mut out = Vec::with_capacity(content.len() + 48);
@@ -115,27 +118,27 @@ impl EncodedOperation {
             Format::Whole => FORM_OF_WHOLE,
             Format::Short => FORM_OF_SHORT,
         });
-        out.put_log_position(record.pair);
+        out.put_log_position(record.position);
         out.put_u64(record.checksum);
         out.put_varint(time_ms);
         out.put_slice(&content);
         (out.len() < record.bytes.len()).then(|| EncodedOperation {
-            pair: record.pair,
+            position: record.position,
             bytes: out.into(),
         })
     }
 
-    /// Looks at form and size of received bytes, and at the log position. The rest is read by the replica that takes it.
+    /// Checks the tag and size of received bytes, and reads the log position. The receiving replica decodes the rest.
     pub fn check(bytes: Bytes) -> Result<EncodedOperation, Malformed> {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(Malformed("an operation that is larger than any record"));
         }
-        let (_, pair, _) = head(&bytes)?;
-        Ok(EncodedOperation { pair, bytes })
+        let (_, position, _) = read_header(&bytes)?;
+        Ok(EncodedOperation { position, bytes })
     }
 
     pub fn decode(&self) -> Result<Operation, Malformed> {
-        let (format, pair, mut reader) = head(&self.bytes)?;
+        let (format, position, mut reader) = read_header(&self.bytes)?;
         let checksum = reader.u64()?;
         let time_ms = reader.varint()?;
         let id = reader.request_id()?;
@@ -144,14 +147,14 @@ impl EncodedOperation {
         reader.finish()?;
         Ok(Operation {
             format,
-            pair,
+            pair: position,
             checksum,
             time_ms,
             request: Request {
                 id,
                 ops,
                 preconditions,
-                // It is no part of a record.
+                // Records do not contain this field.
                 answered_upto: Sequence(0),
                 fingerprint,
                 call: None,
@@ -160,7 +163,7 @@ impl EncodedOperation {
     }
 }
 
-fn head(bytes: &Bytes) -> Result<(Format, LogPosition, Reader), Malformed> {
+fn read_header(bytes: &Bytes) -> Result<(Format, LogPosition, Reader), Malformed> {
     let mut reader = Reader::new(bytes.clone());
     let format = match reader.u8()? {
         FORM_OF_WHOLE => Format::Whole,

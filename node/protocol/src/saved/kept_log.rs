@@ -1,20 +1,21 @@
-//! How much log a copy keeps while it is restored.
+//! Limits the log that a replica keeps during a restore.
 //!
-//! All backups together may have many times what the disk has room for, and what the objects hold already nobody needs again. It knows
-//! the parts in which the log came, and says where it can begin. What is trimmed says whoever asks.
+//! All backups together may be many times larger than the disk, and records that are already applied are not needed
+//! again. This file tracks the parts in which the log arrived, and computes where it can start. The caller does the
+//! trimming.
 
 use super::LogEnd;
 use std::collections::VecDeque;
 use understudy_proto::LogPosition;
 
-/// The log that is there.
+/// The untrimmed part of the restored log.
 #[derive(Debug)]
 pub struct KeptLog {
-    /// The end of each part, and the bytes of its records, the oldest first.
+    /// The end and the size of each part, oldest first.
     parts: VecDeque<(LogEnd, u64)>,
-    /// Of all of them.
+    /// The total size of the parts.
     bytes: u64,
-    /// So many stay at least.
+    /// The minimum number of bytes to keep.
     bytes_min: u64,
 }
 
@@ -32,15 +33,15 @@ impl KeptLog {
         self.bytes += bytes;
     }
 
-    /// After which record the log can begin now, if that is another one. `held`: the objects hold it up to there. Each trim slows
-    /// reads for a while, so an eighth too much has to be there.
-    pub fn trim(&mut self, held: LogPosition) -> Option<LogEnd> {
+    /// Returns the new base if the log should be trimmed. Only records up to `applied` may go. Each trim slows reads
+    /// for a while, so none happens until the log exceeds its minimum by an eighth.
+    pub fn trim(&mut self, applied: LogPosition) -> Option<LogEnd> {
         if self.bytes <= self.bytes_min.saturating_add(self.bytes_min / 8) {
             return None;
         }
         let mut base = None;
         while let Some((end, bytes)) = self.parts.front().copied()
-            && end.position <= held
+            && end.position <= applied
             && self.bytes - bytes >= self.bytes_min
         {
             self.parts.pop_front();
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_objects_hold_goes_when_enough_comes_after_it() {
+    fn applied_records_are_trimmed_once_enough_newer_ones_follow() {
         let end = |version| LogEnd {
             position: LogPosition::new(1, version),
             checksum: version,

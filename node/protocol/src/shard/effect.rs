@@ -1,7 +1,11 @@
-//! The contract between a replica and whoever drives it: inputs, effects, and what is given with each step.
+//! The contract between a replica and its *driver* (a data thread, the simulator or a test): the inputs, the effects,
+//! and the context of each step.
 //!
-//! No effect waits for another. The driver keeps each kind of effect in order (persists among persists of a shard,
-//! messages per peer) and does nothing else: what must follow a disk write, the replica emits on `Persisted`.
+//! Effects do not depend on each other. The driver only preserves the order of a shard's batches, and of the messages
+//! to each peer. If an effect must follow a disk write, the replica emits it after the input `Persisted`.
+//!
+//! The *assignment* is the shard's row in the managers' tables: its epoch, primary and followers. A *beacon* is a
+//! primary's lease request to its *witnesses*, the replicas whose responses renew its lease.
 
 use super::message::{Message, Reconciliation};
 use super::subscriber_call::{SubscriberReply, SubscriberRequest};
@@ -21,12 +25,12 @@ use understudy_proto::{
     ClientId, CopyId, Epoch, LogPosition, NodeId, RequestId, Revision, ShardId,
 };
 
-/// What the driver gives with every step.
+/// The environment that the driver passes to every step.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
-    /// The process's suspend-proof clock.
+    /// The process's monotonic clock, which keeps counting while the machine is suspended.
     pub now: Instant,
-    /// The machine's wall clock in milliseconds since 1970; goes into records for people, decides nothing but the age of logs.
+    /// Wall-clock time in milliseconds since 1970. Records store it for operators. Only log retention depends on it.
     pub wall_ms: u64,
     pub stored: &'a dyn Stored,
     pub lease: &'a dyn Lease,
@@ -41,45 +45,45 @@ impl std::fmt::Debug for Context<'_> {
     }
 }
 
-/// What the process knows of its leases beyond its shards: the one from the managers, and what beacons are to ask for.
+/// The lease state of the process, shared by all its shards.
 pub trait Lease {
-    /// Whether the lease from the managers holds.
+    /// Whether the lease from the managers is valid for this shard and epoch.
     fn holds(&self, shard: ShardId, epoch: Epoch, now: Instant) -> bool;
 
-    /// The lease that a beacon asks its witness for. `None`: the node makes no progress, or does not know the length yet, and
-    /// neither sends beacons nor answers them.
-    fn beacon(&self, now: Instant) -> Option<Duration> {
+    /// Returns the lease duration that beacons request. `None` if the node has stalled or does not know the duration
+    /// yet. The node then neither sends beacons nor responds to them.
+    fn beacon_lease(&self, now: Instant) -> Option<Duration> {
         let _ = now;
         None
     }
 
-    /// The process acts as primary no more, whatever leases it has.
-    fn retired(&self) -> bool {
+    /// Whether the process has stopped acting as primary for good, whatever leases it holds.
+    fn is_retired(&self) -> bool {
         false
     }
 }
 
-/// How much the process may send, over all its shards, and how its links to other nodes progress.
+/// Rate limits and send queue state of the process, shared by all its shards.
 pub trait Pace {
-    /// Whether another chunk may go now.
-    fn may_copy(&self, now: Instant) -> bool;
-    /// About so many bytes of one went.
-    fn copied(&self, bytes: u64, now: Instant);
+    /// Whether the rate limit allows another chunk of a full copy now.
+    fn may_send_chunk(&self, now: Instant) -> bool;
+    /// Charges a chunk of about `bytes` to the rate limit.
+    fn on_chunk_sent(&self, bytes: u64, now: Instant);
 
-    /// Whether the send queue to that node needs more data of this kind.
-    fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
+    /// Whether the send queue to node `to` can take more data of this kind.
+    fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
         let _ = (to, bulk);
         true
     }
 
-    /// The records of the shard that still wait in the send queue to that node, if any.
+    /// Returns the shard's records that are still in the send queue to node `to`, if any.
     fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {
         let _ = (to, shard);
         None
     }
 }
 
-/// What a primary sends to a copy that catches up.
+/// The kinds of bulk data that a primary sends to a replica that is catching up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bulk {
     Records,
@@ -90,40 +94,40 @@ pub enum Bulk {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InTransit {
     pub first: LogPosition,
-    /// When the other node last confirmed that bytes have arrived.
+    /// The time of the other node's last receipt for any bytes.
     pub progress_at: Instant,
 }
 
-/// Without a bound.
+/// A `Pace` without any limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Unbounded;
 
 impl Pace for Unbounded {
-    fn may_copy(&self, _: Instant) -> bool {
+    fn may_send_chunk(&self, _: Instant) -> bool {
         true
     }
 
-    fn copied(&self, _: u64, _: Instant) {}
+    fn on_chunk_sent(&self, _: u64, _: Instant) {}
 }
 
-/// What the managers' tables say of clients, as far as this process knows them.
+/// The process's view of the managers' tables: client sessions and namespace settings.
 pub trait Clients {
     fn session(&self, client: ClientId) -> ClientSession;
-    /// Of the tables by which it answers.
+    /// The revision of the tables behind this view.
     fn revision(&self) -> Revision;
-    /// How many outcomes the shard's namespace keeps, and how long.
+    /// How many outcomes the shard's namespace keeps, and for how long.
     fn dedup_retention(&self, shard: ShardId) -> DedupRetention;
-    /// What the shard's namespace wants done with what failovers cut off.
+    /// The namespace's policy for orphans: records that a failover left on the old primary only.
     fn conflict_policy(&self, shard: ShardId) -> ConflictPolicy {
         let _ = shard;
         ConflictPolicy::default()
     }
-    /// What the shard's namespace wants sent to the copies.
+    /// The form in which the namespace replicates its records.
     fn replication_format(&self, shard: ShardId) -> ReplicationFormat {
         let _ = shard;
         ReplicationFormat::default()
     }
-    /// How much log the shard's namespace wants kept.
+    /// How much log the shard's namespace retains.
     fn log_retention(&self, shard: ShardId) -> LogRetention {
         let _ = shard;
         LogRetention::default()
@@ -135,59 +139,59 @@ pub trait Clients {
     }
 }
 
-/// How a client's session stands.
+/// The state of a client's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientSession {
     Open,
-    /// For good: its id can never be registered again.
+    /// The session has ended for good. Its client id can never be registered again.
     Ended,
-    /// This process does not know it yet.
+    /// This process has not learned of the session yet.
     Unknown,
 }
 
-/// Who waits for an answer: a number that the driver made and understands.
+/// A handle with which the driver routes a response to its requester. The replica treats it as opaque.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Caller(pub u64);
 
-/// What a replica is given in one step.
+/// The input of one step.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The newest row of the naming table that the process has seen; older revisions are ignored.
+    /// The newest assignment that the process has seen. Older revisions are ignored.
     Assignment(Assignment),
     Write(Write),
     Message {
         from: NodeId,
         message: Message,
     },
-    /// The batch of this number, and all before it, are durable.
+    /// All batches up to and including `number` are durable.
     Persisted {
         number: u64,
     },
     Seal(Seal),
-    /// The managers say that this copy may be deleted, as long as no newer row than this is known for the shard.
+    /// The managers allow deleting this replica, unless an assignment newer than `revision` lists it.
     Delete {
         revision: Revision,
     },
-    /// At least every 20 ms.
+    /// A timer tick, which the driver sends at least every 20 ms.
     Tick,
     Read(Read),
     Scrub(ScrubPage),
     Subscriber(SubscriberCall),
 }
 
-/// A client's update, from its way in until it is answered.
+/// A client's write, from its arrival until the response.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub caller: Caller,
     pub request: Request,
-    /// It is answered when so many secondaries have it, or at the deadline.
+    /// The number of secondaries that must have the record on disk before the response. The wait ends at the deadline.
     pub copies: u32,
     pub deadline: Instant,
-    /// It takes effect when the subscribers that it concerns have accepted it. `None`: they are not asked.
+    /// If set, the write takes effect only after the affected subscribers have accepted it.
     pub consent: Option<Consent>,
 }
 
-/// A read that waits, until the deadline, for the copy to be fresh enough.
+/// A read that waits until the replica is fresh enough, or until the deadline.
 #[derive(Clone, Debug)]
 pub struct Read {
     pub caller: Caller,
@@ -196,44 +200,47 @@ pub struct Read {
     pub deadline: Instant,
 }
 
-/// The manager leader seals the copy for an epoch.
+/// A request of the managers' leader: the replica must promise to reject all epochs before `epoch`, as with a Raft
+/// vote.
 #[derive(Clone, Copy, Debug)]
 pub struct Seal {
     pub caller: Caller,
     pub epoch: Epoch,
-    /// The primary first holds new requests until that copy has everything, or answers that it does not get there in time.
+    /// If set, the primary first holds new writes until the target has the whole log. If that times out, the primary
+    /// responds with `NotHandedOver`.
     pub hand_over: Option<HandOver>,
-    /// The longest lease that a beacon ever asked for: so long a copy waits after its process's start, as it does not know
-    /// what an earlier one answered. `None`: the old primary's leases are over already, and nothing is waited for.
+    /// The longest lease that any beacon has requested. A restarted replica waits this long before it can be sealed,
+    /// because it does not know which leases it granted earlier. `None` if the old primary's leases have already ended,
+    /// so that no wait is needed.
     pub grace: Option<Duration>,
 }
 
-/// At a primary: compare the objects after a key, a page of them, with those of all copies. At the deadline what did not answer
-/// was not compared.
+/// A request to a primary to compare one page of objects, starting after the key `after`, across all replicas. A
+/// replica that has not responded by the deadline is reported as not compared.
 #[derive(Clone, Debug)]
 pub struct ScrubPage {
     pub caller: Caller,
     pub after: Option<Bytes>,
-    /// Of objects in the page, at least one.
+    /// The size limit of the page. A page includes at least one object, however large.
     pub bytes_max: usize,
     pub deadline: Instant,
 }
 
-/// What a subscriber of a distribution, or who cancels an update, asks its primary.
+/// A request to a distribution's primary, from a subscriber or from a caller that cancels an update.
 #[derive(Clone, Debug)]
 pub struct SubscriberCall {
     pub caller: Caller,
-    pub asks: SubscriberRequest,
+    pub request: SubscriberRequest,
 }
 
-/// A clean change of primary.
+/// A planned change of primary, in which the old primary steps down by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandOver {
     pub to: CopyId,
-    pub give_up_at: Instant,
+    pub deadline: Instant,
 }
 
-/// What the driver carries out.
+/// An action that the driver must carry out.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
     Persist(Batch),
@@ -241,212 +248,224 @@ pub enum Effect {
         to: NodeId,
         message: Message,
     },
-    /// The answer to a `Write`.
+    /// The response to a `Write`.
     Reply {
         caller: Caller,
         answer: Result<WriteAnswer, Failure>,
     },
-    /// The answer to a `Seal`; the promise is durable.
+    /// The response to a `Seal`. A promise is durable by the time this effect is emitted.
     Sealed {
         caller: Caller,
         answer: SealedCopy,
     },
-    /// Something that only the managers can do. Repeated until the assignment shows that it was done.
-    Ask(Ask),
-    /// It no longer asks for that: what was asked and not answered yet is to be forgotten.
-    Unask(Ask),
-    /// The copy cannot go on: a read failed or its data contradict the log. The driver reports it.
+    /// A request to the managers to change the assignment. The replica repeats it until the assignment shows the
+    /// change.
+    Request(AssignmentRequest),
+    /// Withdraws an assignment request. The driver must discard it if it is still pending.
+    Withdraw(AssignmentRequest),
+    /// The replica has failed: a read failed, or its data contradict its log. The driver reports the failure.
     Broken(StoreError),
-    /// The answer to a `Read`. `as_primary`: it holds because of the lease, which the driver looks at once more.
+    /// The response to a `Read`. If `as_primary` is set, the response relies on the lease, which the driver must check
+    /// again.
     Read {
         caller: Caller,
         answer: Result<ReadAnswer, Failure>,
         as_primary: bool,
     },
-    /// in_sync: a record that was cut off and never acknowledged is gone from the log. The driver logs it.
+    /// An `in_sync` replica has removed an uncommitted record that a failover left behind. No client had an
+    /// acknowledgement for it. The driver logs this.
     Dropped {
         pair: LogPosition,
         request: RequestId,
     },
-    /// What a failover cut off was reconciled, and leaves a record: recorded again, a conflict, or discarded. For people.
+    /// The primary has reconciled an orphan with a new record: reapplied, a conflict, or discarded. This effect only
+    /// informs the operator.
     Reconciled(Reconciliation),
-    /// At a copy: what was sent and what it came to here are not the same. For people.
+    /// A follower's result for a record differs from the primary's. This effect only informs the operator.
     Differs {
         pair: LogPosition,
-        what: Difference,
+        difference: Difference,
     },
-    /// The answer to a `Scrub`. Copies that differ are rebuilt, whoever asked.
+    /// The response to a `Scrub`. Replicas that differ are rebuilt, regardless of who requested the scrub.
     Scrubbed {
         caller: Caller,
         answer: Result<ScrubbedPage, Failure>,
     },
-    /// The answer to a `Subscriber`.
+    /// The response to a `Subscriber` input.
     SubscriberAnswered {
         caller: Caller,
         answer: Result<SubscriberReply, Failure>,
     },
 }
 
-/// How a copy differs from what its primary sent.
+/// How a follower's result differs from the primary's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Difference {
-    /// The operation came to another record here, or could not be read or run. Nothing of it was taken: the copy asks for whole
-    /// records.
-    NotTaken,
-    /// The object under this key was another here: the primary's took its place.
-    Mended(Bytes),
+    /// Rerunning the operation produced a different record, or the operation could not be decoded or run. The follower
+    /// applied nothing, and requests full records from now on.
+    Rejected,
+    /// The local object under this key differed, and was replaced by the primary's object.
+    Repaired(Bytes),
 }
 
-/// What a write came to.
+/// The result of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteAnswer {
     pub outcome: Outcome,
+    /// The log position of the write's record.
     pub pair: LogPosition,
+    /// Whether the request had already run, so that this is its first outcome again.
     pub duplicate: bool,
-    /// How many secondaries had it durable.
+    /// The number of secondaries that had the record on disk.
     pub copies_durable: u32,
-    /// A record of the request was cut off by a failover and is a conflict that nobody resolved yet.
+    /// Whether a failover orphaned a record of this request, and that record is now an unresolved conflict.
     pub conflict: bool,
     pub level: DurabilityLevel,
-    /// It is in the log. Else a function said that nothing changes, in the state up to `pair`.
+    /// Whether the write was logged. If not, it called a function that changed nothing in the state up to `pair`.
     pub recorded: bool,
 }
 
-/// Where a write is durable when it is answered.
+/// The replicas on which a write is durable at the time of the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DurabilityLevel {
     /// On the primary.
     #[default]
     Primary,
-    /// On as many secondaries as were asked for, too.
+    /// On the primary and on the requested number of secondaries.
     Copies,
     /// On every member of the in-sync set.
     InSync,
 }
 
-/// What a copy must have before it answers.
+/// The condition that a replica must meet before it serves a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Freshness {
-    /// Everything that the caller's session saw: each of these positions lies in the copy's log. One for each epoch in which
-    /// the session saw something since a read last found all of them on one branch.
+    /// The replica's log must contain all these positions, which the caller's session has seen. There is one position
+    /// per epoch that the session has seen since a read last found all its positions on one branch.
     Session(Vec<LogPosition>),
-    /// What was acknowledged so long ago, or earlier.
+    /// The replica must have every write that was acknowledged at least this long ago.
     Bounded(Duration),
 }
 
-/// Which read.
+/// The consistency level of a read that does not wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadLevel {
-    /// At the primary, under its lease.
+    /// A read at the primary, under its lease.
     Primary,
-    /// This copy as it is.
+    /// A read of this replica's current state, however stale.
     Any,
 }
 
-/// What a read gave.
+/// The result of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReadAnswer {
     pub objects: Vec<Option<Object>>,
-    /// What the copy had reached.
+    /// The log position of the state that was read.
     pub token: LogPosition,
-    /// How old the copy was at most: everything acknowledged so long before is in it. `None`: it does not know.
+    /// An upper bound on staleness: the result includes every write acknowledged at least this long ago. `None` if
+    /// unknown.
     pub age: Option<Duration>,
 }
 
-/// What comparing a page came to.
+/// The result of comparing one page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScrubbedPage {
-    /// The last key of the page: where the next one begins. `None`: it was the last page.
+    /// The last key of the page, after which the next page begins. `None` for the last page.
     pub next: Option<Bytes>,
-    /// Objects of the primary in it, and their bytes.
+    /// The number of the primary's objects in the page. `bytes` is their total size.
     pub objects: u64,
     pub bytes: u64,
-    /// All copies of the row but the primary's.
+    /// The result for each follower in the assignment.
     pub copies: BTreeMap<CopyId, ScrubbedCopy>,
-    /// Keys of which more copies have the same than have what the primary has, it included.
+    /// Keys on which the other replicas outvote the primary and the replicas that agree with it.
     pub primary_differs: Vec<Bytes>,
 }
 
-/// How a copy compares.
+/// The result of comparing one replica with the primary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScrubbedCopy {
     Same,
-    /// Objects that differ, and the first of their keys.
+    /// The number of objects that differ, and the first few of their keys.
     Differs {
         objects: u64,
         keys: Vec<Bytes>,
     },
-    /// It is not complete, or did not answer in time.
+    /// The replica is incomplete, or did not respond in time.
     NotCompared,
 }
 
-/// What a copy answers when it is sealed.
+/// A replica's response to a seal request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SealedCopy {
-    /// It promised the epoch; the end of its log, and whether it is complete.
+    /// The replica has promised the epoch. `position` is the end of its log. `complete` says whether it may be
+    /// promoted.
     Promised {
         epoch: Epoch,
         position: LogPosition,
         complete: bool,
     },
-    /// It promised a higher one before.
+    /// The replica has already promised a higher epoch.
     Higher { epoch: Epoch },
-    /// The hand-over came to nothing: its target did not get everything in time and the primary goes on, or the primary
+    /// The hand-over failed. Either the target did not catch up in time and the primary keeps serving, or the primary
     /// was sealed or replaced meanwhile.
     NotHandedOver,
-    /// A beacon that it answered, or may have answered before its process's start, may still give a lease: it promised nothing.
+    /// The replica promised nothing, because a lease that it granted, or may have granted before a restart, may still
+    /// be valid.
     GraceNotOver,
 }
 
-/// What a replica asks of the managers.
+/// A request from a replica to the managers to change the shard's assignment. A request with a `revision` is a
+/// compare-and-set: the managers apply it only if the assignment still has that revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ask {
-    /// The row names this process's node as primary, but for an earlier process start or below its promise, or the
-    /// copy is broken.
+pub enum AssignmentRequest {
+    /// Requests a new epoch. The assignment names this node as primary, but it names an earlier process, or its epoch
+    /// is below the replica's promise, or the replica has failed.
     NewEpoch { epoch: Epoch },
-    /// A joining copy has everything, and counts as a secondary: let it be one, if the row has that revision.
+    /// Makes a joining replica a secondary. The replica has caught up, and the primary already treats it as a
+    /// secondary.
     Complete {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// The log can no longer be kept for this secondary: mark it joining, if the row has that revision.
+    /// Demotes a secondary to a joining replica, because the primary can no longer retain the log for it.
     TooFarBehind {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// in_sync: the copy has everything that is committed, and its acknowledgements are demanded: let it be a member, if the row
-    /// has that revision.
+    /// Adds a replica to the in-sync set. The replica has all committed records, and commits already require its
+    /// acknowledgements.
     AddInSync {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// in_sync: the member acknowledges nothing: let it be one no more.
+    /// Removes a replica that has stopped acknowledging from the in-sync set.
     DropInSync {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// The copy answers beacons, and its answers are demanded: let it be a witness, if the row has that revision.
+    /// Makes a replica a witness. The replica responds to beacons, and the primary's lease already requires its
+    /// responses.
     AddWitness {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// The witness answers no beacon, or is no secondary any more: let it be none, if the row has that revision. Of the last
-    /// one only after the lease from the witnesses was given up.
+    /// Removes a witness that does not respond to beacons or is no longer a secondary. The primary relinquishes its
+    /// witness lease before it requests this for the last witness.
     DropWitness {
         epoch: Epoch,
         revision: Revision,
         copy: CopyId,
     },
-    /// Copies that agree with each other have other objects than the primary: let one of them be primary.
+    /// Makes `to` the primary, because a scrub found that the other replicas outvote the current primary.
     HandOver { epoch: Epoch, to: CopyId },
 }
 
-/// What a replica tells of itself, for heartbeats, status pages and checks.
+/// A replica's status, for heartbeats, status pages and invariant checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Report {
     pub promise: Epoch,
@@ -454,16 +473,18 @@ pub struct Report {
     pub durable: LogPosition,
     pub checksum: u64,
     pub orphans: u64,
-    /// A person can choose it as primary: it has whole contents and can go on with them. A damaged copy is better than none.
+    /// Whether the operator can choose this replica as primary: it has full contents and has not failed. A damaged
+    /// replica counts, because it is better than none.
     pub complete: bool,
-    /// The newest epoch in which it was found on its primary's branch, with all that was cut off in its orphan log; at the
-    /// primary its own.
+    /// The newest epoch in which this replica was on its primary's branch, with all diverged records moved to its
+    /// orphan log. For a primary, this is its own epoch.
     pub followed: Epoch,
-    /// The epoch in which it serves as primary.
+    /// The epoch in which this replica serves as primary, if it does.
     pub serving: Option<Epoch>,
-    /// Up to here its objects hold the log, durably: in_sync the commit point as it was learned, lazy the whole log.
+    /// The position up to which the log is applied to the objects on disk: the durably known commit point for
+    /// `in_sync`, and the end of the durable log for `lazy`.
     pub applied: LogPosition,
-    /// in_sync: up to here everything is committed, as far as this copy knows; its own disk may still lack the objects. Lazy: as
-    /// `applied`.
+    /// For `in_sync`, the commit point as this replica knows it. Its objects on disk may lag behind. For `lazy`, the
+    /// same as `applied`.
     pub committed: LogPosition,
 }

@@ -1,34 +1,36 @@
-//! What a node may conclude from a refusal, when it passed a client's write on to the primary, or tried to register its client id.
+//! Interprets errors for a node that forwarded a client's write to the primary, or tried to register the write's client
+//! id.
 //!
-//! A node that draws request ids for its callers, as for HTTP, takes another client id when its own is refused, and sends the write
-//! again. That runs the write once only if nothing under the old id has run. So a refusal keeps such a reason only where it answers the
-//! first attempt that may have reached a primary.
+//! For some callers, such as HTTP clients, the node assigns the request ids. If the node's client id is rejected, the
+//! node takes a new one and resends the write. That is safe only if nothing ran under the old id. So if an earlier
+//! attempt may have reached a primary, the rejection is changed into an error that causes no resend.
 
 use understudy_proto::failure::{Applied, Failure, Reason};
 
-/// Whether the write gets another id, and is sent again.
-pub fn needs_another_id(refusal: &Failure) -> bool {
+/// Whether the node must resend the write under a new client id.
+pub fn needs_new_id(refusal: &Failure) -> bool {
     matches!(
         refusal.reason,
         Reason::RequestExpired | Reason::ClientIdRefused
     )
 }
 
-/// How a call failed that was made once more: what was sent first may have run, or may yet. What is said of its client may come of that
-/// first run, whose outcome is kept no more.
-pub fn after_repeat(refusal: Failure) -> Failure {
-    if !needs_another_id(&refusal) {
+/// Converts the error of a retried call. The first attempt may have run, or may still run. A rejection of the id may
+/// even be a result of that attempt, whose outcome has since expired.
+pub fn after_retry(refusal: Failure) -> Failure {
+    if !needs_new_id(&refusal) {
         return refusal.into_unknown();
     }
     let why = format!(
-        "the connection to the primary broke, and the request may have run; asked again it said: {}",
+        "the connection to the primary broke, and the request may have run; the retry failed with: {}",
         refusal.message
     );
     Failure::unknown(Reason::PeerUnreachable, why)
 }
 
-/// The failure of a write whose client id could not be registered. This attempt did not begin. But the managers forget ids that have
-/// ended, so an id that they do not know may have written before. `has_ended`: the node's own tables say so of this id.
+/// Converts the error of a write whose client id could not be registered. This attempt did not start. But the managers
+/// forget ended ids, so an id that they do not know may have written before. `has_ended` says whether the node's own
+/// tables show the id as ended.
 pub fn after_registration(failure: Failure, has_ended: bool) -> Failure {
     if !failure.ends_retries() {
         return Failure {
@@ -36,9 +38,9 @@ pub fn after_registration(failure: Failure, has_ended: bool) -> Failure {
             ..failure
         };
     }
-    let is_about_id = needs_another_id(&failure);
+    let is_about_id = needs_new_id(&failure);
     if is_about_id && failure.applied == Applied::No {
-        // The id is dated in the future, so it was never registered.
+        // The id's timestamp is in the future, so the id was never registered.
         return failure;
     }
     let may_have_run = is_about_id || has_ended;
@@ -59,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_registration_says_no_only_if_the_id_cannot_have_written() {
+    fn failed_registration_reports_not_applied_only_if_the_id_cannot_have_written() {
         let full = || Failure::too_large("clients", 2, 1);
         let lost = || Failure::unknown(Reason::NoManager, "x");
         for (failure, has_ended, applied) in [
@@ -73,7 +75,7 @@ mod tests {
             let failure = after_registration(failure, has_ended);
             assert_eq!(failure.applied, applied, "{failure}");
             assert_eq!(failure.attempt_applied(), Applied::No, "{failure}");
-            assert_eq!(after_repeat(failure).attempt_applied(), Applied::Unknown);
+            assert_eq!(after_retry(failure).attempt_applied(), Applied::Unknown);
         }
     }
 }

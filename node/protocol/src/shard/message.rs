@@ -1,8 +1,9 @@
-//! What the copies of a shard say to each other. Every message bears the sender's epoch; a receiver that promised a higher
-//! one takes nothing from it.
+//! The messages between the replicas of a shard. Every message carries the sender's epoch, and a receiver that has
+//! promised a higher epoch rejects it.
 //!
-//! A stream is a subscription of a copy at its primary, by a number that the copy draws anew each time. Messages may be
-//! lost, repeated and reordered: each can be recognised as stale, and whoever waits asks again.
+//! A *stream* is one subscription of a follower to its primary. The follower picks a new stream number for each
+//! subscription. Messages may be lost, duplicated and reordered, so the receiver can recognise stale ones, and a
+//! replica that waits for a response retries.
 
 use crate::dedup::DedupEntry;
 use crate::object::Object;
@@ -31,12 +32,13 @@ pub enum Message {
 }
 
 impl Message {
-    /// Whether it comes once an interval for as long as nothing happens.
-    pub fn is_usual(&self) -> bool {
+    /// Whether the message is sent once per heartbeat interval even when the shard is idle.
+    pub fn is_periodic(&self) -> bool {
         matches!(self, Message::Pulse(_) | Message::Ack(_))
     }
 
-    /// Whether nobody waits for it: a pulse, the answer to one, and records that a copy may gather.
+    /// Whether the message may be delayed briefly, because no request waits for it: a pulse, the response to one, or
+    /// records that the follower may buffer.
     pub fn may_wait(&self) -> bool {
         match self {
             Message::Pulse(_) => true,
@@ -47,265 +49,275 @@ impl Message {
     }
 }
 
-/// From a copy to its primary: send me what comes after my position.
+/// A follower's request to its primary for everything after the follower's position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subscribe {
     pub epoch: Epoch,
     pub stream: u64,
     pub copy: CopyId,
-    /// The end of the copy's log (of the staged one while it is rebuilt).
+    /// The end of the follower's log, or of its staged log during a full copy or a delta.
     pub position: LogPosition,
-    /// The running checksum there.
+    /// The running checksum at `position`.
     pub checksum: u64,
     pub epoch_starts: Vec<LogPosition>,
-    /// Bytes that may be under way without an acknowledgement.
+    /// The flow control credit: the maximum number of unacknowledged bytes.
     pub credit: u64,
-    /// The copy is being rebuilt and wants what follows here.
+    /// The progress of the full copy or delta that the follower is staging, from which the primary must continue.
     pub copying: Option<CopyProgress>,
-    /// The copy's log (the staged one while it is rebuilt) begins after this.
+    /// The position after which the follower's log begins, or its staged log during a transfer.
     pub base: LogPosition,
-    /// The copy takes a delta, or has one under way, from here on: its objects hold the log up to it. `None`: it takes none.
+    /// The position from which the follower accepts a delta, or is already receiving one. Its objects reflect the log
+    /// up to this position. `None` if it accepts no delta.
     pub delta_since: Option<LogPosition>,
-    /// What was sent came to another record here: the copy wants records as they are logged.
+    /// Whether the follower needs each record exactly as it was logged, because it could not reproduce a record from
+    /// another replication format.
     pub whole: bool,
-    /// The copy knows [`Pulse::held_back_after`].
-    pub waits_for_held_back: bool,
+    /// Whether the follower understands [`Pulse::held_back_after`]. Older releases do not.
+    pub knows_flow_control: bool,
 }
 
-/// From a primary: how the copy's log relates to the primary's, and what comes next.
+/// A primary's response to `Subscribe`: where the two logs diverge, and what the follower must do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Branch {
     pub epoch: Epoch,
     pub stream: u64,
+    /// The divergence point: the last position that both logs contain.
     pub cut: LogPosition,
     pub mode: BranchMode,
 }
 
-/// What a subscription leads to.
+/// How a follower must catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BranchMode {
-    /// Records follow from the copy's position.
+    /// The primary streams records from the follower's position.
     Records,
-    /// Undo to the cut, then subscribe again.
+    /// The follower must undo its records after the divergence point, and then resubscribe.
     Undo,
-    /// The log no longer reaches back to the cut: begin a full copy.
+    /// The primary's log no longer reaches back to the divergence point, so the follower must start a full copy.
     Rebuild,
 }
 
-/// Records in order, without a gap.
+/// Consecutive records, from a primary to a follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Records {
     pub epoch: Epoch,
     pub stream: u64,
     pub records: Vec<SentRecord>,
-    /// in_sync: up to here everything is committed. Lazy: (0, 0).
+    /// The commit point of an `in_sync` shard, or (0, 0) for a `lazy` shard.
     pub commit: LogPosition,
-    /// Nobody waits for the copy: it may gather records for a moment and write them together.
+    /// Whether the follower may buffer the records briefly and write them together, because no write is waiting for it.
     pub may_wait: bool,
-    /// The copy is catching up, so live records of other shards go first. Only the sender knows this: it is not on the wire.
+    /// Whether the follower is catching up, so that live records of other shards have priority. Only the sender uses
+    /// this field. It is not on the wire.
     pub catches_up: bool,
 }
 
-/// From a copy: this is durable here.
+/// A follower's acknowledgement that its log is durable up to `position`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ack {
     pub epoch: Epoch,
     pub stream: u64,
     pub copy: CopyId,
     pub position: LogPosition,
-    /// When it was sent, by the copy's own clock: the primary gives it back.
+    /// The send time on the follower's clock. The primary echoes it, so that the follower can bound its staleness.
     pub sent: Instant,
-    /// The newest beacon that it answers with this, if it answers one.
+    /// The response to the newest beacon, if this acknowledgement carries one.
     pub beacon: Option<BeaconAnswer>,
-    /// The revision of the row that the copy goes by. `None`: it acknowledges nothing, or is of a release that does not tell.
-    pub row: Option<Revision>,
+    /// The revision of the follower's assignment. `None` if the message acknowledges no records, or comes from an older
+    /// release.
+    pub revision: Option<Revision>,
 }
 
-/// The stream of an acknowledgement that acknowledges nothing and only answers a beacon.
+/// The stream number of an `Ack` that only responds to a beacon, and acknowledges no records.
 pub const NO_STREAM: u64 = 0;
 
-/// What a primary asks its witnesses for with a pulse.
+/// A primary's lease request to its witnesses, sent as part of a pulse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Beacon {
-    /// When it was sent, by the primary's own clock: the answer gives it back.
+    /// The send time on the primary's clock, which the response echoes.
     pub sent: Instant,
-    /// The lease that it asks for, from when it was sent.
+    /// The requested lease duration, counted from `sent`.
     pub lease: Duration,
-    /// Whether the primary has a lease now, from whomever, and clients can write to it. Else its witnesses let themselves be sealed soon
-    /// after the managers ask them for that.
+    /// Whether the primary has a lease of either kind, and can accept writes. If not, its witnesses stop renewing the
+    /// lease soon after the managers try to seal them.
     pub leased: bool,
 }
 
-/// A witness's answer: what the beacon said, so that the primary need not remember it.
+/// A witness's response to a beacon. It echoes the request, so that the primary need not store it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BeaconAnswer {
     pub sent: Instant,
     pub lease: Duration,
 }
 
-/// A piece of a full copy.
+/// A chunk of a full copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyChunk {
     pub epoch: Epoch,
     pub stream: u64,
-    /// What the chunk continues: a chunk is taken only when this is the copy's own progress.
-    pub continues: CopyProgress,
-    /// The progress once the chunk is taken.
-    pub then: CopyProgress,
-    /// What was durable at the source before it read the chunk, with the running checksum and the epoch starts there.
+    /// The progress from which this chunk continues. The follower accepts the chunk only if this equals its own
+    /// progress.
+    pub starts_at: CopyProgress,
+    /// The progress after this chunk.
+    pub ends_at: CopyProgress,
+    /// A position that was durable at the primary before it read the chunk. `checksum` and `epoch_starts` describe the
+    /// log at this position.
     pub from: LogPosition,
     pub checksum: u64,
     pub epoch_starts: Vec<LogPosition>,
-    /// What the chunk holds is not later than this.
+    /// An upper bound on the log position of the chunk's data.
     pub at: LogPosition,
     pub objects: Vec<(Bytes, Object)>,
     pub dedup: Vec<(RequestId, DedupEntry)>,
 }
 
-/// A piece of a coalesced delta: the last state of what was written after the position of a copy.
+/// A chunk of a delta: the latest state of the objects and dedup entries that changed after the follower's position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeltaChunk {
     pub epoch: Epoch,
     pub stream: u64,
-    /// As in [`CopyChunk`].
-    pub continues: CopyProgress,
-    pub then: CopyProgress,
-    /// As in the subscription.
+    /// See [`CopyChunk`].
+    pub starts_at: CopyProgress,
+    pub ends_at: CopyProgress,
+    /// The `delta_since` of the subscription.
     pub since: LogPosition,
-    /// The delta speaks of all that was written after `since` and up to here; the running checksum and the epoch starts here.
+    /// The delta covers all writes after `since`, up to this position. `checksum` and `epoch_starts` describe the log
+    /// at this position.
     pub upto: LogPosition,
     pub checksum: u64,
     pub epoch_starts: Vec<LogPosition>,
-    /// What the chunk holds is not later than this.
+    /// An upper bound on the log position of the chunk's data.
     pub at: LogPosition,
-    /// In key order. `None`: it is gone.
+    /// The objects in key order. `None` means deleted.
     pub objects: Vec<(Bytes, Option<Object>)>,
-    /// In the order of the ids. `None`: it was forgotten.
+    /// The dedup entries in id order. `None` means expired.
     pub dedup: Vec<(RequestId, Option<DedupEntry>)>,
 }
 
-/// From a primary to every copy of the row, once an interval: where the primary stands.
+/// The replication heartbeat, which a primary sends to every follower once per heartbeat interval.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pulse {
     pub epoch: Epoch,
-    /// Durable at the primary.
+    /// The durable end of the primary's log.
     pub position: LogPosition,
-    /// The primary's log begins after this; copies trim theirs up to it.
+    /// The position up to which the primary has trimmed its log. Followers trim theirs up to the same position.
     pub base: LogPosition,
-    /// Only under the primary's lease, and only once it heard from the copy.
+    /// Set only if the primary holds its lease and has received an acknowledgement from the follower.
     pub echo: Option<Echo>,
-    /// As in [`Records`].
+    /// The commit point, as in [`Records`].
     pub commit: LogPosition,
-    /// On which the primary feeds the copy; 0: on none.
+    /// The stream on which the primary sends to this follower, or 0 if there is none.
     pub stream: u64,
-    /// Only from a node that makes progress.
+    /// The lease request. A stalled node sends none.
     pub beacon: Option<Beacon>,
-    /// The last record that was sent on the stream, if the next ones wait for the copy's acknowledgement.
+    /// The last record sent on the stream, if flow control holds back further records until the follower acknowledges.
     pub held_back_after: Option<LogPosition>,
 }
 
-/// The newest acknowledgement of a copy that the primary took before it stood where the pulse says.
+/// Identifies the follower's newest acknowledgement that the primary had received before it sent the pulse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
-    /// The copy's stream: which of its processes sent it.
+    /// The follower's stream number, which identifies the process that sent the acknowledgement.
     pub stream: u64,
-    /// By the clock of that process.
+    /// The send time on that process's clock.
     pub sent: Instant,
 }
 
-/// The receiver of a message promised a newer epoch.
+/// The response to a message of an old epoch. `epoch` is the newer epoch that the receiver has promised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reject {
     pub epoch: Epoch,
 }
 
-/// From a copy to its primary: orphans to reconcile, in the order of their positions. With none it asks how far those
-/// that were reconciled are durable.
+/// A follower's request to its primary to reconcile orphans (records that a failover left behind), in position order.
+/// An empty request polls how far the earlier outcomes are durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Submit {
     pub epoch: Epoch,
-    /// Of the copy's newest subscription; the answer bears it, so that a late one to an earlier process or role is known.
+    /// The follower's newest stream. The response echoes it, so that a late response to an earlier process or role is
+    /// ignored.
     pub stream: u64,
     pub copy: CopyId,
     pub orphans: Vec<Orphan>,
 }
 
-/// From a primary: how the orphans that were submitted were reconciled.
+/// A primary's response to `Submit`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Submitted {
     pub epoch: Epoch,
     pub stream: u64,
-    /// One for each orphan of the message, in its order.
+    /// The result for each submitted orphan, in the same order.
     pub reconciled: Vec<Reconciliation>,
-    /// Up to here the primary's log is durable there and at every secondary that is not joining.
-    pub everywhere: LogPosition,
+    /// The position up to which the log is durable on the primary and on every secondary.
+    pub durable_on_all: LogPosition,
 }
 
-/// What became of an orphan.
+/// The result of reconciling one orphan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reconciliation {
-    /// The orphan.
+    /// The orphan's log position.
     pub pair: LogPosition,
     pub kind: ReconciliationKind,
-    /// Where its request stands now. Of an orphan that was submitted before on this stream, perhaps a later record.
-    pub stands: LogPosition,
+    /// The position of the record that now has the request's outcome. For an orphan that was already submitted on this
+    /// stream, it may be a later position.
+    pub outcome_at: LogPosition,
 }
 
 /// How an orphan was reconciled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReconciliationKind {
-    /// It was there already, at its own or its request's position.
+    /// The primary's log already has the record, or an equivalent record of the same request.
     Stands,
-    /// Recorded again with its changes.
+    /// The record was logged again with its changes.
     Applied,
-    /// Recorded again as the failed outcome that it is.
+    /// The request had failed, and its failed outcome was logged again.
     OutcomeOnly,
     Conflict(ConflictReason),
-    /// By the namespace's policy; a record tells of it.
+    /// The namespace's policy discarded the orphan. A record documents that.
     Discarded,
 }
 
-/// From a primary to a copy: what have you of these keys.
+/// A primary's request to a follower to compare one page of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scrub {
     pub epoch: Epoch,
-    /// Of the copy's newest subscription.
+    /// The follower's newest stream.
     pub stream: u64,
-    /// Of the page, for its answer.
+    /// The page's number, which the response echoes.
     pub number: u64,
-    /// The keys after this one and up to the last one, inclusive; `None`: from the first key, to the end.
+    /// The page covers the keys after `after`, up to and including `last`. `None` means unbounded on that side.
     pub after: Option<Bytes>,
     pub last: Option<Bytes>,
-    /// The page holds nothing later than this: what is to be compared has to be at least here.
+    /// An upper bound on the log position of the page's data. The follower must reach it before it compares.
     pub at: LogPosition,
-    /// Of the page: a copy that has the same need not list it.
+    /// The digest of the page. A follower with the same digest need not list its objects.
     pub digest: u64,
 }
 
-/// From a copy: what it has of a page.
+/// A follower's response to `Scrub`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scrubbed {
     pub epoch: Epoch,
     pub stream: u64,
     pub copy: CopyId,
     pub number: u64,
-    /// What is told is not later than this.
+    /// An upper bound on the log position of the listed data.
     pub at: LogPosition,
-    /// All of it is the same, and none of it is listed.
+    /// Whether the digests match. If so, `entries` is empty.
     pub same: bool,
-    /// The copy has more keys in the page than it lists.
+    /// Whether the follower has more keys in the page than it lists.
     pub more: bool,
-    /// In the order of their keys.
+    /// The follower's objects in the page, in key order.
     pub entries: Vec<ScrubEntry>,
 }
 
-/// An object, as far as copies compare it.
+/// The summary of an object that replicas compare.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ScrubEntry {
     pub key: Bytes,
-    /// Of its last write.
+    /// The log position of the object's last write.
     pub pair: LogPosition,
-    /// xxh3 over its stored form.
+    /// The xxh3 hash of the object's stored form.
     pub digest: u64,
 }
 

@@ -1,13 +1,18 @@
-//! Mutant hooks for message handling, forwarding and reads (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Hooks for the mutants (deliberate bugs) in message handling, forwarding and reads. Each hook returns its first
+//! argument, the correct value, unless its mutant is active.
+//!
+//! The product's source never calls these hooks. A build with mutants inserts the calls (see [`crate::mutant`]). The
+//! comment `in <file>: <code>` above a hook quotes the place. The part in backticks is replaced by a call of the hook.
+//! The expression before the semicolon becomes the first argument, and any after it become further arguments.
 
 use super::role::Role;
 use crate::mutant::Mutant;
 use crate::time::Instant;
 use understudy_proto::LogPosition;
 
-/// Returns whether the refusal of a repeated call is unrelated to the client id.
-// in forwarding.rs: if `!needs_another_id(&refusal)` {
+/// Returns whether the error of a retried call keeps its reason. The mutant also keeps "the id has expired", which
+/// makes the node run the write again under a new id.
+// in forwarding.rs: if `!needs_new_id(&refusal)` {
 pub fn is_refusal_unchanged(is_unchanged: bool) -> bool {
     is_unchanged || Mutant::ExpiredMeansNotRun.on()
 }
@@ -23,7 +28,7 @@ pub fn is_below_promise(is_below: bool) -> bool {
     is_below && !Mutant::SkipEpochCheck.on()
 }
 
-// in replica.rs: (AssignedRole::FormerProcess, _) => { self.become_idle(out); self.next_ask = `context.now; &mut self.role, || Role::Primary(Box::new(super::primary::mistakes::resumed(&self.local, context, epoch)))`;
+// in replica.rs: (AssignedRole::FormerProcess, _) => { self.become_idle(out); self.next_request = `context.now; &mut self.role, || Role::Primary(Box::new(super::primary::mistakes::resumed(&self.local, context, epoch)))`;
 pub fn on_primary_restart(
     now: Instant,
     role: &mut Role,
@@ -36,14 +41,14 @@ pub fn on_primary_restart(
 }
 
 // in reads.rs: Freshness::Session(tokens) => `decide_session(local, view, tokens); ReadDecision::Answer { as_primary: false }`,
-pub fn answer_to_session<A>(by_tokens: A, at_once: A) -> A {
+pub fn answer_to_session<A>(correct: A, without_waiting: A) -> A {
     match Mutant::SessionIgnoresToken.on() {
-        true => at_once,
-        false => by_tokens,
+        true => without_waiting,
+        false => correct,
     }
 }
 
-// in reads.rs: let on_branch = |token: &LogPosition| `branch::holds(starts, end, *token); *token, end`;
+// in reads.rs: let on_branch = |token: &LogPosition| `branch::contains(starts, end, *token); *token, end`;
 pub fn has_token(is_on_branch: bool, token: LogPosition, end: LogPosition) -> bool {
     is_on_branch || (token <= end && Mutant::TokenByNumber.on())
 }

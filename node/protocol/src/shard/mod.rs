@@ -1,9 +1,14 @@
-//! One copy of one shard: as primary it numbers, logs and streams records, as secondary it follows.
+//! One replica of one shard. A primary runs writes, logs them as records, and streams the records to its followers (the
+//! secondaries and joining replicas). A follower appends and acknowledges them.
 //!
-//! `replica` takes each input and changes the role. `local` has what all roles use, `primary` and `secondary` have the state of
-//! theirs; neither knows the other, and `local` knows neither. `effect` lists inputs and effects, `message` what copies send
-//! each other, `subscriber_call` what subscribers of a distribution ask. `reads` has the reads that wait until a copy is fresh enough, `report` what a driver asks between two steps,
-//! `branch` finds where two logs part, and `forwarding` has what a node concludes that passed a write on.
+//! - `replica` dispatches each input, and switches between the roles `primary` and `secondary`. Both roles use the
+//!   state in `local`. Neither role uses the other, and `local` uses neither.
+//! - `effect` defines the inputs and effects, `message` the messages between replicas, and `subscriber_call` the
+//!   requests of a distribution's subscribers.
+//! - `reads` queues reads until the replica is fresh enough. `report` has the queries that a driver makes between
+//!   steps.
+//! - `branch` finds the point at which two logs diverge.
+//! - `forwarding` interprets errors for a node that forwarded a write to the primary.
 
 pub mod branch;
 pub mod effect;

@@ -1,7 +1,9 @@
-//! Reads that any copy may answer: when it has reached what the caller saw, or is not older than the caller allows.
+//! Session reads and bounded-staleness reads, which any replica can serve once it has reached the positions that the
+//! caller has seen, or is as fresh as the caller requires.
 //!
-//! A read that cannot be answered yet waits here, in bounded number, until the copy gets there or the deadline passes. No
-//! message goes to another node for it. Whoever waits at a copy that is deleted, breaks or is rebuilt is sent elsewhere.
+//! A read that cannot be served yet waits in a bounded queue, until the replica catches up or the deadline passes. The
+//! read is never forwarded. If the replica is deleted, fails or is rebuilt, its waiting reads are rejected so that the
+//! callers try another replica.
 
 use super::branch;
 use super::local::LocalCopy;
@@ -12,36 +14,38 @@ use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{READS_WAITING_BYTES_MAX, READS_WAITING_MAX};
 
-/// What of the copy the answers depend on.
+/// The state of the replica that determines whether a read can be served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadView {
-    /// The end of the log that reads are judged by. `None`: it is not known which records the copy will have.
-    pub settled: Option<LogPosition>,
-    /// What was acknowledged before this is here.
-    pub fresh: Option<Instant>,
-    /// This is the primary, under its lease: nothing acknowledged is missing here.
-    pub serves: bool,
-    /// in_sync: the objects on the disk lack something that is committed. A primary acknowledges a write before they have it.
+    /// The end of the log that is visible to reads. `None` while it is unknown which records the replica will keep.
+    pub visible_end: Option<LogPosition>,
+    /// The replica has every write that was acknowledged before this time.
+    pub fresh_as_of: Option<Instant>,
+    /// Whether this replica is primary under a lease, and so has every acknowledged write.
+    pub has_lease: bool,
+    /// Whether the objects on disk lag behind the commit point. An `in_sync` primary acknowledges a write before its
+    /// objects are durable.
     pub disk_lags: bool,
 }
 
-/// The reads that wait.
+/// The queue of reads that wait for the replica to catch up.
 #[derive(Debug, Default)]
 pub struct WaitingReads {
     waiting: Vec<Read>,
     bytes: usize,
-    /// No later than this one of them has to be refused.
+    /// The earliest deadline of the waiting reads.
     next_deadline: Instant,
-    /// The copy as it was when they were last decided on.
-    decided_at: Option<ReadView>,
+    /// The state of the replica when the waiting reads were last evaluated.
+    last_view: Option<ReadView>,
 }
 
-/// What becomes of a read at this copy now.
+/// The decision on a read, given the replica's current state.
 enum ReadDecision {
     Answer {
         as_primary: bool,
     },
     Wait,
+    /// A failover orphaned the position `token`, which the session has seen. `cut` bounds the divergence point.
     Forked {
         token: LogPosition,
         cut: LogPosition,
@@ -49,11 +53,11 @@ enum ReadDecision {
 }
 
 impl ReadView {
-    /// How old the objects on the copy's disk are at most; `None`: that is not known.
+    /// Returns an upper bound on the staleness of the objects on disk, or `None` if unknown.
     pub fn age(&self, now: Instant) -> Option<Duration> {
-        match self.serves && !self.disk_lags {
+        match self.has_lease && !self.disk_lags {
             true => Some(Duration::ZERO),
-            false => self.fresh.map(|fresh| now.since(fresh)),
+            false => self.fresh_as_of.map(|fresh| now.since(fresh)),
         }
     }
 }
@@ -63,7 +67,7 @@ impl WaitingReads {
         self.waiting.len()
     }
 
-    /// Answers a read, or keeps it until it can.
+    /// Serves a read, or queues it until it can be served.
     pub fn on_read(
         &mut self,
         local: &LocalCopy,
@@ -74,45 +78,46 @@ impl WaitingReads {
     ) {
         match decide(local, context.now, view, &read.freshness) {
             ReadDecision::Wait if context.now < read.deadline => {
-                if self.has_room(&read) {
+                if self.has_capacity(&read) {
                     self.push(read);
                 } else {
-                    let what = "too many reads of this shard wait for a version; ask another copy";
-                    refuse(read, Failure::no(Reason::Overloaded, what), out);
+                    let message =
+                        "too many reads of this shard wait for a version; try another copy";
+                    refuse(read, Failure::no(Reason::Overloaded, message), out);
                 }
             }
-            decision => conclude(local, context, view, read, decision, out),
+            decision => respond(local, context, view, read, decision, out),
         }
     }
 
-    /// Answers the reads for which the copy is there now, and refuses those whose deadline passed.
-    pub fn answer(
+    /// Serves the waiting reads for which the replica has caught up, and rejects those whose deadline has passed.
+    pub fn serve_ready(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         view: &ReadView,
         out: &mut Vec<Effect>,
     ) {
-        if self.decided_at == Some(*view) && context.now < self.next_deadline {
+        if self.last_view == Some(*view) && context.now < self.next_deadline {
             return;
         }
-        self.decided_at = Some(*view);
+        self.last_view = Some(*view);
         for read in self.take() {
             match decide(local, context.now, view, &read.freshness) {
                 ReadDecision::Wait if context.now < read.deadline => self.push(read),
-                decision => conclude(local, context, view, read, decision, out),
+                decision => respond(local, context, view, read, decision, out),
             }
         }
     }
 
-    /// The copy answers nobody any more.
-    pub fn refuse(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
+    /// Rejects all waiting reads, because the replica can no longer serve reads.
+    pub fn refuse_all(&mut self, failure: &Failure, out: &mut Vec<Effect>) {
         for read in self.take() {
             refuse(read, failure.clone(), out);
         }
     }
 
-    fn has_room(&self, read: &Read) -> bool {
+    fn has_capacity(&self, read: &Read) -> bool {
         self.waiting.len() < READS_WAITING_MAX
             && self.bytes + bytes_of(read) <= READS_WAITING_BYTES_MAX
     }
@@ -147,7 +152,7 @@ pub fn refuse(read: Read, failure: Failure, out: &mut Vec<Effect>) {
 fn decide(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshness) -> ReadDecision {
     match freshness {
         Freshness::Session(tokens) => decide_session(local, view, tokens),
-        Freshness::Bounded(_) if view.serves => ReadDecision::Answer { as_primary: true },
+        Freshness::Bounded(_) if view.has_lease => ReadDecision::Answer { as_primary: true },
         Freshness::Bounded(staleness) => match view.age(now) {
             Some(age) if age <= *staleness => ReadDecision::Answer { as_primary: false },
             _ => ReadDecision::Wait,
@@ -156,12 +161,12 @@ fn decide(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshnes
 }
 
 fn decide_session(local: &LocalCopy, view: &ReadView, tokens: &[LogPosition]) -> ReadDecision {
-    let Some(end) = view.settled else {
+    let Some(end) = view.visible_end else {
         return ReadDecision::Wait;
     };
-    // Those of records that are not durable yet are left out.
+    // Ignore epochs that start after the visible end of the log.
     let starts = local.starts_upto(end);
-    let on_branch = |token: &LogPosition| branch::holds(starts, end, *token);
+    let on_branch = |token: &LogPosition| branch::contains(starts, end, *token);
     let missing: Vec<LogPosition> = tokens.iter().copied().filter(|t| !on_branch(t)).collect();
     match missing.iter().find(|token| **token <= end) {
         Some(token) => ReadDecision::Forked {
@@ -173,7 +178,7 @@ fn decide_session(local: &LocalCopy, view: &ReadView, tokens: &[LogPosition]) ->
     }
 }
 
-fn conclude(
+fn respond(
     local: &LocalCopy,
     context: &Context<'_>,
     view: &ReadView,
@@ -190,10 +195,10 @@ fn conclude(
             )
         }
         ReadDecision::Wait => (
-            Err(behind(local, context.now, view, &read.freshness)),
+            Err(behind_error(local, context.now, view, &read.freshness)),
             false,
         ),
-        ReadDecision::Forked { token, cut } => (Err(forked(local, token, cut)), false),
+        ReadDecision::Forked { token, cut } => (Err(forked_error(local, token, cut)), false),
     };
     out.push(Effect::Read {
         caller: read.caller,
@@ -202,10 +207,15 @@ fn conclude(
     });
 }
 
-fn behind(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshness) -> Failure {
-    let failure = |what: &str| {
-        let what = format!("{what} before the deadline; ask another copy");
-        Failure::no(Reason::CopyBehind, what)
+fn behind_error(
+    local: &LocalCopy,
+    now: Instant,
+    view: &ReadView,
+    freshness: &Freshness,
+) -> Failure {
+    let failure = |reason: &str| {
+        let message = format!("{reason} before the deadline; try another copy");
+        Failure::no(Reason::CopyBehind, message)
             .with("shard", local.shard().to_string())
             .with("position", local.visible().to_string())
     };
@@ -216,7 +226,7 @@ fn behind(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshnes
                 .with("token", newest.to_string())
         }
         Freshness::Bounded(_) => {
-            let failure = failure("this copy did not become as fresh as asked for");
+            let failure = failure("this copy did not become as fresh as requested");
             match view.age(now) {
                 Some(age) => failure.with("age_ms", age.as_millis().to_string()),
                 None => failure,
@@ -225,11 +235,11 @@ fn behind(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshnes
     }
 }
 
-fn forked(local: &LocalCopy, token: LogPosition, cut: LogPosition) -> Failure {
-    let what = format!(
-        "{token}, which the session saw, was cut off by a failover; read anew without the token"
+fn forked_error(local: &LocalCopy, token: LogPosition, cut: LogPosition) -> Failure {
+    let message = format!(
+        "{token}, which the session saw, was cut off by a failover; read again without the token"
     );
-    Failure::no(Reason::Forked, what)
+    Failure::no(Reason::Forked, message)
         .with("shard", local.shard().to_string())
         .with("token", token.to_string())
         .with("cut", cut.to_string())

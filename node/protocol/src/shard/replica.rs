@@ -1,7 +1,13 @@
-//! One copy of one shard: `step`, and the changes of role.
+//! `Replica`: the state machine of one replica of one shard. It does no I/O. Its *driver* (a data thread, or the
+//! simulator) calls `step` with each input, and carries out the resulting effects.
 //!
-//! The role follows the newest row of the naming table; the promise decides what is taken at all. Everything that must be
-//! durable goes out as a batch, and what must follow it waits for `Persisted`.
+//! This file passes each input to the current role, and handles the changes of role. The role follows the newest
+//! assignment: primary, follower or idle. The type `Secondary` implements both kinds of follower, secondaries and
+//! joining replicas.
+//!
+//! State that must be durable is emitted as a numbered write *batch*. Actions that depend on a batch wait for the input
+//! `Persisted`. After a failed read, the replica is *broken* until it is reopened from disk, and *damaged* until a full
+//! copy replaces its contents.
 
 use super::local::{AssignedRole, LocalCopy, Settings};
 use super::message::{Message, Reject};
@@ -11,28 +17,28 @@ use super::role::Role;
 use super::secondary::Secondary;
 use crate::assignment::Assignment;
 use crate::shard::effect::{
-    Ask, Caller, Context, Effect, Freshness, Input, Read, ScrubPage, Seal, SealedCopy,
-    SubscriberCall, Write,
+    AssignmentRequest, Caller, Context, Effect, Freshness, Input, Read, ScrubPage, Seal,
+    SealedCopy, SubscriberCall, Write,
 };
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
 
-/// One copy of one shard.
+/// One replica of one shard.
 #[derive(Debug)]
 pub struct Replica {
     pub(super) local: LocalCopy,
     pub(super) role: Role,
     pub(super) reads: WaitingReads,
-    /// Seals whose promise is on its way to the disk, each with the batch that carries it.
-    seals: Vec<(u64, Caller, SealedCopy)>,
-    /// When the managers may be asked for a new epoch again.
-    next_ask: Instant,
+    /// Seal responses that wait for their promise to be durable, each with the number of the batch to wait for.
+    pending_seals: Vec<(u64, Caller, SealedCopy)>,
+    /// The earliest time at which this replica may next request a new epoch from the managers.
+    next_request: Instant,
 }
 
 impl Replica {
-    /// A replica as its disk has it; it follows nobody until it gets an assignment.
+    /// Creates a replica from its state on disk. It is idle until it receives an assignment.
     pub fn open(
         shard: ShardId,
         me: ProcessId,
@@ -44,45 +50,49 @@ impl Replica {
             local: LocalCopy::open(shard, me, saved, settings, now),
             role: Role::Idle,
             reads: WaitingReads::default(),
-            seals: Vec::new(),
-            next_ask: now,
+            pending_seals: Vec::new(),
+            next_request: now,
         }
     }
 
-    /// The copy as its disk has it, in place of this one, which could not go on. It follows nobody until it gets its row again.
-    pub fn open_again(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
-        let opened = self.local.open_again(saved, now);
-        if opened {
-            (self.reads, self.seals) = (WaitingReads::default(), Vec::new());
-            self.next_ask = now;
+    /// Reopens a broken replica from its state on disk. It is idle until it receives its assignment again. Returns
+    /// false after an I/O error.
+    pub fn reopen(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
+        let is_open = self.local.reopen(saved, now);
+        if is_open {
+            (self.reads, self.pending_seals) = (WaitingReads::default(), Vec::new());
+            self.next_request = now;
         }
-        opened
+        is_open
     }
 
-    /// It was just opened, and something of it is known to be damaged.
-    pub fn found_damaged(&mut self, error: StoreError, now: Instant) {
+    /// Marks a replica that was just opened as broken and damaged, because part of its data is known to be corrupt.
+    /// `mark_broken` sets both states.
+    pub fn mark_damaged(&mut self, error: StoreError, now: Instant) {
         assert!(
             matches!(self.role, Role::Idle),
-            "{}: it has a role already",
+            "{}: the replica already has a role",
             self.local.shard()
         );
-        self.local.breaks(error, now);
+        self.local.mark_broken(error, now);
     }
 
-    /// How many deltas the other shards make that are driven together with this one. And how many of all of them have records from the
-    /// store under way to each node.
-    pub fn set_elsewhere(&mut self, delta_scans: usize, shares: &BTreeMap<NodeId, usize>) {
+    /// Tells a primary how busy the driver's other shards are, because all of them share two limits. `delta_scans` is
+    /// the number of log scans that the other shards are running to build deltas. `catch_ups` is, for each node, the
+    /// number of lagging replicas there to which the shards are sending old records from disk.
+    pub fn set_shared_load(&mut self, delta_scans: usize, catch_ups: &BTreeMap<NodeId, usize>) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.set_elsewhere(delta_scans, shares);
+            primary.set_shared_load(delta_scans, catch_ups);
         }
     }
 
-    /// The cluster's heartbeat interval, as the managers last told it.
+    /// Sets the cluster's heartbeat interval, as last announced by the managers.
     pub fn set_interval(&mut self, interval: Duration) {
         self.local.set_interval(interval);
     }
 
-    /// When a tick may change something, if nothing else comes before; [`Instant::ZERO`]: each one may. `None`: none does.
+    /// Returns the earliest time at which a tick may have an effect, unless another input arrives first.
+    /// [`Instant::ZERO`] means that every tick may, and `None` that no tick will.
     pub fn next_tick(&self) -> Option<Instant> {
         if self.reads.len() > 0 || self.local.is_broken() {
             return Some(Instant::ZERO);
@@ -91,40 +101,42 @@ impl Replica {
             Role::Primary(primary) => Some(primary.next_tick(&self.local)),
             Role::Secondary(secondary) => secondary.next_tick(&self.local),
             Role::Idle => {
-                let named = self
+                let assigned = self
                     .local
-                    .assignment()
-                    .map(|row| self.local.assigned_role(row));
-                let asks = matches!(
-                    named,
+                    .try_assignment()
+                    .map(|assignment| self.local.assigned_role(assignment));
+                let needs_epoch = matches!(
+                    assigned,
                     Some(AssignedRole::Primary | AssignedRole::FormerProcess)
                 );
-                asks.then_some(self.next_ask)
+                needs_epoch.then_some(self.next_request)
             }
         }
     }
 
-    /// Takes one input, and adds to `out` what is to be done.
+    /// Handles one input, and appends the resulting effects to `out`.
     pub fn step(&mut self, context: &Context<'_>, mut input: Input, out: &mut Vec<Effect>) {
         if let Input::Message { message, .. } = &mut input
             && let Message::Records(records) = message
         {
-            // A reader may wait for what is in them.
+            // A follower may buffer records that are marked `may_wait`, to write several messages in one batch. Clear
+            // the mark if a read is waiting, because the read may need these records.
             records.may_wait &= self.reads.len() == 0;
         }
-        let gathers = match &input {
+        // Any input other than these two first makes a follower append its buffered records.
+        let may_buffer = match &input {
             Input::Persisted { .. } => true,
             Input::Message { message, .. } => matches!(message, Message::Records(_)),
             _ => false,
         };
         if let Role::Secondary(secondary) = &mut self.role
-            && !gathers
+            && !may_buffer
             && let Err(error) = secondary.append_buffered(&mut self.local, context, out)
         {
-            self.breaks(context, error, out);
+            self.fail(context, error, out);
         }
-        let done = match input {
-            Input::Assignment(row) => self.on_assignment(context, row, out),
+        let result = match input {
+            Input::Assignment(assignment) => self.on_assignment(context, assignment, out),
             Input::Write(write) => self.on_write(context, write, out),
             Input::Message { from, message } => self.on_message(context, from, message, out),
             Input::Persisted { number } => self.on_persisted(context, number, out),
@@ -138,78 +150,83 @@ impl Replica {
                 self.on_read(context, read, out);
                 Ok(())
             }
-            Input::Scrub(wanted) => self.on_scrub(context, wanted, out),
+            Input::Scrub(request) => self.on_scrub(context, request, out),
             Input::Subscriber(call) => self.on_subscriber(context, call, out),
         };
-        match done {
+        match result {
             Ok(()) => {}
             Err(StepDown::HandedOver(callers, epoch)) => {
                 for caller in callers {
                     self.promise(context, caller, epoch, out);
                 }
             }
-            Err(StepDown::Broken(error)) => self.breaks(context, error, out),
+            Err(StepDown::Broken(error)) => self.fail(context, error, out),
         }
-        self.answer_reads(context, out);
+        self.serve_reads(context, out);
     }
 
-    /// The copy cannot go on.
-    fn breaks(&mut self, context: &Context<'_>, error: StoreError, out: &mut Vec<Effect>) {
+    /// Ends the role and marks the replica as broken and damaged.
+    fn fail(&mut self, context: &Context<'_>, error: StoreError, out: &mut Vec<Effect>) {
         self.become_idle(out);
-        self.local.breaks(error.clone(), context.now);
-        self.next_ask = context.now;
+        self.local.mark_broken(error.clone(), context.now);
+        self.next_request = context.now;
         out.push(Effect::Broken(error));
     }
 
-    // ---- changes of role
+    // ---- role changes
 
     fn on_assignment(
         &mut self,
         context: &Context<'_>,
-        row: Assignment,
+        assignment: Assignment,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        if !row.is_newer_than(self.local.assignment()) {
+        if !assignment.is_newer_than(self.local.try_assignment()) {
             return Ok(());
         }
-        let named = self.local.assigned_role(&row);
-        let (epoch, primary) = (row.epoch, row.primary);
-        self.local.assign(row);
+        let assigned = self.local.assigned_role(&assignment);
+        let (epoch, primary) = (assignment.epoch, assignment.primary);
+        self.local.set_assignment(assignment);
         if self.local.is_broken() {
             return Ok(());
         }
         if epoch < self.local.promised() {
-            // Sealed for a later epoch: what this row says is over, or soon will be.
-            if matches!(named, AssignedRole::Primary | AssignedRole::FormerProcess) {
-                self.next_ask = context.now;
+            // The replica is sealed for a later epoch, so this assignment is obsolete or soon will be.
+            if matches!(
+                assigned,
+                AssignedRole::Primary | AssignedRole::FormerProcess
+            ) {
+                self.next_request = context.now;
             }
             self.become_idle(out);
-            self.local.forget_promise(out);
+            self.local.drop_unneeded_promise(out);
             return Ok(());
         }
         if epoch > self.local.promised() {
             self.local.promise(epoch, out);
         }
-        // A copy that was opened again has no role: it must not number on in an epoch in which it did.
-        let numbered = matches!(self.role, Role::Idle) && self.local.position().epoch >= epoch;
-        match (named, primary) {
-            (AssignedRole::Primary, _) if self.local.is_damaged() && numbered => {
-                self.next_ask = context.now;
+        // A damaged replica that was reopened is idle. If it has already written records in this epoch, it must not
+        // resume as primary, and requests a new epoch instead.
+        let wrote_in_epoch =
+            matches!(self.role, Role::Idle) && self.local.position().epoch >= epoch;
+        match (assigned, primary) {
+            (AssignedRole::Primary, _) if self.local.is_damaged() && wrote_in_epoch => {
+                self.next_request = context.now;
             }
-            (AssignedRole::Primary, _) => self.lead(context, epoch, out)?,
+            (AssignedRole::Primary, _) => self.become_primary(context, epoch, out)?,
             (AssignedRole::FormerProcess, _) => {
                 self.become_idle(out);
-                self.next_ask = context.now;
+                self.next_request = context.now;
             }
             (AssignedRole::Secondary | AssignedRole::Joining, Some(primary)) => {
-                self.follow(context, primary.node, epoch, out)?;
+                self.become_follower(context, primary.node, epoch, out)?;
             }
             _ => self.become_idle(out),
         }
         Ok(())
     }
 
-    fn lead(
+    fn become_primary(
         &mut self,
         context: &Context<'_>,
         epoch: Epoch,
@@ -218,9 +235,10 @@ impl Replica {
         if let Role::Primary(primary) = &mut self.role
             && primary.epoch() == epoch
         {
-            return primary.on_row(&mut self.local, context, out);
+            return primary.on_assignment(&mut self.local, context, out);
         }
         self.become_idle(out);
+        // A primary has no use for a partly received full copy or delta.
         self.local.drop_staging(out);
         self.local.prepare_in_sync(context)?;
         let primary = Primary::begin(&mut self.local, context, epoch, out)?;
@@ -228,7 +246,7 @@ impl Replica {
         Ok(())
     }
 
-    fn follow(
+    fn become_follower(
         &mut self,
         context: &Context<'_>,
         primary: NodeId,
@@ -238,7 +256,7 @@ impl Replica {
         if let Role::Secondary(secondary) = &mut self.role
             && secondary.epoch() == epoch
         {
-            secondary.on_row(&mut self.local, context, out);
+            secondary.on_assignment(&mut self.local, context, out);
             return Ok(());
         }
         self.become_idle(out);
@@ -252,12 +270,14 @@ impl Replica {
     fn become_idle(&mut self, out: &mut Vec<Effect>) {
         match std::mem::replace(&mut self.role, Role::Idle) {
             Role::Idle => return,
-            Role::Primary(primary) => primary.dismiss(&self.local, out),
+            Role::Primary(primary) => primary.step_down(&self.local, out),
             Role::Secondary(_) => {}
         }
-        self.local.forget_states();
+        self.local.clear_object_cache();
     }
 
+    /// Handles the leader's request to promise a new epoch. If the request is a planned hand-over, a primary first lets
+    /// its successor catch up. A witness refuses while a lease that it granted to the old primary may still be valid.
     fn on_seal(
         &mut self,
         context: &Context<'_>,
@@ -271,15 +291,17 @@ impl Replica {
             out.push(Effect::Sealed { caller, answer });
             return Ok(());
         }
-        let may = match (&mut self.role, seal.hand_over, seal.grace) {
+        let may_seal = match (&mut self.role, seal.hand_over, seal.grace) {
             (Role::Primary(primary), Some(plan), _) if epoch > promised => {
                 return primary.on_hand_over(&mut self.local, context, caller, epoch, plan, out);
             }
-            // It was no witness of a lease that may still hold: its own epoch began when all earlier ones were over.
+            // Two cases need no wait. Any lease that a primary once renewed as a witness had ended before its own epoch
+            // began. And `grace` (below `lease_max`), the longest possible duration of a lease, is `None` if the leader
+            // knows that the old primary's leases have ended.
             (Role::Primary(_), ..) | (_, _, None) => true,
-            (_, _, Some(longest)) => self.local.may_be_sealed(epoch, context.now, longest),
+            (_, _, Some(lease_max)) => self.local.prepare_seal(epoch, context.now, lease_max),
         };
-        if may {
+        if may_seal {
             self.promise(context, caller, epoch, out);
         } else {
             let answer = SealedCopy::GraceNotOver;
@@ -288,7 +310,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Promises the epoch, stops acting in every older one, and answers once the promise is durable.
+    /// Promises the epoch, ends any role of an older epoch, and responds once the promise is durable.
     fn promise(
         &mut self,
         context: &Context<'_>,
@@ -303,43 +325,49 @@ impl Replica {
         assert_eq!(
             epoch,
             self.local.promised(),
-            "{}: a promise never falls",
+            "{}: the promised epoch must not decrease",
             self.local.shard()
         );
-        let complete = self.local.may_be_promoted(context.now) && self.could_lead(context, out);
+        // In the response, `complete` means "may be promoted", which requires more than having all contents.
+        let complete =
+            self.local.may_be_promoted(context.now) && self.verify_can_lead(context, out);
         let answer = SealedCopy::Promised {
             epoch,
             position: self.local.position(),
             complete,
         };
-        if self.local.is_at_rest() {
+        if self.local.is_flushed() {
             out.push(Effect::Sealed { caller, answer });
         } else {
-            self.seals.push((self.local.emitted(), caller, answer));
+            self.pending_seals
+                .push((self.local.emitted(), caller, answer));
         }
     }
 
-    /// Whether it can read what a primary begins with. One that cannot is damaged.
-    fn could_lead(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> bool {
-        // With a role it has the row of that epoch: the seal is late, and nobody is chosen by it.
+    /// Returns whether the replica can read the data that a new primary needs. If not, marks it as damaged.
+    fn verify_can_lead(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> bool {
+        // A replica with a role already has this epoch's assignment. So the seal is stale, and no promotion depends on
+        // the response.
         if !matches!(self.role, Role::Idle) {
             return true;
         }
-        let Err(error) = self.local.try_to_lead(context) else {
+        let Err(error) = self.local.check_can_lead(context) else {
             return true;
         };
-        if let Err(error) = self.local.endures(error) {
-            self.breaks(context, error, out);
+        if let Err(error) = self.local.ignore_if_damaged(error) {
+            self.fail(context, error, out);
         }
         false
     }
 
-    /// Forgets the copy, as in [`LocalCopy::delete`].
+    /// Deletes the replica, as the managers allowed at `revision`. Does nothing if a newer assignment lists the
+    /// replica, if it still has orphans to submit, or if it is primary.
     fn on_delete(&mut self, revision: Revision, out: &mut Vec<Effect>) {
         let me = self.local.id();
-        let row = self.local.assignment();
-        let named_since = row.is_some_and(|row| row.revision > revision && row.names(me));
-        if named_since
+        let assignment = self.local.try_assignment();
+        let listed_since = assignment
+            .is_some_and(|assignment| assignment.revision > revision && assignment.lists(me));
+        if listed_since
             || self.local.orphans() > 0
             || self.role.is_primary()
             || !self.local.is_present()
@@ -350,7 +378,7 @@ impl Replica {
         self.local.delete(out);
     }
 
-    // ---- inputs for the role
+    // ---- dispatch to the role
 
     fn on_write(
         &mut self,
@@ -370,17 +398,18 @@ impl Replica {
         }
     }
 
+    /// Handles one page of a *scrub*, which compares the primary's objects with those of its followers.
     fn on_scrub(
         &mut self,
         context: &Context<'_>,
-        wanted: ScrubPage,
+        request: ScrubPage,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         match &mut self.role {
-            Role::Primary(primary) => Ok(primary.on_scrub(&self.local, context, wanted, out)?),
+            Role::Primary(primary) => Ok(primary.on_scrub(&self.local, context, request, out)?),
             Role::Idle | Role::Secondary(_) => {
                 out.push(Effect::Scrubbed {
-                    caller: wanted.caller,
+                    caller: request.caller,
                     answer: Err(self.local.refusal()),
                 });
                 Ok(())
@@ -431,15 +460,17 @@ impl Replica {
             (Role::Primary(primary), message) => {
                 primary.on_message(local, context, from, message, out)
             }
-            (Role::Secondary(secondary), message) if secondary.listens_to(&message) => {
+            (Role::Secondary(secondary), message) if secondary.accepts(&message) => {
                 Ok(secondary.on_message(local, context, message, out)?)
             }
-            // Sealed for that epoch, and its row is not here yet.
+            // The replica has promised this epoch, but does not follow its primary yet, because the assignment has not
+            // arrived. It can already renew that primary's lease.
             (_, Message::Pulse(pulse)) if pulse.epoch == promised => {
-                local.answer_unfollowed(context, from, &pulse, out);
+                local.answer_beacon_only(context, from, &pulse, out);
                 Ok(())
             }
-            // Stale, or for a role that this copy no longer (or not yet) has: whoever waits asks again.
+            // The message is stale, or is meant for a role that this replica does not have. The sender retries if it
+            // needs a response.
             _ => Ok(()),
         }
     }
@@ -455,8 +486,11 @@ impl Replica {
             return Ok(());
         }
         let may_be_promoted = local.may_be_promoted(context.now);
-        for (_, caller, mut answer) in self.seals.extract_if(.., |(batch, ..)| *batch <= number) {
-            // It may have broken since it was asked.
+        for (_, caller, mut answer) in self
+            .pending_seals
+            .extract_if(.., |(batch, ..)| *batch <= number)
+        {
+            // The replica may have become broken since the seal request.
             if let SealedCopy::Promised { complete, .. } = &mut answer {
                 *complete &= may_be_promoted;
             }
@@ -474,28 +508,32 @@ impl Replica {
             Role::Primary(primary) => primary.on_tick(&mut self.local, context, out),
             Role::Secondary(secondary) => Ok(secondary.on_tick(&mut self.local, context, out)?),
             Role::Idle => {
-                self.ask_for_new_epoch(context, out);
+                self.request_new_epoch(context, out);
                 Ok(())
             }
         }
     }
 
-    /// The row names this node as primary, but another start of its process, or an epoch below its promise, or its copy
-    /// is broken, so that only another one can go on.
-    fn ask_for_new_epoch(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
-        let Some(row) = self.local.assignment() else {
+    /// Requests a new epoch if the assignment names this node as primary but the replica is idle: the assignment is for
+    /// an earlier process, its epoch is below the promise, or the replica is broken.
+    fn request_new_epoch(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
+        let Some(assignment) = self.local.try_assignment() else {
             return;
         };
-        let named = self.local.assigned_role(row);
-        if matches!(named, AssignedRole::Primary | AssignedRole::FormerProcess)
-            && context.now >= self.next_ask
+        let assigned = self.local.assigned_role(assignment);
+        if matches!(
+            assigned,
+            AssignedRole::Primary | AssignedRole::FormerProcess
+        ) && context.now >= self.next_request
         {
-            out.push(Effect::Ask(Ask::NewEpoch { epoch: row.epoch }));
-            self.next_ask = context.now + self.local.interval();
+            out.push(Effect::Request(AssignmentRequest::NewEpoch {
+                epoch: assignment.epoch,
+            }));
+            self.next_request = context.now + self.local.interval();
         }
     }
 
-    // ---- reads, whatever the role
+    // ---- reads, in any role
 
     fn on_read(&mut self, context: &Context<'_>, read: Read, out: &mut Vec<Effect>) {
         if let Err(failure) = self.role.check_readable(&self.local) {
@@ -503,21 +541,22 @@ impl Replica {
         }
         let read_view = self.role.read_view(&self.local, context);
         let is_bounded = matches!(read.freshness, Freshness::Bounded(_));
-        let waiting = self.reads.len();
+        let queued_before = self.reads.len();
         self.reads
             .on_read(&self.local, context, &read_view, read, out);
+        // If a bounded-staleness read had to wait, ask the primary to confirm how fresh this replica is.
         if let Role::Secondary(secondary) = &mut self.role
             && is_bounded
-            && self.reads.len() > waiting
+            && self.reads.len() > queued_before
         {
-            secondary.ask_age(&self.local, context, out);
+            secondary.request_freshness(&self.local, context, out);
         }
     }
 
-    /// After every step: whoever waits may be answered now.
-    fn answer_reads(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
-        if let Some(end) = self.role.settled(&self.local) {
-            self.local.reach(end);
+    /// Serves the waiting reads that the last step has unblocked.
+    fn serve_reads(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
+        if let Some(end) = self.role.visible_end(&self.local) {
+            self.local.advance_freshness(end);
         }
         if self.reads.len() == 0 {
             return;
@@ -525,9 +564,10 @@ impl Replica {
         match self.role.check_readable(&self.local) {
             Ok(()) => {
                 let read_view = self.role.read_view(&self.local, context);
-                self.reads.answer(&self.local, context, &read_view, out);
+                self.reads
+                    .serve_ready(&self.local, context, &read_view, out);
             }
-            Err(failure) => self.reads.refuse(&failure, out),
+            Err(failure) => self.reads.refuse_all(&failure, out),
         }
     }
 }

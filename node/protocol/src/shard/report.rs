@@ -1,4 +1,4 @@
-//! What a replica reports to its driver between two steps.
+//! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
 use super::primary::Primary;
@@ -17,8 +17,8 @@ use understudy_proto::failure::Failure;
 use understudy_proto::{CopyId, Epoch, LogPosition, NodeId, RequestId, Revision};
 
 impl Replica {
-    /// Reads what is visible here: lazy what is durable, in_sync what is committed. The caller checks the lease again before it
-    /// answers a `Primary` read.
+    /// Reads the visible objects: the durable state of a `lazy` shard, or the committed state of an `in_sync` shard.
+    /// For a `Primary` read, the caller must check the lease again before it responds.
     pub fn read(
         &self,
         context: &Context<'_>,
@@ -34,36 +34,34 @@ impl Replica {
             .read_objects(context, keys, as_primary, self.age(context))
     }
 
-    /// Whether this process may answer as primary right now.
+    /// Checks that this process may respond as primary right now.
     pub fn check_primary(&self, context: &Context<'_>) -> Result<(), Failure> {
         self.role.check_primary(&self.local, context)
     }
 
-    /// Whether this copy has contents to read at all.
+    /// Checks that this replica has contents that may be read.
     pub fn check_readable(&self) -> Result<(), Failure> {
         self.role.check_readable(&self.local)
     }
 
-    /// Whether this copy has contents, though perhaps none that anybody may read.
+    /// Checks that this replica exists and is not broken. Unlike `check_readable`, this does not require that it can
+    /// serve reads yet.
     pub fn check_contents(&self) -> Result<(), Failure> {
         self.role.check_contents(&self.local)
     }
 
-    /// How old the copy is at most; `None`: that is not known.
+    /// Returns an upper bound on the replica's staleness, or `None` if unknown.
     pub fn age(&self, context: &Context<'_>) -> Option<Duration> {
         self.role.read_view(&self.local, context).age(context.now)
     }
 
-    /// Reads that wait at this copy.
-    pub fn reads_waiting(&self) -> usize {
-        self.reads.len()
-    }
-
-    /// Where the live log is.
+    /// Returns the bounds of the log in use, ignoring any full copy or delta that is being received.
     pub fn log_view(&self) -> LogView {
         self.local.log_view()
     }
 
+    /// Returns the replica's status. `followed` is the newest epoch in which its log was known to be a prefix of the
+    /// primary's.
     pub fn report(&self) -> Report {
         let local = &self.local;
         Report {
@@ -72,7 +70,7 @@ impl Replica {
             durable: local.durable(),
             checksum: local.checksum(),
             orphans: local.orphans_to_report(),
-            complete: local.is_whole() && !local.is_broken(),
+            complete: local.has_full_contents() && !local.is_broken(),
             followed: local.followed(),
             serving: self.role.serving(),
             applied: local.visible(),
@@ -81,31 +79,36 @@ impl Replica {
     }
 
     pub fn assignment(&self) -> Option<&Assignment> {
-        self.local.assignment()
+        self.local.try_assignment()
     }
 
     pub fn meta(&self) -> &Meta {
         self.local.meta()
     }
 
-    /// Whether there is a copy at all: a row names it or waits for it, or it holds what the managers may let it delete. The
-    /// promise alone is none.
+    /// Whether the replica exists: the assignment lists it or waits for its orphans, or it holds data that only the
+    /// managers may release for deletion. A promise alone does not count.
     pub fn is_present(&self) -> bool {
         self.local.is_present()
     }
 
-    /// Whether its shard was deleted, the disk has nothing of it any more, and nobody waits for it.
+    /// Whether the driver can drop this replica: its shard was deleted, nothing of it remains on disk, and no work is
+    /// pending.
     pub fn is_gone(&self) -> bool {
-        let is_deleted = self.assignment().is_some_and(|row| row.is_of_nobody());
-        is_deleted && !self.is_present() && self.local.is_at_rest() && self.next_tick().is_none()
+        let is_deleted = self
+            .assignment()
+            .is_some_and(|assignment| assignment.is_deleted());
+        is_deleted && !self.is_present() && self.local.is_flushed() && self.next_tick().is_none()
     }
 
-    /// Whether a full copy has to take the place of its contents.
+    /// Whether the replica's contents must be replaced by a full copy.
     pub fn is_damaged(&self) -> bool {
         self.local.is_damaged()
     }
 
-    /// The number of the last durable batch while the copy stages a full copy or a delta, or undoes records. Otherwise zero.
+    /// Returns a counter that shows the leader progress while the replica's log does not grow: while it receives a full
+    /// copy or a delta, or undoes records. The counter is the number of the last durable batch, and zero at other
+    /// times.
     pub fn transfer_batches(&self) -> u64 {
         let undoes = matches!(&self.role, Role::Secondary(secondary) if secondary.is_undoing());
         match undoes || self.local.is_staging() {
@@ -114,43 +117,52 @@ impl Replica {
         }
     }
 
-    /// Whether it is to be opened again: it was left alone for long enough, and nothing of it is on its way to the disk.
-    pub fn may_open_again(&self, now: Instant) -> bool {
-        self.local.may_open_again(now)
+    /// Whether a failed replica can be reopened: its backoff has elapsed, and all its batches are durable.
+    pub fn may_reopen(&self, now: Instant) -> bool {
+        self.local.may_reopen(now)
     }
 
-    /// in_sync: up to where everything is committed, as this copy knows.
+    /// Returns the commit point as this replica knows it, or `None` for a `lazy` shard.
     pub fn committed(&self) -> Option<LogPosition> {
         self.local.committed()
     }
 
     // ---- requests
 
-    /// The durable dedup entry of a request in this copy; in_sync only of what is committed.
+    /// Returns a request's dedup entry, if it is durable and, in an `in_sync` shard, committed.
     pub fn durable_dedup(
         &self,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Option<DedupEntry>, StoreError> {
-        let found = self.local.dedup(context, id)?;
-        Ok(found
-            .filter(|(batch, entry)| self.local.is_settled(*batch, entry.pair))
+        let entry = self.local.dedup(context, id)?;
+        Ok(entry
+            .filter(|(batch, entry)| self.local.is_settled(*batch, entry.position))
             .map(|(_, entry)| entry))
     }
 
-    /// Whether a request without an entry may have run and been forgotten: its number is at or below the floor, or its
-    /// client's session ended. By the newest records, durable or not: the entries that these remove are gone already.
-    pub fn is_forgotten(&self, context: &Context<'_>, id: RequestId) -> Result<bool, StoreError> {
+    /// Whether a request without a dedup entry may have run and then expired: its sequence number is at or below the
+    /// client's floor, or the client's session has ended. This includes expiry records that are not durable yet,
+    /// because their entries are already gone.
+    pub fn may_have_expired(
+        &self,
+        context: &Context<'_>,
+        id: RequestId,
+    ) -> Result<bool, StoreError> {
         let state = self.local.dedup(context, client_state_id(id.client))?;
-        let below = state.is_some_and(|(_, entry)| id.sequence <= ClientState::of(&entry).floor);
-        // With an older table of sessions than the shard forgot by it cannot be told.
+        let below_floor =
+            state.is_some_and(|(_, entry)| id.sequence <= ClientState::from_entry(&entry).floor);
+        // `expired_at` (stored as `sessions`) is the revision of the managers' session table that the shard last used
+        // to expire sessions. If this node only has an older revision, it cannot tell whether the session has ended.
         let shard = self.local.dedup(context, shard_state_id())?;
-        let needed = shard.map_or(Revision::ZERO, |(_, entry)| ShardState::of(&entry).sessions);
+        let expired_at = shard.map_or(Revision::ZERO, |(_, entry)| {
+            ShardState::from_entry(&entry).sessions
+        });
         let ended = || context.clients.session(id.client) == ClientSession::Ended;
-        // A shard that forgot by no session has the entries of all that ended.
+        // A shard that has never expired a session still has the entries of all ended sessions.
         let by_session =
-            needed > Revision::ZERO && (context.clients.revision() < needed || ended());
-        Ok(below || by_session)
+            expired_at > Revision::ZERO && (context.clients.revision() < expired_at || ended());
+        Ok(below_floor || by_session)
     }
 
     // ---- as primary
@@ -162,49 +174,49 @@ impl Replica {
         }
     }
 
-    /// The epoch in which this process is named as primary and acts as such: what it wants a lease for.
-    pub fn claim(&self) -> Option<Epoch> {
+    /// Returns the epoch in which this process acts as primary, and for which it needs a lease.
+    pub fn primary_epoch(&self) -> Option<Epoch> {
         self.as_primary().map(|primary| primary.epoch())
     }
 
-    /// Whether a secondary that may still get it lacks something that is logged at this primary.
+    /// Whether this is a primary, and a secondary that is still making progress lacks records of its log.
     pub fn is_ahead_of_copies(&self, now: Instant) -> bool {
         self.as_primary()
             .is_some_and(|primary| primary.is_ahead_of_copies(&self.local, now))
     }
 
-    /// Who subscribes and what waits for consent, as this primary knows it; `None`: it is none.
+    /// Returns the subscribers and the updates that wait for consent, or `None` if this is not the primary.
     pub fn distribution(&self, now: Instant) -> Option<DistributionReport> {
         self.as_primary().map(|primary| primary.distribution(now))
     }
 
-    /// How many deltas are being made here.
+    /// Returns the number of delta scans in progress.
     pub fn delta_scans(&self) -> usize {
         self.as_primary().map_or(0, |primary| primary.delta_scans())
     }
 
-    /// The nodes to which records from the store are under way, in the order of their ids.
-    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
+    /// Returns the nodes that have catch-up records, read from the store, in flight. The nodes are in id order.
+    pub fn catch_up_nodes(&self) -> impl Iterator<Item = NodeId> {
         let primary = self.as_primary().into_iter();
-        primary.flat_map(|primary| primary.fed_from_store())
+        primary.flat_map(|primary| primary.catch_up_nodes())
     }
 
-    /// Whether the lease from the witnesses holds, for the epoch in which this process is primary.
-    pub fn has_witnesses(&self, now: Instant) -> bool {
+    /// Whether this is a primary with a valid lease from its witnesses.
+    pub fn has_witness_lease(&self, now: Instant) -> bool {
         self.as_primary()
-            .is_some_and(|primary| primary.has_witnesses(&self.local, now))
+            .is_some_and(|primary| primary.has_witness_lease(&self.local, now))
     }
 
-    /// The primary asked to let its last witness go and waits for the row that says so.
-    pub fn gave_up_witnesses(&self) -> bool {
+    /// Whether the primary has requested the removal of its last witness, and waits for the resulting assignment.
+    pub fn is_witness_lease_relinquished(&self) -> bool {
         self.as_primary()
-            .is_some_and(|primary| primary.gave_up_witnesses())
+            .is_some_and(|primary| primary.is_witness_lease_relinquished())
     }
 
-    /// Whose answers the lease from the witnesses needs: those of the newest row, and those that this primary asked to add.
-    pub fn demanded_witnesses(&self) -> BTreeSet<CopyId> {
+    /// Returns the replicas whose responses the witness lease requires: the current witnesses, and those being added.
+    pub fn required_witnesses(&self) -> BTreeSet<CopyId> {
         self.as_primary()
-            .map(|primary| primary.demanded_witnesses(&self.local))
+            .map(|primary| primary.required_witnesses(&self.local))
             .unwrap_or_default()
     }
 }

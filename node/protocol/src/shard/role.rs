@@ -1,4 +1,4 @@
-//! What the copy does at the moment, and whom it may answer.
+//! The replica's current role, and the checks for which requests that role may serve.
 
 use super::local::{AssignedRole, LocalCopy};
 use super::primary::Primary;
@@ -10,9 +10,10 @@ use understudy_proto::{Epoch, LogPosition};
 
 #[derive(Debug)]
 pub enum Role {
-    /// Nothing: it was sealed, or no row names it.
+    /// No role: the replica is sealed, has failed, or is not listed in the assignment.
     Idle,
     Primary(Box<Primary>),
+    /// A follower, which is a secondary or a joining replica.
     Secondary(Box<Secondary>),
 }
 
@@ -21,7 +22,7 @@ impl Role {
         matches!(self, Role::Primary(_))
     }
 
-    /// The epoch in which it serves as primary.
+    /// Returns the epoch in which the replica serves as primary, if it does.
     pub fn serving(&self) -> Option<Epoch> {
         match self {
             Role::Primary(primary) if primary.is_serving() => Some(primary.epoch()),
@@ -29,15 +30,15 @@ impl Role {
         }
     }
 
-    /// Whether this process may answer as primary right now.
+    /// Checks that this process may respond as primary right now.
     pub fn check_primary(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
         match self {
-            Role::Primary(primary) => primary.check(local, context),
+            Role::Primary(primary) => primary.check_serving(local, context),
             Role::Idle | Role::Secondary(_) => Err(local.refusal()),
         }
     }
 
-    /// Whether this copy has contents.
+    /// Checks that the replica exists and has not failed.
     pub fn check_contents(&self, local: &LocalCopy) -> Result<(), Failure> {
         match local.is_broken() || !local.is_present() {
             true => Err(local.refusal()),
@@ -45,37 +46,38 @@ impl Role {
         }
     }
 
-    /// Whether these can be read.
+    /// Checks that the replica's contents may be read.
     pub fn check_readable(&self, local: &LocalCopy) -> Result<(), Failure> {
         self.check_contents(local)?;
-        // A damaged primary is the only one that could be had.
-        let whole = local.is_complete() || self.is_primary();
-        let row = local.assignment();
-        let joined = row.is_some_and(|row| local.assigned_role(row) != AssignedRole::Joining);
-        match whole && !local.is_switching() && joined {
+        // A damaged primary serves reads, because no healthy replica was available.
+        let is_usable = local.is_complete() || self.is_primary();
+        let assignment = local.try_assignment();
+        let has_joined = assignment
+            .is_some_and(|assignment| local.assigned_role(assignment) != AssignedRole::Joining);
+        match is_usable && !local.is_switching() && has_joined {
             true => Ok(()),
             false => Err(Failure::no(
                 Reason::Starting,
-                "this copy is not complete yet; ask another",
+                "this copy is not complete yet; try another",
             )),
         }
     }
 
-    /// What reads are judged by now.
+    /// Returns the state that determines whether a waiting read can be served.
     pub fn read_view(&self, local: &LocalCopy, context: &Context<'_>) -> ReadView {
         let is_leased = self.check_primary(local, context).is_ok();
         ReadView {
-            settled: self.settled(local),
-            fresh: local.fresh(),
-            serves: is_leased,
+            visible_end: self.visible_end(local),
+            fresh_as_of: local.fresh_as_of(),
+            has_lease: is_leased,
             disk_lags: local.committed().is_some_and(|at| at > local.visible()),
         }
     }
 
-    /// The end of the log that reads are judged by; `None` while a tail is being undone or other contents move in, for then it is
-    /// not known, or known to be wrong, which records the copy will have.
-    pub fn settled(&self, local: &LocalCopy) -> Option<LogPosition> {
+    /// Returns the end of the log that is visible to reads. Returns `None` while records are being undone or the
+    /// contents are being replaced, because the log on disk then does not show which records the replica will keep.
+    pub fn visible_end(&self, local: &LocalCopy) -> Option<LogPosition> {
         let undoing = matches!(self, Role::Secondary(secondary) if secondary.is_undoing());
-        (!undoing && !local.is_leaving()).then(|| local.visible())
+        (!undoing && !local.is_truncating()).then(|| local.visible())
     }
 }

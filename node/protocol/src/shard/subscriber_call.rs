@@ -1,50 +1,57 @@
-//! What subscribers of a distribution, and who cancels an update, ask its primary; and how that stands.
+//! The requests that a distribution's primary receives from subscribers and from callers that cancel an update, with
+//! its replies and status reports. A *distribution* is a namespace whose updates can require the consent of its
+//! subscribers.
 //!
-//! Subscribers report states, not events: whoever repeats what it said last loses nothing when a primary changes.
+//! Subscribers report states, not events. So a subscriber that repeats its last message loses nothing when the primary
+//! changes.
 
 use crate::consent::{Consent, Subscriber};
 use crate::time::Duration;
 use bytes::Bytes;
 use understudy_proto::{LogPosition, RequestId, SubscriberId};
 
-/// One question to a primary.
+/// A request to a distribution's primary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SubscriberRequest {
-    /// It is there, with this scope: it is asked from here on. Repeated, it counts as heard of.
+    /// Registers a subscriber with its scope, so that it is consulted on later updates. A repeated request renews the
+    /// registration.
     Subscribe(SubscriberId, Subscriber),
-    /// These are there still. To be said well within the time after which they are forgotten.
+    /// Keeps these subscribers alive. Must be sent well within their expiry time.
     Renew(Vec<SubscriberId>),
-    /// It comes back no more, or under another id. Not while it is asked.
+    /// Removes a subscriber that will not return under this id. Rejected while an open update consults the subscriber.
     Leave(SubscriberId),
-    /// What it says to an update. To be repeated until the log tells the outcome: a new primary asks anew.
+    /// A subscriber's vote on an update. Must be repeated until the log has the outcome, because a new primary collects
+    /// all votes again.
     Answer(ConsentAnswer),
-    /// The update is not to take effect.
+    /// Cancels an open update.
     Cancel(RequestId),
 }
 
-/// A subscriber's word on an update.
+/// A subscriber's vote on an update.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsentAnswer {
     pub subscriber: SubscriberId,
     pub update: RequestId,
-    /// The record that opened it: the request may have been opened before, and declined or cut off.
+    /// The record that opened the update. The same request may have been opened before, and then declined or lost in a
+    /// failover.
     pub opened: LogPosition,
-    /// `None`: it has the new values on its disk, and its application accepts them.
+    /// The reason for declining. `None` means that the subscriber has the new values on disk, and its application
+    /// accepts them.
     pub refusal: Option<String>,
 }
 
-/// What a question came to. What was to be logged is committed.
+/// The reply to a `SubscriberRequest`. Any record that the request caused is committed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SubscriberReply {
-    /// The subscriber is known since this record: it is asked about what is opened later.
+    /// The subscriber is registered as of this record, and is consulted on updates that are opened later.
     Subscribed(LogPosition),
-    /// These are not known here, and have to subscribe again.
+    /// The subscribers in `unknown` are not registered, and must subscribe again.
     Renewed { unknown: Vec<SubscriberId> },
-    /// It left, its answer counts, or the update is cancelled.
+    /// The subscriber was removed, its vote was received, or the update was cancelled.
     Done,
 }
 
-/// How a distribution stands at its primary, for people.
+/// The status of a distribution at its primary, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DistributionReport {
     pub subscribers: Vec<KnownSubscriber>,
@@ -58,20 +65,21 @@ pub struct KnownSubscriber {
     pub since: LogPosition,
 }
 
-/// An update that waits.
+/// The status of an update that waits for consent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenReport {
     pub update: RequestId,
     pub opened: LogPosition,
     pub consent: Consent,
-    /// The keys of the objects that it writes, in their order.
+    /// The keys that the update writes, in sorted order.
     pub writes: Vec<Bytes>,
-    /// Until its time is over.
-    pub left: Duration,
-    pub asked: usize,
+    /// The time remaining until the update times out.
+    pub time_left: Duration,
+    /// The number of subscribers that the update consults.
+    pub consulted: usize,
     pub accepted: usize,
-    /// With their reasons.
+    /// The subscribers that declined, with their reasons.
     pub refused: Vec<(SubscriberId, String)>,
-    /// Who has not answered.
+    /// The subscribers that have not voted yet.
     pub waits_for: Vec<SubscriberId>,
 }

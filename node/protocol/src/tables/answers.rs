@@ -1,8 +1,9 @@
-//! The answers that are kept so that a repeated command gets the first answer and runs not again.
+//! The response cache of the tables: a retried command gets its first response and does not run again.
 //!
-//! Bounded in answers and in clients. What is forgotten leaves a floor: a repetition from below it is refused as
-//! expired, never run. A client is known by the time in its id, and clocks may be wrong: so those that were dated after the tables'
-//! clock raise no floor, which would keep everybody else out until then, and are remembered one by one.
+//! The numbers of responses and clients are bounded. Eviction raises a *floor*, and a retry at or below the floor is
+//! rejected as expired. The floor for clients is a time, which is compared with the timestamp in a client id. Clients'
+//! clocks may be wrong. Evicting an id that is ahead of the tables' clock does not raise the floor, because that would
+//! lock out all new clients until that time. Such ids are remembered individually.
 
 use super::command::Answer;
 use super::refusal::Refusal;
@@ -11,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{ClientId, RequestId, Sequence};
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
-/// Answers kept over all clients; beyond it the oldest goes.
+/// The maximum number of cached responses over all clients. The oldest is evicted first.
 pub const ANSWERS_KEPT: usize = 4_096;
-/// Clients remembered; beyond it the one that was longest silent goes.
+/// The maximum number of remembered clients. The one that was idle longest is evicted first.
 pub const CLIENTS_KEPT: usize = 4_096;
-/// Forgotten clients that were dated after the tables' clock; with so many, further ones that are dated so are refused.
+/// The maximum number of evicted client ids that are ahead of the tables' clock. At the limit, further such ids are
+/// rejected.
 pub const AHEAD_KEPT: usize = 4_096;
 
 pub(super) type CommandResult = Result<Answer, Refusal>;
@@ -23,14 +25,14 @@ pub(super) type CommandResult = Result<Answer, Refusal>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct KeptAnswer {
     index: u64,
-    /// Of the command, so that an id used twice is told apart from a repetition.
+    /// The command's hash, which distinguishes a reused id from a retry.
     fingerprint: u64,
     outcome: CommandResult,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ClientAnswers {
-    /// At or below it what is not kept is expired.
+    /// A sequence number at or below the floor is expired unless its response is cached.
     floor: Sequence,
     last_index: u64,
     kept: BTreeMap<Sequence, KeptAnswer>,
@@ -39,19 +41,19 @@ struct ClientAnswers {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeptAnswers {
     clients: BTreeMap<ClientId, ClientAnswers>,
-    /// By the index at which they were given; an index has one command.
+    /// The request ids by log index, for eviction. Each index has one command.
     order: BTreeMap<u64, RequestId>,
-    /// By their last command.
+    /// The clients by the log index of their last command, for eviction.
     silent: BTreeMap<u64, ClientId>,
-    /// An unknown client dated at or before it may have been forgotten.
+    /// The floor for client ids: an unknown id with a timestamp at or before it may have been evicted.
     forgotten_ms: u64,
-    /// Those that were forgotten and are dated later.
+    /// Evicted client ids whose timestamps are after `forgotten_ms`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     ahead: BTreeSet<ClientId>,
 }
 
 impl KeptAnswers {
-    /// What to answer without running the command; `None`: it is new.
+    /// Returns the cached response or a refusal. `None` means that the command is new and should run.
     pub(super) fn find(
         &self,
         id: RequestId,
@@ -59,7 +61,7 @@ impl KeptAnswers {
         clock_ms: u64,
     ) -> Option<CommandResult> {
         let Some(client) = self.clients.get(&id.client) else {
-            return self.refused(id.client, clock_ms).map(Err);
+            return self.refusal_for_unknown(id.client, clock_ms).map(Err);
         };
         match client.kept.get(&id.sequence) {
             Some(kept) if kept.fingerprint == fingerprint => Some(kept.outcome.clone()),
@@ -68,15 +70,15 @@ impl KeptAnswers {
         }
     }
 
-    /// Why an unknown client's command does not run.
-    fn refused(&self, client: ClientId, clock_ms: u64) -> Option<Refusal> {
-        let dated = client.unix_ms();
-        let is_old = dated <= self.forgotten_ms && self.forgotten_ms > 0;
+    /// Returns the reason to reject a command of an unknown client, if there is one.
+    fn refusal_for_unknown(&self, client: ClientId, clock_ms: u64) -> Option<Refusal> {
+        let id_ms = client.unix_ms();
+        let is_old = id_ms <= self.forgotten_ms && self.forgotten_ms > 0;
         if is_old || self.ahead.contains(&client) {
             return Some(Refusal::Expired);
         }
         let is_full = self.ahead.len() >= AHEAD_KEPT;
-        let is_ahead = dated > clock_ms + CLIENT_ID_FUTURE_MS && dated > self.forgotten_ms + 1;
+        let is_ahead = id_ms > clock_ms + CLIENT_ID_FUTURE_MS && id_ms > self.forgotten_ms + 1;
         (is_full && is_ahead).then(|| Refusal::ClientIdRefused {
             table_time_ms: clock_ms,
             future: true,
@@ -84,23 +86,25 @@ impl KeptAnswers {
         })
     }
 
-    /// The id, or the same one dated after all that were forgotten. A repetition gets the same until more are.
-    pub(super) fn dated_to_run(&self, client: ClientId, clock_ms: u64) -> ClientId {
+    /// Returns the id, with its timestamp moved above the floor if the id would be rejected. A retry gets the same id
+    /// until the floor rises again.
+    pub(super) fn usable_id(&self, client: ClientId, clock_ms: u64) -> ClientId {
         let is_known = self.clients.contains_key(&client);
-        match !is_known && self.refused(client, clock_ms).is_some() {
+        match !is_known && self.refusal_for_unknown(client, clock_ms).is_some() {
             true => client.dated(self.forgotten_ms + 1),
             false => client,
         }
     }
 
-    /// Whether a command under that id was carried out, as far as it is kept.
-    pub(super) fn was_carried_out(&self, id: RequestId) -> bool {
+    /// Whether the cache holds a successful response for this id.
+    pub(super) fn has_succeeded(&self, id: RequestId) -> bool {
         let client = self.clients.get(&id.client);
         let kept = client.and_then(|client| client.kept.get(&id.sequence));
         kept.is_some_and(|kept| kept.outcome.is_ok())
     }
 
-    /// `latest_ms`: the tables' clock. `None`: whoever is forgotten raises the floor, as members of earlier versions do it.
+    /// Caches a response. `latest_ms` is the tables' clock. With `None`, every evicted client raises the floor, as in
+    /// earlier versions.
     pub(super) fn keep(
         &mut self,
         index: u64,
@@ -117,14 +121,14 @@ impl KeptAnswers {
             fingerprint,
             outcome,
         };
-        let twice = client.kept.insert(id.sequence, kept);
-        assert!(twice.is_none(), "{id} ran twice");
+        let previous = client.kept.insert(id.sequence, kept);
+        assert!(previous.is_none(), "{id} ran twice");
         self.silent.insert(index, id.client);
         self.order.insert(index, id);
-        self.forget(latest_ms);
+        self.evict(latest_ms);
     }
 
-    fn forget(&mut self, latest_ms: Option<u64>) {
+    fn evict(&mut self, latest_ms: Option<u64>) {
         while self.order.len() > ANSWERS_KEPT
             && let Some((_, id)) = self.order.pop_first()
             && let Some(client) = self.clients.get_mut(&id.client)
@@ -139,18 +143,19 @@ impl KeptAnswers {
             for kept in client.kept.values() {
                 self.order.remove(&kept.index);
             }
-            self.forget_client(id, latest_ms);
+            self.evict_client(id, latest_ms);
         }
     }
 
-    fn forget_client(&mut self, client: ClientId, latest_ms: Option<u64>) {
+    fn evict_client(&mut self, client: ClientId, latest_ms: Option<u64>) {
         let dated = client.unix_ms();
         let Some(latest_ms) = latest_ms.filter(|latest| dated > *latest) else {
             self.raise_floor(dated);
             return;
         };
         self.ahead.insert(client);
-        // By now the clock may have passed the first of them, or is about to.
+        // The clock may have reached the earliest of these ids by now, or be close to it. The floor can then cover
+        // them.
         while self.ahead.len() > AHEAD_KEPT
             && let Some(first) = self.ahead.first().map(|first| first.unix_ms())
             && first <= latest_ms + CLIENT_ID_FUTURE_MS
@@ -168,8 +173,9 @@ impl KeptAnswers {
         }
     }
 
-    /// Before those were told apart whose clocks run ahead, one of them may have raised the floor far beyond the tables' clock.
-    pub(super) fn mend_floor(&mut self, clock_ms: u64) {
+    /// Resets a floor that is far ahead of the tables' clock. Earlier versions let a client with a fast clock raise it
+    /// that far.
+    pub(super) fn repair_floor(&mut self, clock_ms: u64) {
         if self.forgotten_ms > clock_ms + CLIENT_ID_FUTURE_MS {
             self.forgotten_ms = clock_ms;
         }
@@ -195,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_is_refused_and_never_run_again() {
+    fn an_evicted_command_is_rejected_and_never_runs_again() {
         let mut answers = KeptAnswers::default();
         for n in 1..=ANSWERS_KEPT as u64 + 1 {
             answers.keep(n, id(5, n), n, done(n), None);
@@ -207,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_client_is_refused() {
+    fn an_evicted_client_is_rejected() {
         let mut answers = KeptAnswers::default();
         for n in 1..=CLIENTS_KEPT as u64 + 1 {
             answers.keep(n, id(n, 1), n, done(n), None);
@@ -215,10 +221,10 @@ mod tests {
         assert_eq!(answers.find(id(1, 2), 1, 0), Some(Err(Refusal::Expired)));
         assert_eq!(answers.find(id(1 << 40, 1), 1, 0), None);
         assert_eq!(answers.clients.len(), CLIENTS_KEPT);
-        // A server's own command runs all the same, and its repetition does not.
-        let own = answers.dated_to_run(ClientId::from_parts(1, 9), 0);
-        assert_eq!(own, answers.dated_to_run(ClientId::from_parts(1, 9), 0));
-        assert!(own.is_uuid_v7() && own != answers.dated_to_run(ClientId::from_parts(1, 8), 0));
+        // A server's own command still runs, and its retry does not.
+        let own = answers.usable_id(ClientId::from_parts(1, 9), 0);
+        assert_eq!(own, answers.usable_id(ClientId::from_parts(1, 9), 0));
+        assert!(own.is_uuid_v7() && own != answers.usable_id(ClientId::from_parts(1, 8), 0));
         let again = RequestId {
             client: own,
             sequence: Sequence(1),
@@ -226,11 +232,11 @@ mod tests {
         assert_eq!(answers.find(again, 1, 0), None);
         answers.keep(1 << 20, again, 1, done(7), None);
         assert_eq!(answers.find(again, 1, 0), Some(done(7)));
-        assert_eq!(answers.dated_to_run(own, 0), own);
+        assert_eq!(answers.usable_id(own, 0), own);
         assert_eq!(answers.order.len(), answers.silent.len());
     }
     #[test]
-    fn who_is_dated_after_the_clock_raises_no_floor_and_is_known_again() {
+    fn an_evicted_future_id_raises_no_floor_and_is_still_rejected() {
         const NOW: u64 = 1 << 40;
         let mut answers = KeptAnswers::default();
         let mut index = 0;
@@ -249,7 +255,7 @@ mod tests {
         );
         assert_eq!(answers.find(id(NOW, 1), 1, NOW), None);
         assert_eq!(answers.find(id(ahead + 1, 1), 1, NOW), None);
-        // Only so many are remembered; what comes then is refused, and nobody else.
+        // At the limit, new future ids are rejected. Other clients are unaffected.
         for n in 1..=(AHEAD_KEPT + CLIENTS_KEPT) as u64 {
             keep(&mut answers, ahead + n);
         }
@@ -260,9 +266,9 @@ mod tests {
             Some(Refusal::ClientIdRefused { future: true, .. })
         ));
         assert_eq!(answers.find(id(NOW, 1), 1, NOW), None);
-        let own = answers.dated_to_run(ClientId::from_parts(ahead << 1, 0), NOW);
+        let own = answers.usable_id(ClientId::from_parts(ahead << 1, 0), NOW);
         assert!(own.unix_ms() <= NOW);
-        // A year later they are no more than old.
+        // Once the clock has passed them, the ids are ordinary old ids.
         let later = ahead << 1;
         assert_eq!(answers.find(id(later, 1), 1, later), None);
         index += 1;

@@ -1,7 +1,7 @@
-//! User bindings: hierarchical names for applications that look services up, each with endpoints and maybe a lease.
+//! The bindings table, for service discovery: hierarchical names, each with endpoints and an optional lease.
 //!
-//! A lease is counted on the table's clock; a binding goes when the clock passes its end. A step of the clock by a new
-//! leader gives every binding its whole lease anew, because nobody could renew while no leader was there.
+//! Leases use the tables' clock, and a binding is removed when the clock reaches its expiry. When a new leader steps
+//! the clock, all leases restart, because clients could not renew them without a leader.
 
 use super::refusal::{Refusal, check_name, invalid};
 use serde::{Deserialize, Serialize};
@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::Revision;
 use understudy_proto::limits;
 
-/// What a name stands for.
+/// The endpoints that a name resolves to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {
     pub revision: Revision,
     pub endpoints: Vec<String>,
-    /// `None`: stays until it is unbound.
+    /// `None` if the binding stays until it is unbound.
     pub lease_ms: Option<u64>,
-    /// On the table's clock. Present exactly with `lease_ms`.
+    /// The expiry on the tables' clock. Set if and only if `lease_ms` is set.
     pub expires_ms: Option<u64>,
 }
 
@@ -27,7 +27,8 @@ pub(super) struct Bindings {
 }
 
 impl Bindings {
-    /// Binds, or binds anew, which renews the lease. The second value says whether what watchers see has changed.
+    /// Creates or replaces a binding, which renews its lease. The flag in the result is true if watchers can see a
+    /// change.
     pub(super) fn bind(
         &mut self,
         name: &str,
@@ -64,8 +65,8 @@ impl Bindings {
         Ok((binding, visible))
     }
 
-    /// Looked through only where a binding is to take more than it does.
-    pub(super) fn have_room(&self, name: &str, endpoints: &[String]) -> bool {
+    /// Whether the binding fits into the table's byte limit. Scans the table only if the binding grows.
+    pub(super) fn has_space_for(&self, name: &str, endpoints: &[String]) -> bool {
         let bytes = |name: &str, endpoints: &[String]| {
             name.len() + endpoints.iter().map(String::len).sum::<usize>()
         };
@@ -80,10 +81,10 @@ impl Bindings {
         new <= old || all().sum::<usize>() + new - old <= limits::BINDINGS_BYTES_MAX
     }
 
-    /// Takes out what has expired and gives the names.
+    /// Removes the expired bindings and returns their names.
     pub(super) fn expire(&mut self, clock_ms: u64) -> Vec<String> {
-        let over = |b: &Binding| b.expires_ms.is_some_and(|e| e <= clock_ms);
-        let names = self.rows.iter().filter(|(_, b)| over(b));
+        let is_expired = |b: &Binding| b.expires_ms.is_some_and(|e| e <= clock_ms);
+        let names = self.rows.iter().filter(|(_, b)| is_expired(b));
         let names: Vec<String> = names.map(|(n, _)| n.clone()).collect();
         for name in &names {
             self.rows.remove(name);
@@ -93,12 +94,13 @@ impl Bindings {
 
     pub(super) fn renew_all(&mut self, clock_ms: u64) {
         for binding in self.rows.values_mut() {
-            let whole = binding.lease_ms.map(|l| clock_ms.saturating_add(l));
-            binding.expires_ms = binding.expires_ms.max(whole);
+            let renewed = binding.lease_ms.map(|l| clock_ms.saturating_add(l));
+            binding.expires_ms = binding.expires_ms.max(renewed);
         }
     }
 
-    /// Those at `prefix` and below it: `a/b` has `a/b` and `a/b/c`, not `a/bc`. The empty prefix has all.
+    /// Returns the bindings at and below `prefix`: `a/b` matches `a/b` and `a/b/c`, but not `a/bc`. The empty prefix
+    /// matches all.
     pub(super) fn list<'a>(
         &'a self,
         prefix: &'a str,

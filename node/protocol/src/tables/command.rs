@@ -1,7 +1,9 @@
-//! What can be asked of the tables, under which request id, and what is answered.
+//! The commands of the tables and their responses.
 //!
-//! A command is applied at most once under its id. What the controllers propose about a shard is a compare-and-set on
-//! the row's revision ([`RowChange`]), so that a stale or repeated proposal changes nothing.
+//! A command is applied at most once per request id. A controller's proposal for a shard is a compare-and-set on the
+//! revision of the shard's row ([`RowChange`]), so a stale or repeated proposal changes nothing.
+//!
+//! A *binding* maps a service name to endpoints. An *agent* is the supervisor that starts a node's process.
 
 use super::access::{AccessChange, Administrator};
 use super::forced::Forced;
@@ -20,9 +22,9 @@ use understudy_proto::ids::{
     Revision, ShardId,
 };
 
-/// Changes of shard rows in one command; beyond it the command is refused.
+/// The maximum number of row changes in one command.
 pub const ROW_CHANGES_MAX: usize = 1_024;
-/// Client ids in one renewal of sessions; beyond it the command is refused.
+/// The maximum number of client ids in one command that renews or expires sessions.
 pub const RENEWALS_MAX: usize = 4_096;
 
 /// A command and the id under which it takes effect at most once.
@@ -34,25 +36,25 @@ pub struct Envelope {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Gives the cluster its id; the first one wins and is answered to all.
+    /// Founds the cluster with this id. The first such command wins, and all later ones get its id as the response.
     Found {
         cluster: ClusterId,
     },
     SetSettings(SettingsChange),
-    /// By the leader, when the longer lease has certainly passed. Compare-and-set on the settings' revision.
+    /// Proposed by the leader once every longer lease has certainly expired. Compare-and-set on the settings' revision.
     LowerLeaseLongest {
         revision: Revision,
         to: Duration,
     },
 
     RegisterNode(Registration),
-    /// By the leader's detector. Compare-and-set on the node's revision.
+    /// Proposed by the leader's failure detector. Compare-and-set on the node's revision.
     SetNodeState {
         node: NodeId,
         revision: Revision,
         state: NodeState,
     },
-    /// An agent saw exactly that process end.
+    /// An agent saw exactly this process exit.
     ReportExit {
         node: NodeId,
         incarnation: Incarnation,
@@ -62,7 +64,7 @@ pub enum Command {
         node: NodeId,
         drain: bool,
     },
-    /// Refused while a shard names a copy of the node.
+    /// Rejected while a shard's row names a replica on the node.
     RemoveNode {
         node: NodeId,
     },
@@ -72,7 +74,8 @@ pub enum Command {
         shards: u32,
         settings: NamespaceSettings,
     },
-    /// All settings at once, as members of earlier versions know it. `revision` is that of the namespace; `None` takes it as it is.
+    /// Replaces all settings; the only form that earlier versions know. `revision` is the namespace's expected
+    /// revision, if any.
     AlterNamespace {
         name: String,
         revision: Option<Revision>,
@@ -83,7 +86,7 @@ pub enum Command {
     },
     #[serde(rename = "ChangeEntries")]
     ChangeRows(Vec<RowChange>),
-    /// A person says that the store will never come back: open cuts do not wait for it.
+    /// The operator declares that the store will never return, so open cuts stop waiting for it.
     DeclareStoreLost {
         copy: CopyId,
     },
@@ -97,14 +100,16 @@ pub enum Command {
     CloseSession {
         client: ClientId,
     },
-    /// Raises the table's clock from `from_ms`, a compare-and-set. `step`: by a new leader, to its wall clock.
+    /// Advances the tables' clock, as a compare-and-set on `from_ms`. `step` is true when a new leader jumps to its
+    /// wall clock.
     RaiseClock {
         from_ms: u64,
         to_ms: u64,
         step: bool,
     },
 
-    /// Binds or binds anew. `revision` is that of the binding as it is now, zero for none; `None` takes either.
+    /// Creates or replaces a binding. `revision` is the binding's expected revision (zero: must not exist); `None`
+    /// skips the check.
     Bind {
         name: String,
         endpoints: Vec<String>,
@@ -115,50 +120,52 @@ pub enum Command {
         name: String,
         revision: Option<Revision>,
     },
-    /// The leader, which was told of all activity, found these silent for the horizon. Those that are not are passed over.
+    /// The leader, which receives all activity reports, found these sessions idle for the expiry period. Sessions that
+    /// are not idle are skipped.
     ExpireSessions {
         clients: Vec<ClientId>,
     },
-    /// A person makes that copy the shard's primary, whatever others have that cannot be asked. Compare-and-set on the row's
-    /// revision; what is under way is replaced.
+    /// The operator makes a replica primary, even if unreachable replicas have more. Replaces a failover in progress.
+    /// Compare-and-set on the row's revision.
     ForcePromotion {
         shard: ShardId,
         revision: Revision,
         forced: Forced,
     },
-    /// By the leader, when every member that counts knows that level. Compare-and-set on the revision of the membership: nobody
-    /// registered since.
+    /// Proposed by the leader when all relevant members support the level. The compare-and-set on the membership's
+    /// revision proves that no node has registered since.
     RaiseFeatureLevel {
         to: FeatureLevel,
         membership: Revision,
     },
-    /// A backup is put into a cluster without namespaces.
+    /// One step of restoring a backup into a cluster without namespaces.
     Restore(Box<RestoreStep>),
-    /// Registers a session that belongs to whoever has that name.
+    /// Registers a session that only callers authenticated as `owner` may use.
     OpenSession {
         client: ClientId,
         owner: Box<str>,
     },
-    /// An admin changes who may do what.
+    /// An admin changes the access table.
     ChangeAccess {
         by: Administrator,
         change: AccessChange,
     },
-    /// Of a namespace's settings only those that are to be others: what somebody else changes at the same time stays.
+    /// Changes only the given settings of a namespace, so concurrent changes to other settings are kept.
     ChangeNamespace {
         name: String,
         change: NamespaceChange,
     },
-    /// A person declared that store lost, and has it again.
+    /// Undoes `DeclareStoreLost`.
     TakeStoreBack {
         copy: CopyId,
     },
 }
 
 impl Command {
-    /// What a manager has to know to apply it. Of a newer one than the first release whoever proposes it asks
-    /// [`super::Tables::may_use`] before: a manager that does not know it can apply nothing that comes after it.
-    pub fn needs(&self) -> FeatureLevel {
+    /// Returns the feature level that a manager needs to apply the command. Check [`super::Tables::may_use`] before
+    /// proposing a command that is newer than the first release: a manager that cannot apply it cannot apply any later
+    /// entry either.
+    pub fn required_level(&self) -> FeatureLevel {
         match self {
             Command::Found { .. }
             | Command::SetSettings(_)
@@ -182,7 +189,7 @@ impl Command {
             | Command::ExpireSessions { .. }
             | Command::ForcePromotion { .. } => Feature::Released.level(),
             Command::RaiseFeatureLevel { to, .. } => *to,
-            Command::Restore(step) => step.needs(),
+            Command::Restore(step) => step.required_level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
             Command::ChangeNamespace { .. } | Command::TakeStoreBack { .. } => {
                 Feature::StrictTables.level()
@@ -191,7 +198,7 @@ impl Command {
     }
 }
 
-/// One change of one shard's row, made only while the row has that revision.
+/// One change to a shard's row, applied only if the row still has this revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowChange {
     pub shard: ShardId,
@@ -201,30 +208,30 @@ pub struct RowChange {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RowOp {
-    /// The first placement, into epoch 1. All copies are empty, so all of them are complete.
+    /// The first placement of a shard. All replicas are empty, so all are complete.
     Place {
         primary: ProcessId,
         secondaries: Vec<CopyId>,
     },
-    /// From here on nobody gets a lease for the shard below `epoch`. Again with a higher epoch when a copy
+    /// Stops all leases for the shard's epochs below `epoch`. Proposed again with a higher epoch if a replica has
     /// promised a higher one.
     BeginFailover {
         epoch: Epoch,
         preferred: Option<CopyId>,
     },
-    /// The end of the begun failover. `sealed` are all copies that promised `epoch`; the others are listed in an open cut.
+    /// Completes the failover. `sealed` are the replicas that promised `epoch`. The others are listed in an open cut.
     Promote {
         epoch: Epoch,
         promoted: ProcessId,
         last: LogPosition,
         sealed: BTreeSet<CopyId>,
     },
-    /// Of one that leaves, without `leaving`: it stays.
+    /// Adds a joining replica. For a replica that is leaving, `leaving: false` cancels the departure.
     AddJoining {
         copy: CopyId,
         leaving: bool,
     },
-    /// At the primary's request: the copy holds everything.
+    /// Requested by the primary: the joining replica has caught up and becomes a secondary.
     Complete {
         epoch: Epoch,
         copy: CopyId,
@@ -232,20 +239,20 @@ pub enum RowOp {
     MarkJoining {
         copy: CopyId,
     },
-    /// The copy follows until it gave its orphans and is removed then.
+    /// The replica follows the primary until it has resubmitted its orphans, and is then removed.
     MarkLeaving {
         copy: CopyId,
     },
     Remove {
         copy: CopyId,
     },
-    /// The store came back, followed that epoch's primary and has no orphans of the shard.
+    /// The store has returned, has followed the primary of epoch `followed`, and has no orphans of the shard.
     CloseCuts {
         copy: CopyId,
         followed: Epoch,
     },
-    /// At the request of the primary, which demands the copy's acknowledgements already; proposed with the revision that the
-    /// primary knew, never with a later one.
+    /// Requested by the primary, which already waits for the replica's acknowledgements. Must be proposed with the
+    /// revision that the primary knew, never with a later one.
     AddInSync {
         epoch: Epoch,
         copy: CopyId,
@@ -254,27 +261,28 @@ pub enum RowOp {
         epoch: Epoch,
         copy: CopyId,
     },
-    /// At the request of the primary, which demands the copy's answers already; proposed with the revision that the primary
-    /// knew, never with a later one.
+    /// Requested by the primary, which already needs the replica's responses for its lease. Must be proposed with the
+    /// revision that the primary knew, never with a later one.
     AddWitness {
         epoch: Epoch,
         copy: CopyId,
     },
-    /// Not of the last one.
+    /// Rejected for the last witness.
     DropWitness {
         copy: CopyId,
     },
-    /// At the request of the primary, which gave up the lease from it; proposed with the revision that the primary knew.
+    /// Requested by the primary, which has released its lease from this witness. Must be proposed with the revision
+    /// that the primary knew.
     DropLastWitness {
         epoch: Epoch,
         copy: CopyId,
     },
 }
 
-/// What a command did.
+/// The response to a successful command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The revision of the tables after it.
+    /// Carries the revision of the tables after the command.
     Done {
         revision: Revision,
     },
@@ -285,7 +293,7 @@ pub enum Answer {
         process: ProcessId,
     },
     Namespace(Box<Namespace>),
-    /// Each change stands for itself; the first refusal is told.
+    /// The response to `ChangeRows`. Each change succeeds or fails independently, and the first refusal is reported.
     Entries {
         applied: u32,
         refused: Option<(ShardId, Box<Refusal>)>,

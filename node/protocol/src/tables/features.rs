@@ -1,4 +1,5 @@
-//! The cluster's feature level in the tables: what may be used, how it rises, and how a person holds it back.
+//! The cluster's feature level in the tables: which features may be used, how the level rises, and how the operator
+//! caps it.
 
 use super::answers::CommandResult;
 use super::apply::{Changes, expect_revision};
@@ -10,11 +11,11 @@ use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
 use understudy_proto::ids::Revision;
 
-/// To this name a person binds the highest level that the cluster may rise to. A name and not a setting: managers of the first
-/// release keep it, too, and would forget a setting that they do not know.
+/// The binding in which the operator caps the feature level. Managers of the first release keep bindings, but would
+/// drop an unknown setting.
 pub const FEATURE_LEVEL_MAX: &str = "understudy/feature-level-max";
 
-/// The command that holds the level back; `None`: it may rise again.
+/// Returns the command that caps the feature level, or removes the cap if `max` is `None`.
 pub fn hold_feature_level(max: Option<FeatureLevel>) -> Command {
     let name = FEATURE_LEVEL_MAX.to_string();
     match max {
@@ -32,12 +33,14 @@ pub fn hold_feature_level(max: Option<FeatureLevel>) -> Command {
 }
 
 impl Tables {
-    /// Whether every member knows it. To be asked before anything newer than the first release is proposed or sent.
+    /// Whether every member supports the feature. Check this before proposing or sending anything newer than the first
+    /// release.
     pub fn may_use(&self, feature: Feature) -> bool {
         self.feature_level().has(feature)
     }
 
-    /// Whether the tables go by the rules that managers of earlier versions do not know. Until then all of them have to come to the same.
+    /// Whether the rules of `Feature::StrictTables` apply. Until then every manager must compute the same tables as
+    /// earlier versions do.
     pub(super) fn is_strict(&self) -> bool {
         self.may_use(Feature::StrictTables)
     }
@@ -46,10 +49,11 @@ impl Tables {
         self.settings.feature_level
     }
 
-    /// Where a person holds the level back. What is no number holds back everything: somebody meant something by it.
+    /// Returns the operator's cap on the level. A value that is not a number blocks every rise, since the operator
+    /// evidently intended a cap.
     pub fn feature_level_max(&self) -> Option<FeatureLevel> {
         let bound = self.binding(FEATURE_LEVEL_MAX)?.endpoints.first()?;
-        Some(FeatureLevel::told(bound.parse().unwrap_or_default()))
+        Some(FeatureLevel::from_wire(bound.parse().unwrap_or_default()))
     }
 
     pub(super) fn raise_feature_level(
@@ -70,22 +74,22 @@ impl Tables {
             feature_level: to,
             ..self.settings.clone()
         };
-        let raised = self.set_settings(settings, changes);
-        self.begin_grants(before, changes);
+        let result = self.set_settings(settings, changes);
+        self.enable_grants_if_due(before, changes);
         if self.is_strict() && !before.has(Feature::StrictTables) {
             self.become_strict();
         }
-        raised
+        result
     }
 
-    /// Takes in what the rules of earlier versions left.
+    /// Repairs the state that the rules of earlier versions left behind.
     fn become_strict(&mut self) {
-        self.answers.mend_floor(self.clock_ms());
-        self.naming.spend_forgotten_epochs(self.revision);
+        self.answers.repair_floor(self.clock_ms());
+        self.naming.skip_unrecorded_epochs(self.revision);
     }
 
-    /// A process that knows less than the others use would misread what they send.
-    pub(super) fn check_knows(&self, r: &Registration) -> Result<(), Refusal> {
+    /// Rejects a process that does not support the cluster's feature level, because it would misread messages.
+    pub(super) fn check_feature_level(&self, r: &Registration) -> Result<(), Refusal> {
         let (knows, level) = (r.knows, self.feature_level());
         if knows >= level {
             return Ok(());

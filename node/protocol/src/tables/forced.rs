@@ -1,35 +1,37 @@
-//! A forced promotion: a person makes one copy primary though copies that may have more of the log are not there to be asked.
+//! Forced promotion: the operator makes a replica primary although unreachable replicas may have more of the log.
 //!
-//! It is recorded in the row with the begun failover, so that it outlives the leader that began it, and is carried out like
-//! any failover, with the chosen copy as the only candidate. Leases are waited out as always; only for the very process
-//! that the person says is stopped nothing is waited for. What the other copies have beyond the chosen one may have been
-//! acknowledged, in an in_sync shard too: so an open cut lists every other store of the row, and the row says for ever up to
-//! which epoch its copies have to keep what they undo.
+//! The choice is stored in the shard's row with the pending failover, so it survives a change of leader. The failover
+//! runs as usual, with the chosen replica as the only candidate. The leader waits for all leases to expire, except
+//! those of the one process that the operator declared stopped.
 //!
-//! A copy that joins may be chosen when no complete one is up: it is old, and better than none. What the others trimmed they give back
-//! as conflicts.
+//! Records that only the other replicas have may have been acknowledged, even in an in_sync shard. So an *open cut* (a
+//! list of the stores that may still hold such records) names every other store of the row. The row also records
+//! permanently up to which epoch replicas must keep the records that they undo.
+//!
+//! If no complete replica is up, the operator may choose a joining one: stale data is better than none. The other
+//! replicas later resubmit the writes that they have trimmed from their logs as conflicts.
 
 use super::membership::NodeState;
 use super::refusal::{Refusal, not_allowed};
-use super::row::{Begun, ShardRow, Surroundings};
+use super::row::{PendingFailover, RowContext, ShardRow};
 use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{CopyId, Epoch, LogPosition, NodeId, ProcessId, RequestId};
 
-/// The copy that a person chose, until it is promoted or another one is chosen.
+/// The operator's choice in a forced promotion. Kept until the replica is promoted or another one is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forced {
-    /// Nobody else is promoted.
+    /// The only replica that may be promoted.
     pub copy: CopyId,
-    /// Where its log ended when the person was shown what would be lost. With less it is not promoted.
+    /// The end of the replica's log when the operator was shown the possible loss. A shorter log is not promoted.
     pub least: LogPosition,
-    /// The old primary's process, which the person says is stopped: its leases for this shard are over.
+    /// The old primary's process, if the operator declared it stopped. Its leases for this shard then count as expired.
     pub stopped: Option<ProcessId>,
 }
 
 impl ShardRow {
-    /// The copies that the failover of this row may promote: the candidates, or the one that a person chose.
+    /// Returns the replicas that a failover may promote: the operator's choice, or else the candidates.
     pub fn promotable(&self) -> impl Iterator<Item = CopyId> + '_ {
         let forced = self.forcing().map(|forced| forced.copy);
         let chosen = self.copies().filter(move |c| forced == Some(*c));
@@ -37,21 +39,21 @@ impl ShardRow {
         chosen.chain(candidates)
     }
 
-    /// The forced promotion that is under way.
+    /// Returns the forced promotion in progress.
     pub fn forcing(&self) -> Option<Forced> {
         self.begun.and_then(|begun| begun.forced)
     }
 
-    /// Whether a person says that the primary's process is stopped.
+    /// Whether the operator declared the primary's process stopped.
     pub fn primary_is_stopped(&self) -> bool {
         let stopped = self.forcing().and_then(|forced| forced.stopped);
         stopped.is_some() && stopped == self.primary
     }
 
-    /// Begins it, or takes the place of one that is under way; a failover that has begun keeps its epoch and its promises.
+    /// Starts or replaces a forced promotion. A failover in progress keeps its epoch, so its promises stay valid.
     pub(super) fn force(&mut self, forced: Forced) {
         let epoch = self.begun.map_or(self.epoch.next(), |begun| begun.epoch);
-        self.begun = Some(Begun {
+        self.begun = Some(PendingFailover {
             epoch,
             preferred: Some(forced.copy),
             forced: Some(forced),
@@ -59,63 +61,69 @@ impl ShardRow {
         });
     }
 
-    /// Whether the failover that is under way follows a recovery of the managers that did not hear every store.
+    /// Whether the failover in progress follows a recovery of the managers in which some store did not respond.
     pub(super) fn is_uncertain(&self) -> bool {
         self.begun.is_some_and(|begun| begun.uncertain)
     }
 
-    /// The stores that the cut of the begun failover lists. After a forced one a sealed copy may have more than the promoted
-    /// one, too. So it may where the promoted one, whose log ends with `last`, may have gone further on another branch.
+    /// Returns the stores for the open cut of the current failover, normally the unsealed ones. Sealed replicas are
+    /// listed too after a forced promotion, or if the promoted log, which ends at `last`, may be on another branch.
     pub(super) fn cut_stores(
         &self,
         promoted: CopyId,
         last: LogPosition,
         sealed: &BTreeSet<CopyId>,
-        around: Surroundings,
+        ctx: RowContext,
     ) -> BTreeSet<CopyId> {
         let forced = self.forcing().is_some();
-        let may_part = around.strict && self.parts_at(promoted, last).is_some();
+        let may_diverge = ctx.strict && self.divergence_point(promoted, last).is_some();
         let may_have_more =
-            |copy: &CopyId| !sealed.contains(copy) || (may_part && *copy != promoted);
-        let listed = |copy: &CopyId| match forced {
+            |copy: &CopyId| !sealed.contains(copy) || (may_diverge && *copy != promoted);
+        let is_listed = |copy: &CopyId| match forced {
             true => *copy != promoted,
-            // What an in_sync shard cuts off was never acknowledged, unless the tables have forgotten who is in its set.
+            // An in_sync shard loses only unacknowledged records, unless the tables have lost track of its in-sync set.
             false => (!self.is_in_sync() || self.is_uncertain()) && may_have_more(copy),
         };
-        let stores = self.copies().filter(|c| listed(c));
-        stores.filter(|c| !around.lost.contains(c)).collect()
+        let stores = self.copies().filter(|c| is_listed(c));
+        stores.filter(|c| !ctx.lost.contains(c)).collect()
     }
 
-    /// Where the log of that copy, which ends with `last`, may part from the others: at a cut that lists it. Or anywhere, if it has a later
-    /// epoch than a recovered row knows. The cut of the recovery need not tell: a person may have given the store up, and taken it back.
+    /// Returns the earliest point at which the replica's log, which ends at `last`, may diverge from the others.
     ///
-    /// That also strikes a store from the cuts of ordinary failovers. So a log of an earlier epoch that no cut lists may part anywhere, too.
-    /// Only of the primary and its witnesses does the row know better: they were sealed for its epoch, or have followed it. A store that is
-    /// taken back while the row names it gets a cut of its own. Otherwise it joins anew, and later cuts say nothing of where it was before.
-    pub(super) fn parts_at(&self, copy: CopyId, last: LogPosition) -> Option<LogPosition> {
+    /// Normally this is an open cut that lists the replica. The log may diverge anywhere (`LogPosition::ZERO`) in two
+    /// cases:
+    ///
+    /// - The log has a later epoch than a recovered row. The recovery's open cut may not list the store, because the
+    ///   operator may have declared it lost and taken it back.
+    /// - The log ends in an earlier epoch and no open cut lists it, because declaring a store lost also removes it from
+    ///   ordinary open cuts. The primary and its witnesses are exempt: they were sealed for the row's epoch or have
+    ///   followed it. A store that is taken back while the row names it gets its own open cut. Otherwise it joins
+    ///   again, and later open cuts say nothing about its earlier log.
+    pub(super) fn divergence_point(&self, copy: CopyId, last: LogPosition) -> Option<LogPosition> {
         let listing = self
             .open_cuts
             .iter()
             .filter(|cut| cut.stores.contains(&copy));
-        let is_told = self.witnesses.contains(&copy) || self.cut_lists(copy);
+        let is_tracked = self.witnesses.contains(&copy) || self.is_in_open_cut(copy);
         let is_known = self.primary.map(ProcessId::copy) == Some(copy)
-            || (is_told && !self.joining.contains(&copy));
+            || (is_tracked && !self.joining.contains(&copy));
         let is_unknown = last.epoch > self.epoch || (last.epoch < self.epoch && !is_known);
         let anywhere = is_unknown.then_some(LogPosition::ZERO);
         listing.map(|cut| cut.cut).chain(anywhere).min()
     }
 
-    /// A person's choice is carried out. Members stay candidates because they have everything that was committed; but those that a recovery
-    /// named may lack what the chosen copy brought back. They enter again like any other copy.
-    pub(super) fn forget_guessed_set(&mut self) {
+    /// Clears the in-sync set in a forced promotion after an uncertain recovery. Members normally stay candidates
+    /// because they have every committed record. But members that a recovery guessed may lack records of the chosen
+    /// replica, so they must re-enter the set.
+    pub(super) fn clear_guessed_set(&mut self) {
         if self.forcing().is_some() && self.is_uncertain() {
             self.in_sync.clear();
             self.eligible.clear();
         }
     }
 
-    /// The begun failover ends in that epoch.
-    pub(super) fn note_forced(&mut self, epoch: Epoch) {
+    /// Updates `forced` when the current failover completes in `epoch`.
+    pub(super) fn record_forced(&mut self, epoch: Epoch) {
         self.forced = match self.forcing() {
             Some(_) => Some(epoch),
             None if self.is_uncertain() => Some(epoch),
@@ -125,22 +133,22 @@ impl ShardRow {
 }
 
 impl Tables {
-    /// Whether a command under that id was carried out and its answer is kept, whatever it was.
-    pub fn was_carried_out(&self, id: RequestId) -> bool {
-        self.answers.was_carried_out(id)
+    /// Whether any command succeeded under this id, as far as the response cache remembers.
+    pub fn has_succeeded(&self, id: RequestId) -> bool {
+        self.answers.has_succeeded(id)
     }
 
-    /// Whether the copy that a person chose can be promoted.
+    /// Checks that the operator's choice can be promoted.
     pub(super) fn check_forced(&self, row: &ShardRow, forced: &Forced) -> Result<(), Refusal> {
         let Some(primary) = row.primary else {
             return Err(not_allowed("the shard is not placed yet"));
         };
-        if !self.is_here(forced.copy) {
+        if !self.is_available(forced.copy) {
             return Err(not_allowed(
                 "the node of that copy is down, or has another store now",
             ));
         }
-        let runs = self.is_here(primary.copy())
+        let runs = self.is_available(primary.copy())
             && self.process_of(primary.copy()) == Some(primary)
             && !self.has_ended(primary);
         if runs && row.begun.is_none() {
@@ -161,16 +169,17 @@ impl Tables {
         }
     }
 
-    /// The copy that a person means by a node. The row may also name a store that the node had before, and none leaves it in a failover.
+    /// Resolves the node that the operator named to a replica, preferring the node's current store. The row may also
+    /// name a former store of the node, since no replica is removed during a failover.
     pub fn copy_at(&self, row: &ShardRow, node: NodeId) -> Option<CopyId> {
         let of_node = || row.copies().filter(|copy| copy.node == node);
         let present = of_node().find(|copy| self.process_of(*copy).is_some());
         present.or_else(|| of_node().next())
     }
 
-    /// Whether a person may choose that copy: a complete one, and without any that is up one that joins.
+    /// Checks that the operator may choose the replica: a complete one, or a joining one if no complete replica is up.
     pub fn check_choice(&self, row: &ShardRow, copy: CopyId) -> Result<(), Refusal> {
-        if row.full_copies().any(|full| full == copy) {
+        if row.complete_copies().any(|other| other == copy) {
             return Ok(());
         }
         if !row.joining.contains(&copy) {
@@ -180,7 +189,10 @@ impl Tables {
         if !self.is_strict() {
             return Err(not_allowed(joins));
         }
-        match row.full_copies().find(|full| self.is_here(*full)) {
+        match row
+            .complete_copies()
+            .find(|other| self.is_available(*other))
+        {
             Some(CopyId { node, .. }) => {
                 let why = format!("{joins}: choose that of node {node}, which is complete");
                 Err(not_allowed(&why))
@@ -189,7 +201,7 @@ impl Tables {
         }
     }
 
-    fn is_here(&self, copy: CopyId) -> bool {
+    fn is_available(&self, copy: CopyId) -> bool {
         let node = self.node(copy.node).filter(|node| node.copy() == copy);
         node.is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Removed))
             && !self.is_lost(copy)

@@ -1,53 +1,58 @@
-//! The in-sync set of a shard's row: who has to have a record before it counts as committed, and who may be promoted.
+//! The in-sync set in a shard's row: the replicas that must have a record before it is committed, and that may be
+//! promoted.
 //!
-//! A copy enters only by a compare-and-set on the very revision that the asking primary knew, so that an unanswered request
-//! can never come true behind a newer row. A copy may leave at any time: whoever still demands its acknowledgements only
-//! demands more than it has to. The primary is always a member.
+//! A replica enters only by a compare-and-set on the exact revision that the requesting primary knew. So a request that
+//! got no response cannot take effect after the row has changed. A replica may leave at any time: a primary that still
+//! waits for its acknowledgements is only stricter than necessary. The primary is always a member. Replicas that leave
+//! while the set is too small to commit still have every committed record, and are called *eligible*.
 //!
-//! A damaged copy gets a full copy when the set does not need it, or when it has left the set and nothing was committed for 5 s. A damaged
-//! copy that can still take records is back in the set within that time. One that is not back breaks with each record, and would keep the
-//! shard from committing for ever. Its old contents stay until the full copy is complete, so a person can still choose them.
+//! A damaged replica gets a full copy when the set does not need it, or when it has left the set and nothing was
+//! committed for 5 s. A damaged replica that can still accept records re-enters within that time. Any other fails on
+//! each record, and would block commits forever. Its old contents stay until the full copy is complete, so the operator
+//! can still promote them.
 //!
-//! A new minimum that is set during a failover counts from the next primary on. After a failover the set has the new primary and the
-//! members that were sealed.
+//! A minimum that is changed during a failover applies from the next primary on. After a failover the set consists of
+//! the new primary and the sealed members.
 
 use super::refusal::{Refusal, not_allowed};
 use super::row::ShardRow;
 use std::collections::BTreeSet;
 use understudy_proto::ids::{CopyId, Epoch, ProcessId};
 
-/// Whether a node has that copy's store now.
+/// A predicate: whether the replica's store is the current store of its node.
 pub(super) type Present<'a> = &'a dyn Fn(CopyId) -> bool;
 
 impl ShardRow {
-    /// Whether the shard is of an `in_sync` namespace.
+    /// Whether the shard belongs to an `in_sync` namespace.
     pub fn is_in_sync(&self) -> bool {
         self.min_in_sync.is_some()
     }
 
-    /// The copies that hold every record, or follow and did: the secondaries in order, then the primary.
-    pub fn full_copies(&self) -> impl Iterator<Item = CopyId> + '_ {
+    /// Returns the complete replicas: the secondaries in order, then the primary.
+    pub fn complete_copies(&self) -> impl Iterator<Item = CopyId> + '_ {
         let primary = self.primary.map(ProcessId::copy);
         self.secondaries.iter().copied().chain(primary)
     }
 
-    /// The copies that may be promoted. Lazy: every full copy. in_sync: the members of the set, and the eligible, of which there
-    /// are none unless the set is below its minimum.
+    /// Returns the replicas that may be promoted. In a lazy shard these are all complete replicas. In an in_sync shard
+    /// they are the members and the eligible replicas, which exist only while the set is below its minimum.
     pub fn candidates(&self) -> impl Iterator<Item = CopyId> + '_ {
         let any = !self.is_in_sync();
-        self.full_copies()
+        self.complete_copies()
             .filter(move |c| any || self.in_sync.contains(c) || self.eligible.contains(c))
     }
 
     /// Whether the set is large enough for anything to commit.
-    pub fn commits(&self) -> bool {
+    pub fn can_commit(&self) -> bool {
         self.min_in_sync
             .is_none_or(|min| self.in_sync.len() >= min as usize)
     }
 
-    /// Whether a complete copy may begin anew with a full copy. in_sync: not one that the set needs, as long as another copy may enter it.
-    /// Nothing would commit before one of the two is complete, and nobody could take over. Who left the set as it fell below its minimum
-    /// still counts: one that was silent for a moment, or was damaged when it was to be sealed, enters again at once.
+    /// Whether a complete replica may be rebuilt by a full copy.
+    ///
+    /// A replica that the in-sync set needs is not rebuilt while another replica could still enter the set. Nothing
+    /// would commit until one of the two is complete, and no replica could take over. An eligible replica counts as
+    /// needed too: one that was briefly unreachable, or was damaged when it was to be sealed, re-enters at once.
     pub fn can_spare(&self, copy: CopyId) -> bool {
         let Some(min) = self.min_in_sync else {
             return true;
@@ -67,7 +72,7 @@ impl ShardRow {
             return Err(not_allowed("that copy is in the in-sync set already"));
         }
         self.eligible.remove(&copy);
-        self.forget_eligible();
+        self.prune_eligible();
         Ok(())
     }
 
@@ -86,14 +91,14 @@ impl ShardRow {
         Ok(())
     }
 
-    /// What the first placement begins with: all copies are empty, so each holds everything.
-    pub(super) fn begin_in_sync(&mut self) {
+    /// Initializes the set at the first placement. All replicas are empty, so all are in sync.
+    pub(super) fn init_in_sync(&mut self) {
         if self.is_in_sync() {
-            self.in_sync = self.full_copies().collect();
+            self.in_sync = self.complete_copies().collect();
         }
     }
 
-    /// A new configuration: the sealed members of the old set, and the promoted one.
+    /// Sets the members after a promotion: the sealed members of the old set, and the promoted replica.
     pub(super) fn promote_in_sync(
         &mut self,
         promoted: CopyId,
@@ -108,52 +113,60 @@ impl ShardRow {
         }
     }
 
-    /// Those that leave a set that is, or becomes, too small to commit have everything that ever will have been committed
-    /// until it is large enough again.
+    /// Replaces the members. Replicas that leave a set that is or becomes too small to commit become eligible: they
+    /// have every committed record until the set is large enough again.
     fn set_in_sync(&mut self, members: BTreeSet<CopyId>, present: Present) {
         let left = self.in_sync.iter().filter(|c| !members.contains(c));
         let left: Vec<CopyId> = left.copied().filter(|c| present(*c)).collect();
         self.in_sync = members;
         self.eligible.extend(left);
         self.eligible.retain(|c| !self.in_sync.contains(c));
-        self.forget_eligible();
+        self.prune_eligible();
     }
 
-    fn forget_eligible(&mut self) {
-        if self.commits() {
+    fn prune_eligible(&mut self) {
+        if self.can_commit() {
             self.eligible.clear();
         }
     }
 
-    /// A member that joins anew or goes away leaves for good.
+    /// Removes a replica that rejoins or is deleted. The replica does not become eligible.
     pub(super) fn leave_in_sync(&mut self, copy: CopyId) {
         self.in_sync.remove(&copy);
         self.eligible.remove(&copy);
     }
 
-    /// The namespace's minimum changed. True: so did the row. While a failover is under way it waits for the next primary: those that are
-    /// eligible may be all that is left, and the old primary must not commit without them.
+    /// Applies the namespace's new minimum, and returns whether the row changed. During a failover the change waits for
+    /// the next primary: the eligible replicas may be the only survivors, and the old primary must not commit without
+    /// them.
     pub(super) fn set_min_in_sync(&mut self, min: u32, strict: bool) -> bool {
-        let waits = strict && self.begun.is_some();
-        if waits || self.min_in_sync.is_none_or(|old| old == min) {
+        let is_deferred = strict && self.begun.is_some();
+        if is_deferred || self.min_in_sync.is_none_or(|old| old == min) {
             return false;
         }
         self.min_in_sync = Some(min);
-        self.forget_eligible();
+        self.prune_eligible();
         true
     }
 
-    /// What is wrong with the set; empty when nothing is.
-    pub(super) fn in_sync_faults(&self) -> Vec<&'static str> {
+    /// Returns the invariants of the in-sync set that are violated.
+    pub(super) fn in_sync_violations(&self) -> Vec<&'static str> {
         let mut faults = Vec::new();
-        let mut check = |good: bool, what: &'static str| {
-            if !good {
+        let mut check = |holds: bool, what: &'static str| {
+            if !holds {
                 faults.push(what);
             }
         };
-        let full = |set: &BTreeSet<CopyId>| set.iter().all(|c| self.full_copies().any(|d| d == *c));
-        check(full(&self.in_sync), "the in-sync set holds full copies");
-        check(full(&self.eligible), "the eligible hold full copies");
+        let are_complete =
+            |set: &BTreeSet<CopyId>| set.iter().all(|c| self.complete_copies().any(|d| d == *c));
+        check(
+            are_complete(&self.in_sync),
+            "the in-sync set holds full copies",
+        );
+        check(
+            are_complete(&self.eligible),
+            "the eligible hold full copies",
+        );
         check(
             self.in_sync.is_disjoint(&self.eligible),
             "an eligible copy is no member",
@@ -166,7 +179,7 @@ impl ShardRow {
             "the primary is in the in-sync set",
         );
         check(
-            !self.commits() || self.eligible.is_empty(),
+            !self.can_commit() || self.eligible.is_empty(),
             "nobody is eligible beside a set that commits",
         );
         faults

@@ -1,14 +1,15 @@
-//! What has to hold inside the tables after every command, over all rows: for tests and the simulator.
+//! Checks the invariants that must hold after every command, for tests and the simulator.
 //!
-//! Single rows are asserted on every change in `apply`; this looks at what spans rows. Costs time over all of them.
+//! `apply` asserts single rows on every change. This module adds the checks that span rows, and scans all tables to do
+//! so.
 
 use super::membership::NodeState;
 use super::state::Tables;
 use std::collections::BTreeSet;
 use understudy_proto::ids::ShardId;
 
-/// One sentence for each thing that is wrong; empty when nothing is.
-pub fn faults(tables: &Tables) -> Vec<String> {
+/// Returns one message per violated invariant.
+pub fn violations(tables: &Tables) -> Vec<String> {
     let mut faults = Vec::new();
     settings(tables, &mut faults);
     nodes(tables, &mut faults);
@@ -21,10 +22,10 @@ pub fn faults(tables: &Tables) -> Vec<String> {
 fn settings(tables: &Tables, faults: &mut Vec<String>) {
     let settings = tables.settings();
     if settings.lease_longest < settings.lease() {
-        faults.push("a wait is shorter than the lease that is granted".to_string());
+        faults.push("lease_longest is shorter than the granted lease".to_string());
     }
     if settings.lease_ever < settings.lease_longest {
-        faults.push("a lease was longer than any".to_string());
+        faults.push("lease_ever is shorter than lease_longest".to_string());
     }
 }
 
@@ -33,7 +34,7 @@ fn nodes(tables: &Tables, faults: &mut Vec<String>) {
     let mut stores = BTreeSet::new();
     for node in tables.nodes().filter(|n| n.state != NodeState::Removed) {
         if !names.insert(&node.name) {
-            faults.push(format!("two nodes bear the name {}", node.name));
+            faults.push(format!("two nodes have the name {}", node.name));
         }
         if !stores.insert(node.store) {
             faults.push(format!("two nodes have the store {}", node.store));
@@ -50,7 +51,10 @@ fn namespaces(tables: &Tables, faults: &mut Vec<String>) {
         for shard in namespace.shard_ids() {
             let row = tables.shard(shard);
             if row.is_none_or(|r| r.namespace != namespace.id) || !seen.insert(shard) {
-                faults.push(format!("shard {shard} of {} is astray", namespace.name));
+                faults.push(format!(
+                    "shard {shard} of {} is missing or belongs to another namespace",
+                    namespace.name
+                ));
             }
         }
     }
@@ -61,7 +65,11 @@ fn namespaces(tables: &Tables, faults: &mut Vec<String>) {
 
 fn shards(tables: &Tables, faults: &mut Vec<String>) {
     for (shard, row) in tables.shards() {
-        faults.extend(row.faults().iter().map(|f| format!("shard {shard}: {f}")));
+        faults.extend(
+            row.violations()
+                .iter()
+                .map(|f| format!("shard {shard}: {f}")),
+        );
         if row.revision > tables.revision() {
             faults.push(format!("shard {shard} has a revision of the future"));
         }

@@ -1,10 +1,13 @@
-//! Mutant hooks for the managers' tables (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Mutant hooks for the managers' tables (see [`crate::mutant`]). Each hook returns its first argument, the correct
+//! value, unless its mutant is active.
+//!
+//! The plain comment above a hook tells the mutant build where to insert the call. It quotes the source file, with the
+//! hook's argument in backticks.
 
 use crate::mutant::Mutant;
 use understudy_proto::ids::Epoch;
 
-// in apply/mod.rs: Some(wanted) if `wanted != have` =>
+// in apply/mod.rs: Some(expected) if `expected != current` =>
 pub fn has_changed(has_changed: bool) -> bool {
     has_changed && !Mutant::SkipCompareAndSet.on()
 }

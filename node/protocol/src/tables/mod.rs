@@ -1,17 +1,19 @@
-//! The manager's replicated tables: membership, naming, sessions, user bindings and cluster settings.
+//! The managers' replicated state machine, the *tables*: membership, naming, sessions, user bindings and cluster
+//! settings.
 //!
-//! They change in one way only: [`Tables::apply`] of an [`Envelope`] at its index of the managers' log. Apply is pure and
-//! deterministic, so that every manager that applied the same log holds equal tables. Reading is by `&Tables`. The controllers
-//! in [`crate::control`] look at the tables and propose commands; they never change them.
+//! The tables change only through [`Tables::apply`], which takes an [`Envelope`] and its Raft log index. Apply is pure
+//! and deterministic, so managers that applied the same log have equal tables. The controllers in [`crate::control`]
+//! read `&Tables` and propose commands.
 //!
-//! - `command` lists what can be asked, `apply` does it. `answers` has what a repeated command gets, `refusal` why one is
-//!   refused.
-//! - `membership` has the nodes, `naming` the namespaces, `sessions` the clients, `bindings` the names of applications,
-//!   `settings` and `features` what holds for the whole cluster, `access` who may do what.
-//! - `row` is a shard, with its in-sync set (`in_sync`), its witnesses (`witness`) and the copy that a person chose (`forced`).
-//! - `watch` has the latest changes, `snapshot` the tables as bytes, `saved` what a backup keeps, `recovery` new tables after a
-//!   loss.
-//! - `invariants` are for tests, `mistakes` are built in on purpose.
+//! - `command` defines the commands, and `apply` executes them. `answers` caches responses for retries. `refusal`
+//!   defines the errors.
+//! - `membership` holds the nodes, `naming` the namespaces, `sessions` the clients, `bindings` the service names of
+//!   applications, `settings` and `features` the cluster-wide configuration, and `access` the permissions.
+//! - `row` is one shard's entry, with its in-sync set (`in_sync`), witnesses (`witness`) and forced promotion
+//!   (`forced`).
+//! - `watch` keeps the recent changes, `snapshot` serializes the tables, `saved` is their part of a backup, and
+//!   `recovery` rebuilds them after the managers were lost.
+//! - `invariants` has checks for tests, and `mistakes` has the mutants.
 
 pub mod access;
 mod answers;
@@ -46,7 +48,7 @@ pub use forced::Forced;
 pub use membership::{Address, BootId, LaunchId, NodeRow, NodeState, Registration};
 pub use naming::{Namespace, NamespaceChange, NamespaceSettings, ReplicationMode};
 pub use refusal::Refusal;
-pub use row::{Begun, OpenCut, ShardRow};
+pub use row::{OpenCut, PendingFailover, ShardRow};
 pub use saved::{RestoreStep, RestoredCopy, SavedTables};
 pub use sessions::{Session, SessionState};
 pub use settings::{ClusterSettings, SettingsChange};

@@ -1,9 +1,9 @@
-//! The naming table: namespaces with their policy and shards, and each shard's row.
+//! The naming table: the namespaces with their settings, and the row of each shard.
 //!
-//! A namespace's shards have consecutive ids, given once and never again, also not to a namespace made anew.
+//! A namespace's shards have consecutive ids. Ids are never reused, not even for a recreated namespace.
 
-use super::apply::{EPOCHS, NUMBERS_MAX};
-use super::recovery::REVISIONS;
+use super::apply::{COUNTER_MAX, EPOCH_MARGIN};
+use super::recovery::REVISION_MARGIN;
 use super::refusal::{Refusal, check_name, invalid};
 use super::row::ShardRow;
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
@@ -13,28 +13,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{CopyId, Epoch, NamespaceId, Revision, ShardId};
 use understudy_proto::limits;
 
-/// When a write is answered.
+/// Determines when a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationMode {
-    /// Durable on the primary; the copies follow at once.
+    /// When the write is durable on the primary. Replication follows asynchronously.
     #[default]
     Lazy,
-    /// Durable on every member of the in-sync set.
+    /// When the write is durable on every member of the in-sync set.
     InSync,
 }
 
-/// What a person chooses for a namespace and may change later.
+/// The settings that the operator chooses for a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamespaceSettings {
-    /// Copies of each shard, the primary included.
+    /// The number of replicas of each shard, including the primary.
     pub copies: u32,
     /// Fixed at creation.
     #[serde(rename = "policy")]
     pub mode: ReplicationMode,
-    /// Of the policy in_sync: with fewer members in the set nothing commits. At most `copies`.
+    /// In mode in_sync, nothing commits while the in-sync set is smaller than this. At most `copies`.
     pub min_in_sync: u32,
-    /// Where copies may be, the preferred first; empty: everywhere.
+    /// The sites allowed for replicas, in order of preference; empty allows all.
     pub sites: Vec<String>,
     #[serde(rename = "forward")]
     pub replication_format: ReplicationFormat,
@@ -43,11 +43,11 @@ pub struct NamespaceSettings {
     pub dedup_age_ms: u64,
     /// The primary goes to the site where most updates come from.
     pub primary_near_writers: bool,
-    /// Log that a primary keeps beyond what its copies need, for each shard; `None`: as its node is set. Left out when unset, so
-    /// that whoever does not know it reads what it always read.
+    /// The bytes of log that each primary retains beyond what its replicas need; `None` uses the node's setting.
+    /// Omitted when unset, so that the encoding stays the same for older versions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_bytes: Option<u64>,
-    /// The same as an age.
+    /// Like `log_bytes`, as an age.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_age_ms: Option<u64>,
 }
@@ -91,14 +91,14 @@ impl NamespaceSettings {
             return Err(invalid("dedup_entries_per_client", "has to be at least 1"));
         }
         let bytes = limits::LOG_BYTES_MIN..=limits::LOG_BYTES_MAX;
-        if self.log_bytes.is_some_and(|kept| !bytes.contains(&kept)) {
+        if self.log_bytes.is_some_and(|value| !bytes.contains(&value)) {
             return Err(invalid(
                 "log_bytes",
                 "has to be 262144 (256 KiB) to 1099511627776 (1 TiB)",
             ));
         }
         let age = limits::LOG_AGE_MS_MIN..=limits::LOG_AGE_MS_MAX;
-        if self.log_age_ms.is_some_and(|kept| !age.contains(&kept)) {
+        if self.log_age_ms.is_some_and(|value| !age.contains(&value)) {
             return Err(invalid(
                 "log_age_ms",
                 "has to be 1000 (a second) to 315360000000 (ten years)",
@@ -107,7 +107,7 @@ impl NamespaceSettings {
         Ok(())
     }
 
-    /// How much log its shards keep.
+    /// Returns how much log the shards retain.
     pub fn log_retention(&self) -> LogRetention {
         LogRetention {
             bytes: self.log_bytes,
@@ -115,7 +115,7 @@ impl NamespaceSettings {
         }
     }
 
-    /// Which outcomes are kept of a client.
+    /// Returns how many dedup entries are retained per client, and for how long.
     pub fn dedup_retention(&self) -> DedupRetention {
         DedupRetention {
             entries: self.dedup_entries_per_client,
@@ -123,12 +123,12 @@ impl NamespaceSettings {
         }
     }
 
-    /// What the rows of its shards bear.
+    /// Returns the value for `ShardRow::min_in_sync`.
     pub(super) fn row_min_in_sync(&self) -> Option<u32> {
         (self.mode == ReplicationMode::InSync).then_some(self.min_in_sync)
     }
 
-    /// The place of a site in the order of preference; sites that are not named come last.
+    /// Returns the site's index in the order of preference. Unlisted sites come last.
     pub fn site_rank(&self, site: &str) -> usize {
         let named = self.sites.iter().position(|s| s == site);
         named.unwrap_or(self.sites.len())
@@ -139,7 +139,7 @@ impl NamespaceSettings {
     }
 }
 
-/// What is to be another setting; `None` leaves it as it is.
+/// A partial update of a namespace's settings. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamespaceChange {
@@ -156,7 +156,7 @@ pub struct NamespaceChange {
 }
 
 impl NamespaceChange {
-    pub fn over(self, old: NamespaceSettings) -> NamespaceSettings {
+    pub fn apply_to(self, old: NamespaceSettings) -> NamespaceSettings {
         NamespaceSettings {
             copies: self.copies.unwrap_or(old.copies),
             mode: old.mode,
@@ -178,7 +178,7 @@ impl NamespaceChange {
 }
 
 impl Namespace {
-    /// Whether it may have subscribers: one log has all its changes, in one order, and no failover cuts them off.
+    /// Whether the namespace may have subscribers: a single log orders all its changes, and no failover loses them.
     pub fn is_distribution(&self) -> bool {
         self.settings.mode == ReplicationMode::InSync && self.shards == 1
     }
@@ -197,7 +197,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The id of the namespace's shard with that number, from 0.
+    /// Returns the id of the shard with this zero-based index.
     pub fn shard(&self, number: u32) -> Option<ShardId> {
         (number < self.shards).then(|| ShardId(self.first_shard.0 + u64::from(number)))
     }
@@ -218,16 +218,17 @@ pub(super) struct Naming {
     pub(super) namespaces: BTreeMap<NamespaceId, Namespace>,
     pub(super) names: BTreeMap<String, NamespaceId>,
     pub(super) shards: BTreeMap<ShardId, ShardRow>,
-    /// The highest epoch of the shards that were deleted. New ones begin above it: whoever kept log positions of a namespace that was
-    /// made again finds none of them in the new one.
+    /// The highest epoch of any deleted shard. New shards start above it, so that a client's log positions from a
+    /// deleted namespace never match records of a recreated one.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) spent_epoch: Epoch,
-    /// Stores that a person declared lost: no open cut waits for them.
+    /// The stores that the operator declared lost. No open cut waits for them.
     pub(super) lost: BTreeSet<CopyId>,
-    /// First and last ids of shards that a recovery left out, because their namespaces are not known: nobody deletes their copies.
+    /// Inclusive ranges of shard ids that a recovery left out because their namespaces are unknown. Their replicas are
+    /// never deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unknown: Vec<(ShardId, ShardId)>,
-    /// The restore that began last and has not come to its end.
+    /// The starting revision of the latest restore, while that restore is unfinished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) restore: Option<Revision>,
 }
@@ -237,11 +238,12 @@ fn is_zero(epoch: &Epoch) -> bool {
 }
 
 impl Naming {
-    /// Nobody noted the epochs of shards that were deleted before. Each took a command, and a restore adds [`EPOCHS`].
-    pub(super) fn spend_forgotten_epochs(&mut self, revision: Revision) {
+    /// Raises `spent_epoch` above the epochs of shards that were deleted before that field existed. The revision bounds
+    /// those epochs: each epoch took a command, and each restore adds [`EPOCH_MARGIN`].
+    pub(super) fn skip_unrecorded_epochs(&mut self, revision: Revision) {
         if self.last_namespace.0 > self.namespaces.len() as u64 {
-            let restored = (revision.0 / REVISIONS).saturating_mul(EPOCHS);
-            let spent = restored.saturating_add(revision.0).min(NUMBERS_MAX);
+            let restored = (revision.0 / REVISION_MARGIN).saturating_mul(EPOCH_MARGIN);
+            let spent = restored.saturating_add(revision.0).min(COUNTER_MAX);
             self.spent_epoch = self.spent_epoch.max(Epoch(spent));
         }
     }
@@ -250,7 +252,8 @@ impl Naming {
         self.namespaces.get(self.names.get(name)?)
     }
 
-    /// Makes the namespace and the empty rows of its shards. `strict`: as in [`super::row::Surroundings`].
+    /// Creates the namespace and the empty rows of its shards. `strict` means that no member runs an earlier version,
+    /// which would not apply the limit on all shards.
     pub(super) fn create(
         &mut self,
         name: &str,

@@ -1,4 +1,7 @@
-//! Why the tables refuse a command, and what its caller is told.
+//! The errors with which the tables reject a command, and their conversion to client failures.
+//!
+//! Refusals are cached in the tables. So the texts in their fields are replicated state, which managers of all versions
+//! should compute alike.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -6,7 +9,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::ids::{NodeId, Revision};
 use understudy_proto::limits;
 
-/// Why a command changed nothing.
+/// The reason why a command was rejected without any change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     Invalid {
@@ -23,14 +26,14 @@ pub enum Refusal {
     AlreadyExists {
         what: String,
     },
-    /// The compare-and-set failed; the revision as it is.
+    /// The compare-and-set failed. Carries the current revision.
     Changed {
         revision: Revision,
     },
     NotAllowed {
         why: String,
     },
-    /// A live process with another store bears that name.
+    /// A live process with another store has this name.
     NodeNameTaken {
         name: String,
         node: NodeId,
@@ -47,18 +50,18 @@ pub enum Refusal {
     },
     /// The id was used with another command.
     IdReused,
-    /// The answer under this id is no longer kept: it may have run.
+    /// The response for this id is no longer cached. The command may have run.
     Expired,
     Unimplemented {
         what: String,
     },
 }
 
-/// Bytes of a text in a refusal.
+/// The maximum length of a text in a refusal.
 const TEXT_BYTES_MAX: usize = 1_024;
 
 impl Refusal {
-    pub(super) fn shortened(mut self) -> Refusal {
+    pub(super) fn truncated(mut self) -> Refusal {
         let text = match &mut self {
             Refusal::Invalid { why: text, .. }
             | Refusal::NotFound { what: text }
@@ -96,7 +99,7 @@ pub(super) fn not_allowed(why: &str) -> Refusal {
     }
 }
 
-/// A name of a namespace, a site, a node or a binding.
+/// Validates the name of a namespace, site, node or binding.
 pub(super) fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
         return Err(invalid(field, "has to have 1 to 255 bytes"));
@@ -123,7 +126,7 @@ impl fmt::Display for Refusal {
             Refusal::NotAllowed { why } => f.write_str(why),
             Refusal::NodeNameTaken { name, node } => write!(
                 f,
-                "a live process with another data folder bears the name {name} (node {node}): stop it, wait until it \
+                "a live process with another data folder has the name {name} (node {node}): stop it, wait until it \
                  is down, or choose another name"
             ),
             Refusal::StoreTaken { name, node } => write!(
@@ -138,9 +141,9 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// In the metadata of a refusal: the name of the node to which the data folder belongs.
-pub const FOLDER_OF: &str = "folder_of";
-/// In the metadata of a refusal: the revision of what has changed.
+/// The failure metadata key for the name of the node that owns the data directory.
+pub const DIR_OF: &str = "folder_of";
+/// The failure metadata key for the current revision after a failed compare-and-set.
 pub const REVISION: &str = "revision";
 
 impl From<Refusal> for Failure {
@@ -156,7 +159,7 @@ impl From<Refusal> for Failure {
                 Failure::no(Reason::AlreadyExists, text)
             }
             Refusal::StoreTaken { name, .. } => {
-                Failure::no(Reason::AlreadyExists, text).with(FOLDER_OF, name)
+                Failure::no(Reason::AlreadyExists, text).with(DIR_OF, name)
             }
             Refusal::Changed { revision } => {
                 Failure::no(Reason::NotAllowed, text).with(REVISION, revision.to_string())

@@ -1,6 +1,7 @@
-//! A shard's row in the naming table: which copies it has and in which role, its open cuts, its begun failover.
+//! A shard's row in the naming table: its replicas and their roles, its open cuts, and its failover in progress.
 //!
-//! Every change is one of the [`RowOp`]s, a compare-and-set on the row's revision; each checks before and after it.
+//! Every change is a [`RowOp`], applied as a compare-and-set on the row's revision, with checks before and after.
+//! *Orphans* are records that a store has and the new primary lacks after a failover.
 
 use super::command::RowOp;
 use super::forced::Forced;
@@ -12,41 +13,43 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{CopyId, Epoch, LogPosition, NamespaceId, ProcessId, Revision};
 
-/// Open cuts of one shard; beyond it the two newest become one that closes with the later of them.
+/// The maximum number of open cuts per shard. Beyond it, a new cut is merged into the newest, which then closes with
+/// the later of the two.
 pub const OPEN_CUTS_MAX: usize = 64;
 
-/// What a change of epoch may have cut off, until each listed store came back and gave its orphans.
+/// A failover after which some stores may still hold orphans. The cut stays open until each listed store has returned
+/// and resubmitted them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenCut {
     pub old_epoch: Epoch,
-    /// A listed store has to follow a primary of at least this epoch before it counts as having come back.
+    /// A listed store counts as returned once it has followed a primary of at least this epoch.
     pub new_epoch: Epoch,
-    /// The last record that the logs of these stores certainly share with the primary's.
+    /// The divergence point: the last record that these stores' logs certainly share with the primary's.
     pub cut: LogPosition,
-    /// The stores that may have what the promoted copy lacked, and did not come back yet. Never empty.
+    /// The stores that may have orphans and have not returned yet. Never empty.
     pub stores: BTreeSet<CopyId>,
 }
 
-/// A failover that has begun: nobody is granted a lease for the shard until its epoch is at least this one.
+/// A failover in progress. No lease is granted for the shard until its epoch reaches `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Begun {
+pub struct PendingFailover {
     pub epoch: Epoch,
-    /// Wins against equally advanced copies: the target of a clean hand-over.
+    /// Wins a tie between equally advanced replicas. This is the target of a clean hand-over.
     pub preferred: Option<CopyId>,
-    /// A person chose who is promoted.
+    /// The operator's choice, in a forced promotion.
     #[serde(default)]
     pub forced: Option<Forced>,
-    /// The managers were recovered, and not every store answered: one that did not may have acknowledged more than anybody knows, in an
-    /// in_sync shard too. So an open cut lists it.
+    /// True after a recovery of the managers in which some store did not respond. That store may have acknowledged
+    /// unknown writes, even in an in_sync shard, so an open cut lists it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uncertain: bool,
 }
 
-/// A shard's row. A copy is in at most one of `primary`, `secondaries` and `joining`.
+/// A shard's row. A replica is in at most one of `primary`, `secondaries` and `joining`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardRow {
     pub namespace: NamespaceId,
-    /// Of the last change of this row.
+    /// The revision of the row's last change.
     pub revision: Revision,
     /// Zero until the first placement.
     pub epoch: Epoch,
@@ -55,39 +58,43 @@ pub struct ShardRow {
     /// In the order of succession.
     pub secondaries: Vec<CopyId>,
     pub joining: BTreeSet<CopyId>,
-    /// Those of `joining` that only follow to give their orphans and are deleted then.
+    /// The subset of `joining` that follows only to resubmit its orphans, and is then deleted.
     pub leaving: BTreeSet<CopyId>,
     pub in_sync: BTreeSet<CopyId>,
+    /// Former members of `in_sync` that still have every committed record. Empty unless the set is below its minimum.
     pub eligible: BTreeSet<CopyId>,
-    /// Whose answers the primary's lease from its witnesses needs.
+    /// The replicas whose responses the primary needs for its witness lease.
     pub witnesses: BTreeSet<CopyId>,
-    /// Released managers refuse a row without this field. It says nothing.
+    /// Unused. Released managers reject a row without this field.
     #[serde(default)]
     relays: EmptyMap,
     /// Oldest first.
     pub open_cuts: Vec<OpenCut>,
-    pub begun: Option<Begun>,
-    /// Of an `in_sync` namespace: the members that the set needs for anything to commit. `None`: lazy. It stands in the row, so
-    /// that it changes with the set and not beside it.
+    /// The failover in progress.
+    pub begun: Option<PendingFailover>,
+    /// The size that the in-sync set needs for commits; `None` in a lazy shard. Stored in the row so that it changes
+    /// atomically with the set.
     #[serde(default)]
     pub min_in_sync: Option<u32>,
-    /// The newest epoch that a forced promotion began. What an in_sync copy undoes of earlier epochs may have been acknowledged.
-    /// Never taken back. Zero: a recovery left the shard to be placed, though missing stores may have it.
+    /// The newest epoch that began with a forced promotion. Records of earlier epochs that an in_sync replica undoes
+    /// may have been acknowledged. Never cleared. Zero means that a recovery left the shard unplaced although missing
+    /// stores may have it.
     #[serde(default)]
     pub forced: Option<Epoch>,
 }
 
-/// What the change of a row depends on beside the row.
+/// The state outside a row on which a change to the row depends.
 #[derive(Clone, Copy)]
-pub(super) struct Surroundings<'a> {
-    /// Stores that a person declared lost.
+pub(super) struct RowContext<'a> {
+    /// The stores that the operator declared lost.
     pub(super) lost: &'a BTreeSet<CopyId>,
+    /// Returns whether a replica's store is the current store of its node.
     pub(super) present: Present<'a>,
-    /// With which a new shard begins.
+    /// The epoch in which a new shard starts.
     pub(super) first_epoch: Epoch,
-    /// Of the namespace.
+    /// The namespace's setting.
     pub(super) min_in_sync: Option<u32>,
-    /// There are no members of an earlier version, which would change the row otherwise.
+    /// True if the cluster has no members of an earlier version, which would apply the change differently.
     pub(super) strict: bool,
 }
 
@@ -128,7 +135,7 @@ impl ShardRow {
         }
     }
 
-    /// Every copy that the row names: the primary, the secondaries in order, those that join.
+    /// Returns all replicas of the row: the primary, the secondaries in order, and the joining replicas.
     pub fn copies(&self) -> impl Iterator<Item = CopyId> + '_ {
         let primary = self.primary.map(ProcessId::copy);
         primary
@@ -137,11 +144,11 @@ impl ShardRow {
             .chain(self.joining.iter().copied())
     }
 
-    pub fn names(&self, copy: CopyId) -> bool {
+    pub fn has_copy(&self, copy: CopyId) -> bool {
         self.copies().any(|c| c == copy)
     }
 
-    /// The row as a replica of that store needs it.
+    /// Returns the view of the row that the replica in this store needs.
     pub fn assignment(&self, copy: CopyId) -> Assignment {
         Assignment {
             revision: self.revision,
@@ -151,7 +158,7 @@ impl ShardRow {
             joining: self.joining.iter().copied().collect(),
             leaving: self.leaving.iter().copied().collect(),
             oldest_open_cut: self.open_cuts.iter().map(|cut| cut.cut).min(),
-            open_cut_lists_me: self.cut_lists(copy),
+            open_cut_lists_me: self.is_in_open_cut(copy),
             in_sync: self.min_in_sync.map(|min| InSyncSet {
                 members: self.in_sync.clone(),
                 eligible: self.eligible.clone(),
@@ -168,31 +175,33 @@ impl ShardRow {
     }
 
     /// Whether an open cut waits for that store.
-    pub fn cut_lists(&self, copy: CopyId) -> bool {
+    pub fn is_in_open_cut(&self, copy: CopyId) -> bool {
         self.open_cuts.iter().any(|c| c.stores.contains(&copy))
     }
 
-    /// Makes the change, or says why it does not fit the row as it is.
-    pub(super) fn change(&mut self, op: &RowOp, around: Surroundings) -> Result<(), Refusal> {
-        let present = around.present;
+    /// Applies the operation, or returns why the row's state does not allow it.
+    pub(super) fn change(&mut self, op: &RowOp, ctx: RowContext) -> Result<(), Refusal> {
+        let present = ctx.present;
         match op {
             RowOp::Place {
                 primary,
                 secondaries,
-            } => self.place(*primary, secondaries, around.first_epoch),
-            RowOp::BeginFailover { epoch, preferred } => self.begin(*epoch, *preferred, around),
+            } => self.place_shard(*primary, secondaries, ctx.first_epoch),
+            RowOp::BeginFailover { epoch, preferred } => {
+                self.begin_failover(*epoch, *preferred, ctx)
+            }
             RowOp::Promote {
                 epoch,
                 promoted,
                 last,
                 sealed,
             } => {
-                if !around.strict && self.joining.contains(&promoted.copy()) {
+                if !ctx.strict && self.joining.contains(&promoted.copy()) {
                     return Err(not_allowed("a copy that joins is not promoted"));
                 }
-                self.promote(*epoch, *promoted, *last, sealed, around)?;
-                if around.strict && self.is_in_sync() {
-                    self.min_in_sync = around.min_in_sync;
+                self.promote(*epoch, *promoted, *last, sealed, ctx)?;
+                if ctx.strict && self.is_in_sync() {
+                    self.min_in_sync = ctx.min_in_sync;
                 }
                 self.promote_in_sync(promoted.copy(), sealed, present);
                 Ok(())
@@ -211,7 +220,7 @@ impl ShardRow {
         }
     }
 
-    fn place(
+    fn place_shard(
         &mut self,
         primary: ProcessId,
         secondaries: &[CopyId],
@@ -224,26 +233,26 @@ impl ShardRow {
         self.forced = self.forced.map(|_| epoch);
         self.primary = Some(primary);
         self.secondaries = secondaries.to_vec();
-        self.begin_witnesses(&secondaries.iter().copied().collect());
-        self.begin_in_sync();
+        self.init_witnesses(&secondaries.iter().copied().collect());
+        self.init_in_sync();
         Ok(())
     }
 
-    fn begin(
+    fn begin_failover(
         &mut self,
         epoch: Epoch,
         preferred: Option<CopyId>,
-        around: Surroundings,
+        ctx: RowContext,
     ) -> Result<(), Refusal> {
-        let floor = self.begun.map_or(self.epoch, |b| b.epoch);
-        if self.epoch == Epoch::ZERO || epoch <= floor {
+        let highest = self.begun.map_or(self.epoch, |b| b.epoch);
+        if self.epoch == Epoch::ZERO || epoch <= highest {
             return Err(not_allowed("a failover begins above every earlier epoch"));
         }
-        // Without the copy that a person chose a lazy shard goes by the rules again. In an in_sync one the set may be uncertain since
-        // a recovery, and a person has to choose again.
-        let stays = |copy| !around.strict || self.is_in_sync() || (around.present)(copy);
+        // If the operator's choice is gone, a lazy shard returns to the normal rules. In an in_sync shard the set may
+        // be uncertain after a recovery, so the operator must choose again.
+        let stays = |copy| !ctx.strict || self.is_in_sync() || (ctx.present)(copy);
         let forced = self.forcing().filter(|forced| stays(forced.copy));
-        self.begun = Some(Begun {
+        self.begun = Some(PendingFailover {
             epoch,
             preferred,
             forced,
@@ -258,7 +267,7 @@ impl ShardRow {
         promoted: ProcessId,
         last: LogPosition,
         sealed: &BTreeSet<CopyId>,
-        around: Surroundings,
+        ctx: RowContext,
     ) -> Result<(), Refusal> {
         if self.begun.map(|b| b.epoch) != Some(epoch) {
             return Err(not_allowed("no failover to that epoch has begun"));
@@ -271,16 +280,16 @@ impl ShardRow {
             return Err(not_allowed("the chosen copy has less than was shown"));
         }
         assert!(epoch > self.epoch, "epoch {epoch} after {}", self.epoch);
-        self.open_cut(epoch, last, self.cut_stores(copy, last, sealed, around));
-        self.note_forced(epoch);
-        self.forget_guessed_set();
+        self.open_cut(epoch, last, self.cut_stores(copy, last, sealed, ctx));
+        self.record_forced(epoch);
+        self.clear_guessed_set();
         let old = self.primary.map(ProcessId::copy).filter(|c| *c != copy);
-        self.forget_role(copy);
+        self.clear_role(copy);
         self.secondaries.extend(old);
         self.epoch = epoch;
         self.primary = Some(promoted);
         self.begun = None;
-        self.begin_witnesses(sealed);
+        self.init_witnesses(sealed);
         Ok(())
     }
 
@@ -293,7 +302,7 @@ impl ShardRow {
         if stores.is_empty() {
             return;
         }
-        // A recovery may find that a failover up to the row's own epoch left something behind.
+        // A recovery may find orphans from a failover up to the row's current epoch.
         let old_epoch = self.epoch.min(Epoch(new_epoch.0.saturating_sub(1)));
         let opened = OpenCut {
             old_epoch,
@@ -310,25 +319,25 @@ impl ShardRow {
         }
     }
 
-    /// After a promotion. The promoted copy may part from the others earlier than where its own log ended. Those
-    /// that are listed part from it there, or before.
-    pub(super) fn cut_where_logs_part(
+    /// Lowers the divergence points of the open cuts after a promotion. The promoted log may diverge from the others
+    /// before its own end, and the listed stores diverge from it at or before that point.
+    pub(super) fn lower_divergence_points(
         &mut self,
         before: &ShardRow,
         promoted: CopyId,
         last: LogPosition,
     ) {
-        let parted = before
-            .parts_at(promoted, last)
+        let diverged = before
+            .divergence_point(promoted, last)
             .map_or(last, |at| at.min(last));
         for cut in &mut self.open_cuts {
-            cut.cut = cut.cut.min(parted);
+            cut.cut = cut.cut.min(diverged);
         }
     }
 
     fn add_joining(&mut self, copy: CopyId, leaving: bool) -> Result<(), Refusal> {
         let stays = !leaving && self.leaving.contains(&copy);
-        if self.names(copy) && !stays || self.epoch == Epoch::ZERO {
+        if self.has_copy(copy) && !stays || self.epoch == Epoch::ZERO {
             return Err(not_allowed("the copy is named already, or none is placed"));
         }
         self.joining.insert(copy);
@@ -364,22 +373,22 @@ impl ShardRow {
     }
 
     fn remove(&mut self, copy: CopyId) -> Result<(), Refusal> {
-        if !self.names(copy) || self.primary.map(ProcessId::copy) == Some(copy) {
+        if !self.has_copy(copy) || self.primary.map(ProcessId::copy) == Some(copy) {
             return Err(not_allowed("that copy is the primary or not named"));
         }
         if self.witnesses.contains(&copy) {
             return Err(not_allowed("that copy is in the witness set"));
         }
-        self.forget(copy);
+        self.drop_copy(copy);
         Ok(())
     }
 
-    fn forget(&mut self, copy: CopyId) {
-        self.forget_role(copy);
+    fn drop_copy(&mut self, copy: CopyId) {
+        self.clear_role(copy);
         self.leave_in_sync(copy);
     }
 
-    fn forget_role(&mut self, copy: CopyId) {
+    fn clear_role(&mut self, copy: CopyId) {
         self.secondaries.retain(|c| *c != copy);
         self.joining.remove(&copy);
         self.leaving.remove(&copy);
@@ -389,42 +398,43 @@ impl ShardRow {
         if followed > self.epoch {
             return Err(not_allowed("that epoch is not reached"));
         }
-        self.strike_from_cuts(copy, followed)
+        self.remove_from_cuts(copy, followed)
             .then_some(())
             .ok_or_else(|| not_allowed("no open cut lists that copy"))
     }
 
-    fn strike_from_cuts(&mut self, copy: CopyId, followed: Epoch) -> bool {
-        let mut struck = false;
+    fn remove_from_cuts(&mut self, copy: CopyId, followed: Epoch) -> bool {
+        let mut removed = false;
         for cut in &mut self.open_cuts {
             if cut.new_epoch <= followed {
-                struck |= cut.stores.remove(&copy);
+                removed |= cut.stores.remove(&copy);
             }
         }
         self.open_cuts.retain(|c| !c.stores.is_empty());
-        struck
+        removed
     }
 
-    /// A person says that the store will not come back. The primary's place is left to the failover. While one is under way nobody else
-    /// goes either: the person may have meant another store, and take back the only one that is left.
+    /// Removes a store that the operator declared lost, and returns whether the row changed. A primary is left to the
+    /// failover. During a failover no replica is removed: the operator may have meant another store, and may take back
+    /// the only one that is left.
     pub(super) fn declare_lost(&mut self, copy: CopyId, strict: bool) -> bool {
         let before = (self.secondaries.len(), self.joining.len());
-        let mut changed = self.strike_from_cuts(copy, Epoch(u64::MAX));
+        let mut changed = self.remove_from_cuts(copy, Epoch(u64::MAX));
         let primary = self.primary.map(ProcessId::copy) == Some(copy);
-        let bound = primary || self.witnesses.contains(&copy);
+        let is_needed = primary || self.witnesses.contains(&copy);
         let fails_over = strict && self.begun.is_some();
-        if !(bound || fails_over) {
-            self.forget(copy);
+        if !(is_needed || fails_over) {
+            self.drop_copy(copy);
             changed |= before != (self.secondaries.len(), self.joining.len());
         }
         changed
     }
 
-    /// What is wrong inside this row; empty when nothing is.
-    pub fn faults(&self) -> Vec<String> {
+    /// Returns one message per violated invariant of this row.
+    pub fn violations(&self) -> Vec<String> {
         let mut faults = Vec::new();
-        let mut check = |good: bool, what: &str| {
-            if !good {
+        let mut check = |holds: bool, what: &str| {
+            if !holds {
                 faults.push(what.to_string());
             }
         };
@@ -454,13 +464,13 @@ impl ShardRow {
             "a forced promotion began an epoch that was reached",
         );
         check(self.open_cuts.len() <= OPEN_CUTS_MAX, "too many open cuts");
-        // A recovery opens a cut for the failover that it begins.
+        // A recovery opens a cut for the failover that it starts.
         let newest = self.begun.map_or(self.epoch, |begun| begun.epoch);
         let sound = |c: &OpenCut| {
             !c.stores.is_empty() && c.old_epoch < c.new_epoch && c.new_epoch <= newest
         };
         check(self.open_cuts.iter().all(sound), "an open cut is unsound");
-        faults.extend(self.in_sync_faults().into_iter().map(str::to_string));
+        faults.extend(self.in_sync_violations().into_iter().map(str::to_string));
         faults
     }
 }

@@ -1,5 +1,5 @@
-//! What a backup keeps of the tables: everything that another cluster can go on with, and what tells a person of the old one. And how
-//! a cluster takes it in, as commands that `apply/restore.rs` carries out.
+//! The part of the tables that a backup holds: the state that another cluster needs to continue, and a description of
+//! the old cluster for the operator. Also splits a restore into the commands that `apply/restore.rs` applies.
 
 use super::access::{Administrator, Grant};
 use super::bindings::Binding;
@@ -14,40 +14,42 @@ use understudy_proto::ids::{
     ClientId, ClusterId, Epoch, NamespaceId, ProcessId, Revision, ShardId,
 };
 
-/// Names that the cluster binds for itself begin so: they are of its own managers.
+/// The prefix of the cluster's internal bindings. They describe its own managers, so a backup omits them.
 const OWN_BINDINGS: &str = "understudy/";
 
-/// Tables that were read after the shards of the same backup, so that no client ended in them that may still write here.
+/// The tables in a backup. They are read after the shards, so that a session that a shard saw closed cannot write after
+/// a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedTables {
     pub cluster: Option<ClusterId>,
     pub revision: Revision,
     pub feature_level: FeatureLevel,
-    /// The highest ids that were given.
+    /// The highest ids that were assigned.
     pub last_namespace: NamespaceId,
     pub last_shard: ShardId,
     pub namespaces: Vec<Namespace>,
-    /// With their epochs and open cuts.
+    /// The shards' rows, with their epochs and open cuts.
     pub shards: Vec<(ShardId, ShardRow)>,
-    /// With whether each is open.
+    /// The sessions; the flag is true for open ones.
     pub sessions: Vec<(ClientId, bool)>,
-    /// Whose some of them are. A version before did not keep that: then they are everybody's.
+    /// The owners of the sessions that have one. Backups of earlier versions lack them, and any caller may then use the
+    /// sessions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<(ClientId, Box<str>)>,
     pub registration_floor_ms: u64,
     pub bindings: Vec<(String, Binding)>,
-    /// Taken in only where an admin wants it. Tokens are not kept: a backup opens no cluster.
+    /// Restored only at an admin's request. Tokens are not saved, so that a backup gives access to no cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<Grant>,
 }
 
 impl Tables {
-    /// Of the namespaces only those of the list that are still there.
-    pub fn saved(&self, wanted: &BTreeSet<NamespaceId>) -> SavedTables {
-        let namespaces = self.namespaces().filter(|it| wanted.contains(&it.id));
+    /// Returns the tables for a backup of the given namespaces, as far as these still exist.
+    pub fn saved(&self, selected: &BTreeSet<NamespaceId>) -> SavedTables {
+        let namespaces = self.namespaces().filter(|it| selected.contains(&it.id));
         let shards = self.naming.shards.iter();
-        let shards = shards.filter(|(_, row)| wanted.contains(&row.namespace));
+        let shards = shards.filter(|(_, row)| selected.contains(&row.namespace));
         let sessions = self.sessions.rows.iter();
         let owners = sessions.clone();
         let owners = owners.filter_map(|(client, row)| Some((*client, row.owner.clone()?)));
@@ -74,57 +76,57 @@ impl Tables {
     }
 }
 
-/// Shards that never were placed have this epoch.
+/// The epoch of a shard that was never placed.
 const NOT_PLACED: Epoch = Epoch::ZERO;
-/// Clients in one command.
-const CLIENTS: usize = 4_096;
-/// Bytes of names and endpoints in one command, about; a larger binding goes alone.
+/// The maximum number of clients per command.
+const CLIENTS_MAX: usize = 4_096;
+/// The approximate bytes of names and endpoints per command. A larger binding is not split.
 const BINDING_BYTES: usize = 256 * 1024;
-/// Grants in one command, of at most 5 KiB each.
-const GRANTS: usize = 256;
+/// The maximum number of grants per command. A grant has at most 5 KiB.
+const GRANTS_MAX: usize = 256;
 
-/// Where a restored shard is.
+/// The replica into which a shard was restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoredCopy {
-    /// The highest that the copy knows.
+    /// The highest epoch that the replica knows.
     pub epoch: Epoch,
-    /// Whose store has it.
+    /// The process whose store holds the replica.
     pub process: ProcessId,
 }
 
-/// A restore is several commands. All but the first bear the revision that the first one answered, and are refused when another
-/// restore began since.
+/// One command of a restore. Each step after `Begin` carries the revision that `Begin` returned, and is rejected if
+/// another restore has begun since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreStep {
-    /// Everything that is given from now on is above what the lost cluster may have given.
+    /// Moves all counters above the values that the lost cluster may have issued.
     Begin {
         revision: Revision,
         last_namespace: NamespaceId,
         last_shard: ShardId,
         registration_floor_ms: u64,
     },
-    /// With whether each is open.
+    /// Restores sessions; the flag is true for open ones.
     Sessions {
         restore: Revision,
         clients: Vec<(ClientId, bool)>,
     },
-    /// Whose sessions they are; the sessions were there before.
+    /// Restores the owners of sessions that were restored before.
     Owners {
         restore: Revision,
         owners: Vec<(ClientId, Box<str>)>,
     },
-    /// Names with their endpoints and leases.
+    /// Restores bindings, each as name, endpoints and lease.
     Bindings {
         restore: Revision,
         bindings: Vec<(String, Vec<String>, Option<u64>)>,
     },
-    /// Those of the backup, by an admin of this cluster.
+    /// Restores the backup's grants on behalf of an admin of this cluster.
     Grants {
         restore: Revision,
         by: Administrator,
         grants: Vec<Grant>,
     },
-    /// All namespaces at once, each with its shards in their order. `copies`: who has them, named by their places in the list.
+    /// Restores all namespaces at once, each with its shards in order. The rows refer to `copies` by index.
     Namespaces {
         restore: Revision,
         copies: Vec<ProcessId>,
@@ -133,8 +135,8 @@ pub enum RestoreStep {
 }
 
 impl RestoreStep {
-    /// What a manager has to know to apply it.
-    pub fn needs(&self) -> FeatureLevel {
+    /// Returns the feature level that a manager needs to apply the step.
+    pub fn required_level(&self) -> FeatureLevel {
         match self {
             RestoreStep::Grants { .. } => Feature::Access.level(),
             RestoreStep::Owners { .. } => RESTORED_OWNERS.level(),
@@ -146,21 +148,21 @@ impl RestoreStep {
     }
 }
 
-/// What a shard's row begins with.
+/// The initial values of a restored shard's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredRow(
-    /// The highest epoch that is known of the shard; zero: it never was placed.
+    /// The shard's highest known epoch; zero if the shard was never placed.
     pub Epoch,
-    /// The place of its copy in the list.
+    /// The index of the shard's replica in `copies`.
     pub u32,
-    /// As in [`ShardRow::forced`].
+    /// True if the shard ever had a forced promotion ([`ShardRow::forced`]).
     pub bool,
 );
 
 impl SavedTables {
-    /// Of these, which are earlier than `newest` of the same cluster, what a restore up to a time takes in. Who has ended stays ended,
-    /// and no number goes back: what was given since may be known outside.
-    pub fn beside_newest(mut self, newest: SavedTables) -> SavedTables {
+    /// Prepares these tables for a point-in-time restore, using the `newest` tables of the same cluster. Closed
+    /// sessions stay closed, and no counter goes back, because later values may be known outside the cluster.
+    pub fn merged_with_newest(mut self, newest: SavedTables) -> SavedTables {
         let epochs = newest.shards.iter().map(|(shard, row)| {
             let begun = row.begun.map_or(row.epoch, |begun| begun.epoch);
             (*shard, begun.max(row.epoch))
@@ -168,7 +170,7 @@ impl SavedTables {
         let epochs: BTreeMap<ShardId, Epoch> = epochs.collect();
         for (shard, row) in &mut self.shards {
             let known = epochs.get(shard).copied();
-            // One that never was placed has no copy.
+            // A shard that was never placed has no replica.
             if row.epoch > NOT_PLACED {
                 row.epoch = row.epoch.max(known.unwrap_or_default());
             }
@@ -180,14 +182,14 @@ impl SavedTables {
             last_shard: self.last_shard.max(newest.last_shard),
             sessions: newest.sessions,
             owners: newest.owners,
-            // What was revoked since stays so.
+            // Grants that were revoked since stay revoked.
             grants: newest.grants,
             registration_floor_ms: self.registration_floor_ms.max(newest.registration_floor_ms),
             ..self
         }
     }
 
-    pub fn begin(&self) -> RestoreStep {
+    pub fn begin_step(&self) -> RestoreStep {
         RestoreStep::Begin {
             revision: self.revision,
             last_namespace: self.last_namespace,
@@ -196,9 +198,9 @@ impl SavedTables {
         }
     }
 
-    /// Clients and bindings, as far as the cluster's level knows them. They may be repeated.
-    pub fn beside(&self, restore: Revision, level: FeatureLevel) -> Vec<RestoreStep> {
-        let clients = self.sessions.chunks(CLIENTS);
+    /// Returns the steps for sessions and bindings that the cluster's feature level supports. The steps are idempotent.
+    pub fn client_steps(&self, restore: Revision, level: FeatureLevel) -> Vec<RestoreStep> {
+        let clients = self.sessions.chunks(CLIENTS_MAX);
         let mut steps: Vec<RestoreStep> = clients
             .map(|clients| RestoreStep::Sessions {
                 restore,
@@ -206,7 +208,7 @@ impl SavedTables {
             })
             .collect();
         if level.has(RESTORED_OWNERS) {
-            let owners = self.owners.chunks(CLIENTS);
+            let owners = self.owners.chunks(CLIENTS_MAX);
             steps.extend(owners.map(|owners| RestoreStep::Owners {
                 restore,
                 owners: owners.to_vec(),
@@ -229,13 +231,13 @@ impl SavedTables {
         steps
     }
 
-    /// The grants, for an admin who wants them. They may be repeated.
-    pub fn grants(&self, restore: Revision, by: &Administrator) -> Vec<RestoreStep> {
+    /// Returns the steps for the grants, if an admin requests them. The steps are idempotent.
+    pub fn grant_steps(&self, restore: Revision, by: &Administrator) -> Vec<RestoreStep> {
         let is_restored = |name: &str| self.namespaces.iter().any(|it| it.name == name);
         let grants = self.grants.iter();
         let grants = grants.filter(|grant| grant.namespace().is_none_or(is_restored));
         let grants: Vec<Grant> = grants.cloned().collect();
-        let parts = grants.chunks(GRANTS);
+        let parts = grants.chunks(GRANTS_MAX);
         let step = |grants: &[Grant]| RestoreStep::Grants {
             restore,
             by: by.clone(),
@@ -244,8 +246,8 @@ impl SavedTables {
         parts.map(step).collect()
     }
 
-    /// The last step. An error: a shard that was placed has no copy.
-    pub fn namespaces(
+    /// Returns the last step. Fails if a placed shard has no restored replica.
+    pub fn final_step(
         &self,
         restore: Revision,
         restored: &BTreeMap<ShardId, RestoredCopy>,
@@ -253,7 +255,7 @@ impl SavedTables {
         let rows: BTreeMap<ShardId, &ShardRow> =
             self.shards.iter().map(|(id, row)| (*id, row)).collect();
         let mut copies: Vec<ProcessId> = Vec::new();
-        let mut place = |process: ProcessId| {
+        let mut index_of = |process: ProcessId| {
             let known = copies.iter().position(|copy| *copy == process);
             known.unwrap_or_else(|| {
                 copies.push(process);
@@ -273,7 +275,7 @@ impl SavedTables {
             let known = row.map(|row| row.epoch).into_iter().chain(begun);
             let epoch = known.fold(copy.epoch, Epoch::max).max(Epoch(1));
             let forced = row.is_some_and(|row| row.forced.is_some());
-            Ok(RestoredRow(epoch, place(copy.process), forced))
+            Ok(RestoredRow(epoch, index_of(copy.process), forced))
         };
         let mut namespaces = Vec::new();
         for namespace in &self.namespaces {

@@ -1,8 +1,9 @@
-//! The Sessions table: which client ids are registered or ended, under the table's own clock and registration floor.
+//! The sessions table: the open and closed client ids, the tables' replicated clock, and the registration floor.
 //!
-//! An id that ended can never be registered again: it stays as a tombstone until the floor, which never falls, has
-//! passed the time written in the id. One that was silent for the horizon is ended by the leader, which knows who was active
-//! since; the table looks at the times once more.
+//! A client id contains a timestamp, and ids at or before the *floor* cannot register. A closed id can never register
+//! again: it stays as a tombstone until the floor, which never decreases, has passed its timestamp. A session expires
+//! after it was idle for the *horizon*. The leader proposes the expiry, because it knows the latest activity, and the
+//! table checks the times again.
 
 use super::refusal::Refusal;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use understudy_proto::limits;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionState {
     Open,
-    /// A tombstone: the id is refused.
+    /// A tombstone: the id is rejected.
     Closed,
 }
 
@@ -22,11 +23,12 @@ pub enum SessionState {
 pub struct Session {
     pub state: SessionState,
     pub revision: Revision,
-    /// On the table's clock.
+    /// The time of registration, on the tables' clock.
     pub registered_ms: u64,
-    /// On the table's clock; raised by the activity that nodes report.
+    /// The time of the last activity that a node reported, on the tables' clock.
     pub active_ms: u64,
-    /// Who opened it, where it was known: it is nobody else's. Lost when tables are restored or recovered.
+    /// The authenticated name that opened the session, if known. No other name may use the session. A restore or
+    /// recovery from data without owners loses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Box<str>>,
 }
@@ -34,23 +36,24 @@ pub struct Session {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sessions {
     pub(super) revision: Revision,
-    /// The table's clock, milliseconds since 1970; zero until a leader stepped it.
+    /// The tables' clock, in milliseconds since 1970. Zero until a leader has stepped it.
     pub(super) clock_ms: u64,
-    /// The highest (clock - horizon) ever. Never falls.
+    /// The registration floor: at least the highest value that (clock - horizon) ever had. Never decreases.
     pub(super) floor_ms: u64,
     pub(super) horizon_ms: u64,
     pub(super) rows: BTreeMap<ClientId, Session>,
-    /// One for each recovery of the managers at which stores were missing, the oldest first.
+    /// One range of lost revisions for each recovery of the managers in which stores were missing, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) unremembered: Vec<Unremembered>,
+    pub(super) unremembered: Vec<LostRevisions>,
 }
 
-/// Revisions that lost managers may have given, and at which sessions may have ended. Neither of the two bounds is one of them.
+/// A range of revisions that lost managers may have issued, and in which sessions may have closed. Both bounds are
+/// exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Unremembered {
+pub(super) struct LostRevisions {
     pub(super) after: Revision,
     pub(super) before: Revision,
-    /// The time of day of the recovery.
+    /// The wall-clock time of the recovery.
     pub(super) at_ms: u64,
 }
 
@@ -68,7 +71,7 @@ impl Default for Sessions {
 }
 
 impl Sessions {
-    /// The row after registering; false when it was there already.
+    /// Registers the id and returns its row. The flag is false if the session was already open.
     pub(super) fn register(
         &mut self,
         client: ClientId,
@@ -76,17 +79,17 @@ impl Sessions {
     ) -> Result<(Session, bool), Refusal> {
         match self.rows.get(&client) {
             Some(row) if row.state == SessionState::Open => return Ok((row.clone(), false)),
-            Some(_) => return Err(self.refused(false, "the session was closed")),
+            Some(_) => return Err(self.refusal(false, "the session was closed")),
             None => {}
         }
         if !client.is_uuid_v7() {
-            return Err(self.refused(false, "it is no UUIDv7"));
+            return Err(self.refusal(false, "it is no UUIDv7"));
         }
         if client.unix_ms() > self.clock_ms + limits::CLIENT_ID_FUTURE_MS {
-            return Err(self.refused(true, "it is dated in the future"));
+            return Err(self.refusal(true, "it is dated in the future"));
         }
         if client.unix_ms() <= self.floor_ms {
-            return Err(self.refused(false, "it is dated before the registration floor"));
+            return Err(self.refusal(false, "it is dated before the registration floor"));
         }
         let row = Session {
             state: SessionState::Open,
@@ -99,7 +102,7 @@ impl Sessions {
         Ok((row, true))
     }
 
-    fn refused(&self, future: bool, why: &str) -> Refusal {
+    fn refusal(&self, future: bool, why: &str) -> Refusal {
         Refusal::ClientIdRefused {
             table_time_ms: self.clock_ms,
             future,
@@ -107,7 +110,7 @@ impl Sessions {
         }
     }
 
-    /// Batched activity; ids that are not open are passed over.
+    /// Records activity for the open sessions among `clients`, and returns their number.
     pub(super) fn renew(&mut self, clients: &[ClientId]) -> u64 {
         let mut renewed = 0;
         for client in clients {
@@ -121,7 +124,7 @@ impl Sessions {
         renewed
     }
 
-    /// Makes the id a tombstone, also one that no node met yet.
+    /// Turns the id into a tombstone, even if it was never registered.
     pub(super) fn close(&mut self, client: ClientId) -> Result<(Session, bool), Refusal> {
         let (row, _) = match self.rows.get(&client) {
             Some(row) if row.state == SessionState::Closed => return Ok((row.clone(), false)),
@@ -136,24 +139,24 @@ impl Sessions {
         Ok((closed, true))
     }
 
-    /// Whether nothing was heard of the client for the horizon.
-    pub(super) fn is_silent(&self, row: &Session) -> bool {
+    /// Whether the session is open and has been idle for longer than the horizon.
+    pub(super) fn is_idle(&self, row: &Session) -> bool {
         row.state == SessionState::Open
             && self.clock_ms.saturating_sub(row.active_ms) > self.horizon_ms
     }
 
-    /// Ends the sessions of these clients that are silent; gives their rows.
+    /// Closes the idle sessions among `clients`, and returns their rows.
     pub(super) fn expire(
         &mut self,
         clients: &[ClientId],
         revision: Revision,
     ) -> Vec<(ClientId, Session)> {
-        let mut ended = Vec::new();
+        let mut closed = Vec::new();
         for client in clients {
             let Some(row) = self.rows.get(client).cloned() else {
                 continue;
             };
-            if self.is_silent(&row) {
+            if self.is_idle(&row) {
                 let state = SessionState::Closed;
                 let row = Session {
                     state,
@@ -161,15 +164,16 @@ impl Sessions {
                     ..row
                 };
                 self.rows.insert(*client, row.clone());
-                ended.push((*client, row));
+                closed.push((*client, row));
             }
         }
-        ended
+        closed
     }
 
-    /// A store has forgotten sessions by tables of that revision. If nobody remembers these, it may have been any session: all end, and no
-    /// id of the time before is registered again. Gives their rows. That covers what was forgotten by earlier tables, too.
-    pub(super) fn end_if_unremembered(
+    /// Handles a store that deleted the dedup entries of a closed session at revision `forgot_by`. If that revision was
+    /// lost, the session is unknown. So all sessions are closed, no earlier id may register again, and the closed rows
+    /// are returned. This also covers all earlier revisions.
+    pub(super) fn close_all_if_lost(
         &mut self,
         forgot_by: Revision,
         revision: Revision,
@@ -180,21 +184,22 @@ impl Sessions {
             return Vec::new();
         };
         gap.after = forgot_by;
-        // No leader may have stepped the clock since the recovery.
+        // It is possible that no leader has stepped the clock since the recovery.
         self.floor_ms = self.floor_ms.max(self.clock_ms).max(recovered_ms);
         self.clock_ms = self.floor_ms + 1;
-        let mut ended = Vec::new();
+        let mut closed = Vec::new();
         for (client, row) in &mut self.rows {
             if row.state == SessionState::Open {
                 (row.state, row.revision) = (SessionState::Closed, revision);
-                ended.push((*client, row.clone()));
+                closed.push((*client, row.clone()));
             }
         }
-        ended
+        closed
     }
 
-    /// The clock is about to be stepped by so much: nobody could renew meanwhile, so every session has its whole time again.
-    pub(super) fn forgive(&mut self, by_ms: u64) {
+    /// Extends all open sessions before the clock is stepped by `by_ms`, because clients could not renew them during
+    /// that time.
+    pub(super) fn extend_all(&mut self, by_ms: u64) {
         let open = self
             .rows
             .values_mut()
@@ -202,7 +207,7 @@ impl Sessions {
         open.for_each(|row| row.active_ms += by_ms);
     }
 
-    /// Raises the clock and with it the floor, and forgets tombstones that the floor covers.
+    /// Advances the clock and the floor, and drops the tombstones that the floor covers.
     pub(super) fn raise_clock(&mut self, to_ms: u64) {
         assert!(to_ms > self.clock_ms, "the table's clock never falls");
         self.clock_ms = to_ms;

@@ -1,8 +1,8 @@
-//! Settings of the whole cluster that the lease arithmetic and the controllers read, with their rules.
+//! The cluster-wide settings for leases and controllers, and their validation.
 //!
-//! Lengths that somebody waits out live here and not in a process's own file, so that the process that grants and the
-//! one that waits agree. A longer lease counts at once; a shorter one is granted at once, while every wait still uses
-//! `lease_longest` until the leader has seen the longer one pass and lowers it.
+//! These durations are replicated, and not in each process's configuration, so that the process that grants a lease and
+//! the one that waits for its expiry agree. A longer lease applies at once. A shorter lease is granted at once, but
+//! waits use `lease_longest` until the leader has seen the longer leases expire and lowers it.
 
 use super::refusal::{Refusal, invalid};
 use crate::features::FeatureLevel;
@@ -13,29 +13,30 @@ use understudy_proto::ids::{ClusterId, Revision};
 /// The longest lease that can be set.
 pub const LEASE_MAX: Duration = Duration::from_millis(600_000);
 
-/// What holds for the whole cluster.
+/// The cluster-wide settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
     /// `None` until the first manager founded the cluster.
     pub cluster: Option<ClusterId>,
-    /// Of the last change of these settings.
+    /// The revision of the last change to the settings.
     pub revision: Revision,
-    /// Node to manager, primary to copy; not Raft's.
+    /// The interval of heartbeats from nodes to managers and from primaries to replicas. Raft has its own interval.
     pub heartbeat_interval: Duration,
-    /// What somebody set; `None` derives it from the interval.
+    /// The lease that the operator set. `None` derives it from the heartbeat interval.
     pub lease_set: Option<Duration>,
     /// The longest lease that may still be in force. At least [`ClusterSettings::lease`].
     pub lease_longest: Duration,
-    /// The longest lease that was ever set. A copy's process waits it out after its start before it lets itself be sealed: a
-    /// primary that reaches no manager may ask its witnesses for an old length for as long as it likes. Never lowered.
+    /// The longest lease that was ever set. Never lowered. After a start, a replica's process waits this long before it
+    /// can be sealed, because a primary that reaches no manager may request an old lease length from its witnesses
+    /// indefinitely.
     pub lease_ever: Duration,
     /// The maximum of the managers' Raft election timeout. Only ever raised.
     pub election_timeout_max: Duration,
     /// How long a lazy failover waits for slower candidates after the first one was sealed.
     pub slower_candidates_wait: Duration,
-    /// How long a copy's node stays away before another node gets a copy in its place.
+    /// How long a node may be away before its replicas are replaced on other nodes.
     pub replace_after: Duration,
-    /// What all members know, and may use. Never lowered.
+    /// The feature level that all members support and may use. Never lowered.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_released")]
     pub feature_level: FeatureLevel,
 }
@@ -58,7 +59,7 @@ impl Default for ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// The lease that is granted from now on.
+    /// Returns the length of newly granted leases.
     pub fn lease(&self) -> Duration {
         let derived = self
             .heartbeat_interval
@@ -67,25 +68,25 @@ impl ClusterSettings {
         self.lease_set.unwrap_or(derived)
     }
 
-    /// Without a heartbeat for so long a node is down: its failovers begin. Never before a lease can be over.
+    /// Returns the time without heartbeats after which a node is down and its failovers start. At least one lease.
     pub fn down_after(&self) -> Duration {
         self.lease().max(self.heartbeat_interval.scale(5, 2))
     }
 
-    /// Without a heartbeat for so long a node is suspect, which is shown and nothing else.
+    /// Returns the time without heartbeats after which a node is displayed as suspect.
     pub fn suspect_after(&self) -> Duration {
         self.down_after()
             .scale(1, 2)
             .max(self.heartbeat_interval.scale(3, 2))
     }
 
-    /// What the holder takes off: 1 %, at least 5 ms.
+    /// Returns the margin for clock drift that a holder subtracts from its lease: 1 %, at least 5 ms.
     pub fn drift_allowance(lease: Duration) -> Duration {
         lease.scale(1, 100).max(Duration::from_millis(5))
     }
 
-    /// The settings after `change`, or what is wrong with it.
-    pub(super) fn changed(&self, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {
+    /// Returns the settings with `change` applied, or the reason why they would be invalid.
+    pub(super) fn with_change(&self, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {
         let mut new = self.clone();
         new.heartbeat_interval = change.heartbeat_interval.unwrap_or(new.heartbeat_interval);
         match change.lease {
@@ -117,8 +118,8 @@ impl ClusterSettings {
         if self.election_timeout_max > ms(60_000) {
             return Err(invalid("election_timeout_max", "has to be at most 60 s"));
         }
-        let least = self.election_timeout_max.scale(2, 1) + self.heartbeat_interval.scale(2, 1);
-        if self.lease() < least {
+        let minimum = self.election_timeout_max.scale(2, 1) + self.heartbeat_interval.scale(2, 1);
+        if self.lease() < minimum {
             let why = "has to be at least 2 x election timeout max + 2 x heartbeat interval";
             return Err(invalid("lease", why));
         }
@@ -132,12 +133,12 @@ impl ClusterSettings {
     }
 }
 
-/// What a person sets; `None` leaves a setting as it is.
+/// A partial update of the cluster settings. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChange {
     pub heartbeat_interval: Option<Duration>,
-    /// Zero takes the setting back: the lease is then derived from the interval.
+    /// Zero resets the setting, so that the lease is derived from the heartbeat interval.
     pub lease: Option<Duration>,
     pub election_timeout_max: Option<Duration>,
     pub slower_candidates_wait: Option<Duration>,

@@ -1,7 +1,8 @@
-//! The tables as bytes: a magic word, a format number, length and checksum, then MessagePack with named fields.
+//! The snapshot format of the tables: magic bytes, format number, length and checksum, then MessagePack with named
+//! fields.
 //!
-//! The format is the feature level of the tables: an older program would read them and lose what it does not know. What is cut
-//! short, damaged, of another kind or of a later format is refused; nothing is guessed.
+//! The format number is the tables' feature level, because an older version would otherwise decode them and drop the
+//! fields that it does not know. Truncated, corrupt, foreign and newer snapshots are rejected.
 
 use super::state::Tables;
 use crate::features::FeatureLevel;
@@ -11,12 +12,12 @@ const MAGIC: &[u8; 8] = b"USTABLES";
 /// Magic, format (u32), length (u64), CRC-32C (u32); big-endian.
 const HEADER: usize = 8 + 4 + 8 + 4;
 
-/// Why bytes are no snapshot.
+/// The reason why a snapshot cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotError {
     Foreign,
     Format { found: u32, known: u32 },
-    Truncated { found: u64, wanted: u64 },
+    Truncated { found: u64, expected: u64 },
     Damaged,
     Unreadable(String),
 }
@@ -24,15 +25,15 @@ pub enum SnapshotError {
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SnapshotError::Foreign => f.write_str("the bytes are no snapshot of the tables"),
+            SnapshotError::Foreign => f.write_str("the bytes are not a snapshot of the tables"),
             SnapshotError::Format { found, known } => write!(
                 f,
                 "the snapshot has format {found}, this program reads up to {known}: use a newer one"
             ),
-            SnapshotError::Truncated { found, wanted } => {
-                write!(f, "the snapshot has {found} bytes of {wanted}")
+            SnapshotError::Truncated { found, expected } => {
+                write!(f, "the snapshot has {found} bytes of {expected}")
             }
-            SnapshotError::Damaged => f.write_str("the snapshot's checksum does not fit"),
+            SnapshotError::Damaged => f.write_str("the snapshot's checksum does not match"),
             SnapshotError::Unreadable(why) => write!(f, "the snapshot cannot be read: {why}"),
         }
     }
@@ -61,10 +62,13 @@ impl Tables {
             return Err(truncated(bytes.len(), HEADER as u64));
         }
         let (head, body) = bytes.split_at(HEADER);
-        let found = number(&head[8..12]) as u32;
+        let format = number(&head[8..12]) as u32;
         let known = FeatureLevel::KNOWN.0;
-        if found == 0 || found > known {
-            return Err(SnapshotError::Format { found, known });
+        if format == 0 || format > known {
+            return Err(SnapshotError::Format {
+                found: format,
+                known,
+            });
         }
         let length = number(&head[12..20]);
         if body.len() as u64 != length {
@@ -77,10 +81,10 @@ impl Tables {
     }
 }
 
-fn truncated(found: usize, wanted: u64) -> SnapshotError {
+fn truncated(actual: usize, expected: u64) -> SnapshotError {
     SnapshotError::Truncated {
-        found: found as u64,
-        wanted,
+        found: actual as u64,
+        expected,
     }
 }
 

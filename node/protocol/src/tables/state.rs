@@ -1,4 +1,4 @@
-//! All tables together, and how they are read.
+//! The `Tables` type, which holds all tables, and its read accessors.
 
 use super::access::AccessTable;
 use super::answers::KeptAnswers;
@@ -18,7 +18,7 @@ use understudy_proto::ids::{
 /// The manager's replicated tables. `Default` is the state before the first command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tables {
-    /// Rises by one with each command that changed something that watchers see.
+    /// Incremented by each command that makes a change visible to watchers.
     pub(super) revision: Revision,
     /// The index of the last command applied.
     pub(super) applied: u64,
@@ -38,7 +38,7 @@ impl Tables {
         self.revision
     }
 
-    /// The index of the managers' log up to which this state holds.
+    /// Returns the Raft log index up to which entries are applied.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -59,23 +59,23 @@ impl Tables {
         self.membership.by_name(name)
     }
 
-    /// The node whose newest process was started under that launch id.
-    pub fn launched(&self, launch: &LaunchId) -> Option<&NodeRow> {
-        self.membership.launched(launch)
+    /// Returns the node whose newest process was started with this launch id.
+    pub fn node_by_launch(&self, launch: &LaunchId) -> Option<&NodeRow> {
+        self.membership.by_launch(launch)
     }
 
-    /// In the order of their ids; the removed ones too.
+    /// Returns all nodes in id order, including removed ones.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRow> {
         self.membership.nodes.values()
     }
 
-    /// The newest process that holds this copy's store; `None` when the node has another store now or is unknown.
+    /// Returns the newest process of the replica's store. `None` if the node is unknown or has another store now.
     pub fn process_of(&self, copy: CopyId) -> Option<ProcessId> {
         let node = self.node(copy.node)?;
         (node.store == copy.store).then(|| node.process())
     }
 
-    /// Whether that process, or a later one of its store, is the node's.
+    /// Whether the process, or a later process of the same store, is the node's current one.
     pub fn has_registered(&self, process: ProcessId) -> bool {
         self.process_of(process.copy())
             .is_some_and(|known| known.incarnation >= process.incarnation)
@@ -95,7 +95,7 @@ impl Tables {
         self.naming.by_name(name)
     }
 
-    /// By name.
+    /// Returns the namespaces sorted by name.
     pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
         let ids = self.naming.names.values();
         ids.filter_map(|id| self.naming.namespaces.get(id))
@@ -109,7 +109,7 @@ impl Tables {
         &self.naming.shards
     }
 
-    /// Whether there was such a shard and its namespace was deleted. Its copies may be deleted.
+    /// Whether the shard existed and its namespace was deleted, so that its replicas may be deleted.
     pub fn shard_is_deleted(&self, shard: ShardId) -> bool {
         let mut unknown = self.naming.unknown.iter();
         !unknown.any(|(first, last)| (*first..=*last).contains(&shard))
@@ -130,19 +130,14 @@ impl Tables {
         &self.sessions.rows
     }
 
-    /// The clients of which nothing was heard for the horizon, at most so many.
-    pub fn silent_clients(&self, most: usize) -> Vec<ClientId> {
+    /// Returns up to `limit` clients whose sessions have been idle for longer than the horizon.
+    pub fn idle_clients(&self, limit: usize) -> Vec<ClientId> {
         let rows = self.sessions.rows.iter();
-        let silent = rows.filter(|(_, row)| self.sessions.is_silent(row));
-        silent.map(|(client, _)| *client).take(most).collect()
+        let idle = rows.filter(|(_, row)| self.sessions.is_idle(row));
+        idle.map(|(client, _)| *client).take(limit).collect()
     }
 
-    /// Of the last change of a session.
-    pub fn sessions_revision(&self) -> Revision {
-        self.sessions.revision
-    }
-
-    /// The revisions of membership, naming and bindings: of their last change.
+    /// Returns the revision of the last change to the membership.
     pub fn membership_revision(&self) -> Revision {
         self.membership.revision
     }
@@ -151,32 +146,30 @@ impl Tables {
         self.naming.revision
     }
 
-    pub fn bindings_revision(&self) -> Revision {
-        self.bindings.revision
-    }
-
     /// The tables' clock in milliseconds since 1970; zero before a leader stepped it.
     pub fn clock_ms(&self) -> u64 {
         self.sessions.clock_ms
     }
 
-    /// Client ids dated at or before it are refused.
+    /// Returns the registration floor: new client ids with a timestamp at or before it are rejected.
     pub fn registration_floor_ms(&self) -> u64 {
         self.sessions.floor_ms
     }
 
-    /// The id under which a server sends a command of its own, as the one that it drew for itself. The answers to a client that was
-    /// silent for long are forgotten, and its next command is refused, as is that of every client that is dated earlier: also by a
-    /// clock that has been mended since. A server's own commands are no repetitions from that time, and must run.
-    pub fn id_of_server(&self, drawn: ClientId) -> ClientId {
-        self.answers.dated_to_run(drawn, self.clock_ms())
+    /// Returns the client id under which a server sends its own commands, derived from the id that it generated.
+    ///
+    /// The response cache evicts idle clients, and then rejects every unknown id that is as old or older, also one from
+    /// a clock that was corrected since. A server's own commands are not retries from that time and must run, so the id
+    /// may get a newer timestamp.
+    pub fn id_of_server(&self, generated: ClientId) -> ClientId {
+        self.answers.usable_id(generated, self.clock_ms())
     }
 
     pub fn binding(&self, name: &str) -> Option<&Binding> {
         self.bindings.rows.get(name)
     }
 
-    /// The binding of that name and those below it, in the order of their names.
+    /// Returns the binding with this name and those below it, sorted by name.
     pub fn bindings<'a>(
         &'a self,
         prefix: &'a str,
@@ -184,12 +177,11 @@ impl Tables {
         self.bindings.list(prefix)
     }
 
-    /// Who may do what.
     pub fn access(&self) -> &AccessTable {
         &self.access
     }
 
-    /// What changed after that revision, oldest first, without a hole; or that it is no longer kept.
+    /// Returns all changes after the revision, oldest first, or `Compacted` if some are no longer kept.
     pub fn changes_after(
         &self,
         after: Revision,
@@ -197,19 +189,20 @@ impl Tables {
         self.changes.after(after)
     }
 
-    /// The same for a client, whose revision may be of a cluster that this one was restored from. Revisions rise by one but for a restore.
-    /// So one from before such a leap is refused, and one that these tables have not reached: they have to be as new as the leader's
-    /// were when the watch began.
+    /// Like `changes_after`, for a client whose revision may come from the cluster that this one was restored from.
+    ///
+    /// Revisions rise by one except at a restore. So a revision from before such a jump is rejected. So is one that
+    /// these tables have not reached: they must be as new as the leader's were when the watch began.
     pub fn changes_to_watch(
         &self,
         after: Revision,
     ) -> Result<impl Iterator<Item = &TableChange> + '_, Compacted> {
-        let mut before = after;
-        let leaps = self.changes.after(after)?.any(|change| {
-            let last = std::mem::replace(&mut before, change.revision);
+        let mut previous = after;
+        let jumps = self.changes.after(after)?.any(|change| {
+            let last = std::mem::replace(&mut previous, change.revision);
             change.revision.0 - last.0 > 1
         });
-        if leaps || after > self.revision {
+        if jumps || after > self.revision {
             let first = self.revision.next();
             return Err(Compacted { first });
         }

@@ -1,4 +1,5 @@
-//! The change log: a bounded ring of what changed at which revision, so that a watcher misses nothing or is told so.
+//! The change log for watchers: a bounded ring of changes with their revisions. A watcher gets every change, or an
+//! error if some were dropped.
 
 use super::access::AccessUpdate;
 use super::bindings::Binding;
@@ -12,14 +13,14 @@ use std::collections::VecDeque;
 use understudy_proto::ids::{ClientId, NamespaceId, Revision, ShardId};
 use understudy_proto::limits::{TABLE_CHANGES_BYTES_MAX, TABLE_CHANGES_MAX};
 
-/// One change. All changes of one command bear the same revision.
+/// One change to the tables. All changes of one command have the same revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChange {
     pub revision: Revision,
     pub what: Changed,
 }
 
-/// The new value of what changed.
+/// The changed item, with its new value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Changed {
     Settings(ClusterSettings),
@@ -34,7 +35,7 @@ pub enum Changed {
     Access(AccessUpdate),
 }
 
-/// The changes after the revision asked for are no longer kept: read the tables, then watch from their revision.
+/// The requested changes are no longer kept. The watcher must read the tables, and then watch from their revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The first revision whose changes are all kept.
@@ -44,9 +45,9 @@ pub struct Compacted {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredChangeLog")]
 pub(super) struct ChangeLog {
-    /// Revisions are not falling.
+    /// Sorted by revision.
     ring: VecDeque<TableChange>,
-    /// At this revision and before it something is missing.
+    /// Changes at or before this revision may have been dropped.
     missing_through: Revision,
     /// The size of all changes in the ring. It is not stored, because other versions measure changes differently. They compute their
     /// own sum if a snapshot has none.
@@ -73,7 +74,7 @@ impl From<StoredChangeLog> for ChangeLog {
 impl TableChange {
     /// The approximate size in memory. The encoding covers every string and list, also those of future variants.
     fn bytes(&self) -> usize {
-        let encoded = rmp_serde::to_vec(self).expect("a change holds nothing MessagePack cannot");
+        let encoded = rmp_serde::to_vec(self).expect("a change always serializes to MessagePack");
         size_of::<TableChange>() + encoded.len()
     }
 }
@@ -96,14 +97,14 @@ impl ChangeLog {
         }
     }
 
-    /// Who knows less than that revision reads the tables anew.
-    pub(super) fn forget(&mut self, before: Revision) {
+    /// Drops all changes. Watchers below this revision must read the tables again.
+    pub(super) fn reset(&mut self, before: Revision) {
         self.ring.clear();
         self.bytes = 0;
         self.missing_through = before;
     }
 
-    /// All changes with a revision above `after`, oldest first.
+    /// Returns all changes with a revision above `after`, oldest first.
     pub(super) fn after(
         &self,
         after: Revision,
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_has_no_hole_or_says_so() {
+    fn a_watch_gets_every_change_or_an_error() {
         let mut log = ChangeLog::default();
         let all: Vec<TableChange> = (1..=TABLE_CHANGES_MAX as u64 + 3).map(change).collect();
         log.extend(&all[..10]);
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_lost_a_part_is_not_streamed() {
+    fn a_partly_dropped_revision_is_not_streamed() {
         let mut log = ChangeLog::default();
         log.extend(&[change(1), change(1)]);
         let rest: Vec<TableChange> = (0..TABLE_CHANGES_MAX as u64 - 1)
@@ -164,7 +165,7 @@ mod tests {
         assert!(log.after(Revision(1)).is_ok());
     }
     #[test]
-    fn large_changes_go_earlier() {
+    fn large_changes_are_dropped_earlier() {
         let endpoint = "e".repeat(1_024);
         let binding = Binding {
             revision: Revision(1),

@@ -1,10 +1,13 @@
-//! The witness set of a shard's row: whose answers the lease from the witnesses needs, so that sealing one of them ends it.
+//! The witness set in a shard's row. The primary's witness lease needs a response from every witness, so sealing one
+//! witness ends it.
 //!
-//! The primary's view of the set may be older than the row, and must never lack a copy that the row has. So a copy enters only
-//! at the request of the primary, which demands its answers already, by a compare-and-set on the very revision that the
-//! primary knew. A copy may leave at any time but for the last one: with an empty set only the manager's wait counts, so the
-//! primary has to give the lease up first. The first placement begins with the secondaries, every later configuration with
-//! the copies that were sealed for it; the primary is never its own witness.
+//! The primary's view of the set may be older than the row, but must never lack a witness that the row has. So a
+//! replica enters only at the request of the primary, which already requires its responses, by a compare-and-set on the
+//! exact revision that the primary knew.
+//!
+//! Any witness but the last may leave at any time. With an empty set a failover waits only for the managers' lease, so
+//! the primary must release its witness lease first. The first placement starts with the secondaries as witnesses, and
+//! each later epoch with the replicas that were sealed for it. The primary is never its own witness.
 
 use super::refusal::{Refusal, not_allowed};
 use super::row::ShardRow;
@@ -12,13 +15,13 @@ use std::collections::BTreeSet;
 use understudy_proto::ids::{CopyId, Epoch};
 
 impl ShardRow {
-    /// Whether that copy is the last witness, which only the primary's request takes out.
-    pub fn is_bound(&self, copy: CopyId) -> bool {
+    /// Whether the replica is the last witness, which is removed only at the primary's request.
+    pub fn is_last_witness(&self, copy: CopyId) -> bool {
         self.witnesses.len() == 1 && self.witnesses.contains(&copy)
     }
 
-    /// Of a new configuration.
-    pub(super) fn begin_witnesses(&mut self, sealed: &BTreeSet<CopyId>) {
+    /// Sets the witnesses of a new epoch: the sealed replicas other than the primary.
+    pub(super) fn init_witnesses(&mut self, sealed: &BTreeSet<CopyId>) {
         let primary = self.primary.map(|process| process.copy());
         let others = self.copies().filter(|copy| Some(*copy) != primary);
         self.witnesses = others.filter(|copy| sealed.contains(copy)).collect();
@@ -34,9 +37,9 @@ impl ShardRow {
         Ok(())
     }
 
-    /// By the manager, or for the primary; the rest goes on as witnesses.
+    /// Removes a witness that is not the last, on behalf of the leader or the primary.
     pub(super) fn drop_witness(&mut self, copy: CopyId) -> Result<(), Refusal> {
-        let may_drop = !self.is_bound(copy);
+        let may_drop = !self.is_last_witness(copy);
         if !may_drop || !self.witnesses.contains(&copy) {
             return Err(not_allowed("that copy is no witness beside others"));
         }
@@ -44,9 +47,9 @@ impl ShardRow {
         Ok(())
     }
 
-    /// At the request of the primary, which gave the lease up.
+    /// Removes the last witness, at the request of a primary that has released its witness lease.
     pub(super) fn drop_last_witness(&mut self, epoch: Epoch, copy: CopyId) -> Result<(), Refusal> {
-        if epoch != self.epoch || !self.is_bound(copy) {
+        if epoch != self.epoch || !self.is_last_witness(copy) {
             return Err(not_allowed(
                 "that copy is not the last witness in that epoch",
             ));

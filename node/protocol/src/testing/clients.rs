@@ -1,25 +1,25 @@
-//! What a process that is not real knows of clients.
+//! A test double for a node's view of client sessions and namespace settings.
 
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::shard::effect::{ClientSession, Clients};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Revision, ShardId};
 
-/// All are open but for those that are named.
+/// All sessions are open, except those in `ended`.
 #[derive(Clone, Default, Debug)]
 pub struct KnownClients {
     pub ended: BTreeSet<ClientId>,
     pub revision: Revision,
     pub dedup_retention: DedupRetention,
-    /// Of all shards that are not named otherwise.
+    /// The default for shards without an entry in `conflict_policies`.
     pub conflict_policy: ConflictPolicy,
     pub conflict_policies: BTreeMap<ShardId, ConflictPolicy>,
-    /// Likewise.
+    /// The default for shards without an entry in `replication_formats`.
     pub replication_format: ReplicationFormat,
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,
-    /// Of all shards.
+    /// Applies to all shards.
     pub log_retention: LogRetention,
-    /// Where subscribers may be asked for their consent.
+    /// The shards that may have subscribers and updates with consent.
     pub distributions: BTreeSet<ShardId>,
 }
 

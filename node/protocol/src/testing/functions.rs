@@ -1,4 +1,4 @@
-//! Functions for requests that a primary works out, beside the [built-in ones](BuiltIn).
+//! Test functions for requests that the primary computes, in addition to the [built-in ones](BuiltIn).
 
 use crate::computed::{BuiltIn, Computed, Functions, State};
 use crate::object::Value;
@@ -6,7 +6,7 @@ use crate::request::Op;
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
 
-/// `rename OLD NEW`: moves a plain value to another key, if there is one; answers `moved` or `nothing`. `fail`: panics.
+/// `rename OLD NEW` moves a plain value to another key, and returns `moved` or `nothing`. `fail` panics.
 #[derive(Clone, Copy, Debug)]
 pub struct TestFunctions;
 
@@ -29,8 +29,8 @@ fn rename(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     let space = input.iter().position(|byte| *byte == b' ');
     let space = space.ok_or_else(|| Failure::field("call.input", "two keys"))?;
     let (old, new) = (input.slice(..space), input.slice(space + 1..));
-    let found = state.get(&old)?;
-    let plain = found.and_then(|object| match &object.component(b"")?.value {
+    let stored = state.get(&old)?;
+    let plain = stored.and_then(|object| match &object.component(b"")?.value {
         Value::Data(value) => Some(value.clone()),
         Value::Counter(_) => None,
     });

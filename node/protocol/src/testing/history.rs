@@ -1,4 +1,4 @@
-//! A shard's history made by hand: requests are run one after another and come out as the changes a primary would store.
+//! Builds a shard's history for tests: runs requests one by one, and returns the changes that a primary would store.
 
 use crate::evaluate::evaluate;
 use crate::object::Object;
@@ -21,9 +21,9 @@ pub struct History {
     pub objects: BTreeMap<Bytes, Object>,
     pub records: Vec<EncodedRecord>,
     pub epoch_starts: Vec<LogPosition>,
-    /// Of the records to come.
+    /// The timestamp for the next records.
     pub time_ms: u64,
-    /// Of the requests to come, which are numbered together.
+    /// The client of the next requests. All requests share one sequence counter.
     pub client: ClientId,
     position: LogPosition,
     checksum: u64,
@@ -31,7 +31,7 @@ pub struct History {
 }
 
 impl History {
-    /// A shard of which nothing is logged yet.
+    /// Creates a shard with an empty log.
     pub fn new(shard: ShardId) -> History {
         History {
             shard,
@@ -52,7 +52,7 @@ impl History {
         self.position
     }
 
-    /// What a copy that has all of it knows of itself.
+    /// Returns the metadata of a replica that has the whole history.
     pub fn meta(&self) -> Meta {
         Meta {
             promise: self.position.epoch,
@@ -65,18 +65,18 @@ impl History {
         }
     }
 
-    /// The next epoch begins: its record, and the meta that names it.
+    /// Starts the next epoch. Returns its epoch-start record and the updated metadata.
     pub fn start_epoch(&mut self) -> Vec<StoreChange> {
-        let pair = LogPosition {
+        let position = LogPosition {
             epoch: self.position.epoch.next(),
             version: self.position.version.next(),
         };
-        let (_, record) = self.log(pair, Body::EpochStart);
-        self.epoch_starts.push(pair);
+        let (_, record) = self.log(position, Body::EpochStart);
+        self.epoch_starts.push(position);
         vec![record, StoreChange::PutMeta(self.meta().into())]
     }
 
-    /// Runs a request: record, dedup entry and objects.
+    /// Runs a request. Returns the changes for its record, dedup entry and objects.
     pub fn run(&mut self, ops: Vec<Op>, preconditions: Vec<Precondition>) -> Vec<StoreChange> {
         self.requests += 1;
         let id = RequestId {
@@ -84,12 +84,12 @@ impl History {
             sequence: Sequence(self.requests),
         };
         let request = Request::new(id, NamespaceId(1), ops, preconditions, Sequence::ZERO);
-        let pair = LogPosition {
+        let position = LogPosition {
             epoch: self.position.epoch,
             version: self.position.version.next(),
         };
         let lookup = |key: &Bytes| Ok::<_, Infallible>(self.objects.get(key).cloned());
-        let evaluated = match evaluate(&request, pair, lookup) {
+        let evaluated = match evaluate(&request, position, lookup) {
             Ok(evaluated) => evaluated,
             Err(never) => match never {},
         };
@@ -102,7 +102,7 @@ impl History {
             changes: evaluated.changes,
             earlier: Vec::new(),
         }));
-        let (record, append) = self.log(pair, body);
+        let (record, append) = self.log(position, body);
         let (id, entry) = record.dedup().expect("it is a request");
         let mut changes = vec![
             append,
@@ -126,9 +126,9 @@ impl History {
         changes
     }
 
-    /// Lets dedup entries go.
+    /// Appends a record that expires dedup entries.
     pub fn expire(&mut self, clients: Vec<ClientExpiry>) -> Vec<StoreChange> {
-        let pair = LogPosition {
+        let position = LogPosition {
             epoch: self.position.epoch,
             version: self.position.version.next(),
         };
@@ -137,7 +137,7 @@ impl History {
             before: None,
             clients,
         }));
-        let (record, append) = self.log(pair, body);
+        let (record, append) = self.log(position, body);
         let generation = self.generation;
         let entries = record
             .dedup_after()
@@ -155,11 +155,11 @@ impl History {
         self.run(vec![Op::Put { key, value }], vec![])
     }
 
-    fn log(&mut self, pair: LogPosition, body: Body) -> (Record, StoreChange) {
+    fn log(&mut self, position: LogPosition, body: Body) -> (Record, StoreChange) {
         let record = Record {
             format: Format::default(),
             shard: self.shard,
-            pair,
+            position,
             previous: self.position,
             previous_epoch_start: self
                 .epoch_starts
@@ -171,7 +171,7 @@ impl History {
             body,
         };
         let encoded = record.encode();
-        self.position = pair;
+        self.position = position;
         self.checksum = encoded.checksum;
         self.records.push(encoded.clone());
         let append = StoreChange::AppendRecord {

@@ -1,4 +1,5 @@
-//! One direction of a connection with limited bandwidth, behind the real send queue and window.
+//! A test double for one direction of a connection with limited bandwidth. Messages pass through the real send queue,
+//! whose window limits the bytes that the receiver has not yet confirmed with a *receipt*.
 
 use crate::flow::{Label, SendQueue};
 use crate::object::Object;
@@ -8,23 +9,23 @@ use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::ShardId;
 
-/// What a message, an object or a dedup entry takes beside its contents.
+/// The size of a message, object or dedup entry in addition to its contents.
 const OVERHEAD_BYTES: usize = 48;
 
 #[derive(Debug)]
 pub struct LimitedLink {
     pub queue: SendQueue<Message>,
     pub bytes_per_second: u64,
-    /// One way, for batches and for receipts.
+    /// The one-way latency of batches and receipts.
     pub delay: Duration,
     /// Each byte counts this many times, so that tiny simulated shards fill real windows.
     pub scale: usize,
-    /// All bytes that were put on the link.
-    pub carried: u64,
+    /// The total bytes transmitted.
+    pub bytes_sent: u64,
     busy_until: Instant,
-    /// Messages of which some pieces were sent.
-    begun: BTreeMap<ShardId, Message>,
-    /// Each with the time at which it arrives.
+    /// The messages that are partly transmitted.
+    partial: BTreeMap<ShardId, Message>,
+    /// The messages in flight, with their arrival times.
     messages: VecDeque<(Instant, ShardId, Message)>,
     receipts: VecDeque<(Instant, u64)>,
 }
@@ -36,9 +37,9 @@ impl LimitedLink {
             bytes_per_second,
             delay,
             scale: 1,
-            carried: 0,
+            bytes_sent: 0,
             busy_until: Instant::ZERO,
-            begun: BTreeMap::new(),
+            partial: BTreeMap::new(),
             messages: VecDeque::new(),
             receipts: VecDeque::new(),
         }
@@ -72,17 +73,20 @@ impl LimitedLink {
         while self.queue.can_send() {
             let batch = self.queue.take(now);
             let bytes: usize = batch.pieces.iter().map(|piece| piece.range.len()).sum();
-            let takes = Duration::from_millis(1_000).scale(bytes as u64, self.bytes_per_second);
-            self.busy_until = self.busy_until.max(now) + takes;
-            self.carried += bytes as u64;
+            let duration = Duration::from_millis(1_000).scale(bytes as u64, self.bytes_per_second);
+            self.busy_until = self.busy_until.max(now) + duration;
+            self.bytes_sent += bytes as u64;
             let arrives = self.busy_until + self.delay;
             let receipt = batch.receipt.map(|number| (arrives + self.delay, number));
             self.receipts.extend(receipt);
             for piece in batch.pieces {
                 let shard = piece.shard;
-                self.begun.extend(piece.message.map(|it| (shard, it)));
+                self.partial.extend(piece.message.map(|it| (shard, it)));
                 if piece.range.end == piece.message_bytes {
-                    let message = self.begun.remove(&shard).expect("its first piece was sent");
+                    let message = self
+                        .partial
+                        .remove(&shard)
+                        .expect("its first piece was sent");
                     self.messages.push_back((arrives, shard, message));
                 }
             }

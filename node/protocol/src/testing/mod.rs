@@ -1,7 +1,6 @@
-//! What simulations and tests have in place of a node's store, clients and tables: it keeps the same contracts, without clock,
-//! I/O or threads.
+//! Test doubles for a node's store, clients and tables. They keep the real contracts, without clock, I/O or threads.
 //!
-//! Plain code, always compiled, used by no server.
+//! The module is always compiled, but only simulations and tests use it.
 
 mod clients;
 mod functions;

@@ -1,7 +1,8 @@
-//! The in-memory twin of a node's store: what is written stays volatile until it is synced, and a crash loses the rest.
+//! An in-memory replacement for a node's store. Writes are volatile until they are synced, and a crash loses unsynced
+//! writes.
 //!
-//! A batch is kept whole or lost whole, and batches are lost from the newest backwards, as a write-ahead log loses them.
-//! Beyond the real store it asserts what a replica owes: batches numbered without a gap, records appended in order.
+//! Batches are atomic, and are lost newest first, as in a write-ahead log. Unlike the real store, this one also asserts
+//! a replica's obligations: batch numbers have no gaps, and records are appended in order.
 
 use super::tables::MemoryTables;
 use crate::codec::Malformed;
@@ -10,7 +11,7 @@ use crate::features::FeatureLevel;
 use crate::object::Object;
 use crate::record::{EncodedRecord, Record};
 use crate::store::{
-    Batch, Generation, Meta, Orphan, Page, PageBudget, Room, Saved, Staged, StoreChange,
+    Batch, DiskSpace, Generation, Meta, Orphan, Page, PageBudget, Saved, Staged, StoreChange,
     StoreError, Stored,
 };
 use bytes::Bytes;
@@ -19,17 +20,17 @@ use std::ops::Bound;
 use understudy_proto::failure::Reason;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
 
-/// What reads see.
+/// Selects which writes are visible to reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Reads {
-    /// What is synced, as the real store shows it: a batch becomes readable when it is durable, never before.
+    /// Only synced batches, as in the real store.
     #[default]
     Durable,
-    /// Also what is only written. A harsher disk than the contract allows, to see what leans on it.
+    /// Unsynced batches too. This is harsher than the contract allows, and exposes code that relies on the contract.
     Written,
 }
 
-/// A stored value, for damaging it.
+/// Identifies a stored value that a test corrupts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Part {
     Object(Generation, Bytes),
@@ -39,17 +40,18 @@ pub enum Part {
     Meta,
 }
 
-/// The dedup entries of so many batches are compared with their records: of all it would take long.
+/// Only every nth batch has its dedup entries compared with its records, because checking all would be slow.
 const ENTRIES_COMPARED_EVERY: u64 = 8;
 
-/// A store may leave to the log what its records tell ([`Batch`]).
-fn assert_entries_as_told(batch: &Batch) {
-    let (mut told, mut put, mut appends) = (BTreeMap::new(), BTreeMap::new(), false);
+/// Asserts that the batch's dedup entries follow from its records, since a store may derive them from the log
+/// ([`Batch`]).
+fn assert_entries_match_records(batch: &Batch) {
+    let (mut derived, mut put, mut appends) = (BTreeMap::new(), BTreeMap::new(), false);
     for change in &batch.changes {
         match change {
             StoreChange::AppendRecord { record, .. } => {
-                let (record, _) = Record::decode(&record.bytes).expect("a record that was formed");
-                told.extend(record.dedup_after());
+                let (record, _) = Record::decode(&record.bytes).expect("the record is well-formed");
+                derived.extend(record.dedup_after());
                 appends = true;
             }
             StoreChange::PutDedup { id, entry, .. } => drop(put.insert(*id, entry.clone())),
@@ -61,8 +63,8 @@ fn assert_entries_as_told(batch: &Batch) {
         }
     }
     assert!(
-        !appends || put == told,
-        "shard {}: batch {} puts other dedup entries than its records tell",
+        !appends || put == derived,
+        "shard {}: batch {} has dedup entries that do not match its records",
         batch.shard,
         batch.number
     );
@@ -81,8 +83,8 @@ pub struct MemoryStore {
     fail_next: Option<Reason>,
     failed: Option<Reason>,
     fail_reads: Option<StoreError>,
-    /// What the disk says of its room.
-    pub room: Room,
+    /// The free space that the store reports.
+    pub disk_space: DiskSpace,
     /// Durable as soon as it is set.
     pub feature_level: FeatureLevel,
 }
@@ -93,7 +95,7 @@ impl MemoryStore {
         MemoryStore::default()
     }
 
-    /// Chooses what reads see.
+    /// Selects which writes are visible to reads.
     pub fn set_reads(&mut self, reads: Reads) {
         self.written = match reads {
             Reads::Durable => None,
@@ -105,8 +107,8 @@ impl MemoryStore {
         };
     }
 
-    /// Takes a batch; a crash before the next sync may lose it. After an error the batch is not written, and but for
-    /// `StorageFull` the store takes nothing more until it is opened anew ([`MemoryStore::crash`]).
+    /// Writes a batch, which a crash before the next sync may lose. On an error the batch is not written. After any
+    /// error but `StorageFull`, all writes fail until the store is reopened ([`MemoryStore::crash`]).
     pub fn write(&mut self, batch: Batch) -> Result<(), Reason> {
         if let Some(reason) = self.failed {
             return Err(reason);
@@ -115,15 +117,15 @@ impl MemoryStore {
             self.failed = (reason != Reason::StorageFull).then_some(reason);
             return Err(reason);
         }
-        let before = self.numbers.insert(batch.shard, batch.number);
+        let previous = self.numbers.insert(batch.shard, batch.number);
         assert!(
-            before.is_none_or(|before| before + 1 == batch.number),
-            "shard {} wrote batch {} after batch {before:?}",
+            previous.is_none_or(|previous| previous + 1 == batch.number),
+            "shard {} wrote batch {} after batch {previous:?}",
             batch.shard,
             batch.number
         );
         if batch.number.is_multiple_of(ENTRIES_COMPARED_EVERY) {
-            assert_entries_as_told(&batch);
+            assert_entries_match_records(&batch);
         }
         if let Some(written) = &mut self.written {
             written.apply(&batch);
@@ -132,12 +134,12 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// How many batches a crash could lose.
+    /// Returns the number of batches that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// Makes everything durable; tells per shard the number up to which its batches are.
+    /// Makes all batches durable. Returns the last synced batch number of each shard.
     pub fn sync(&mut self) -> Vec<(ShardId, u64)> {
         self.sync_upto(usize::MAX)
     }
@@ -152,8 +154,8 @@ impl MemoryStore {
         persisted.into_iter().collect()
     }
 
-    /// The process or the machine dies: of the unsynced batches the oldest `keep` happen to have reached the disk, the
-    /// others are lost. Injected faults end; every shard is to be opened anew.
+    /// Simulates a crash of the process or machine. The oldest `keep` unsynced batches survive, and the others are
+    /// lost. Injected faults end, and every shard must be reopened.
     pub fn crash(&mut self, keep: usize) {
         self.sync_upto(keep);
         self.unsynced.clear();
@@ -171,24 +173,24 @@ impl MemoryStore {
         self.fail_next = Some(reason);
     }
 
-    /// Every read fails from now on, or none any more.
+    /// Makes all reads fail with this error, or succeed again with `None`.
     pub fn fail_reads(&mut self, error: Option<StoreError>) {
         self.fail_reads = error;
     }
 
-    /// Changes the stored bytes of one value behind the store's back; `false`: there is none.
-    pub fn damage(&mut self, shard: ShardId, part: &Part, how: impl Fn(&mut Vec<u8>)) -> bool {
+    /// Corrupts the stored bytes of one value. Returns false if the value does not exist.
+    pub fn damage(&mut self, shard: ShardId, part: &Part, mutate: impl Fn(&mut Vec<u8>)) -> bool {
         let damage = |tables: &mut MemoryTables| {
             let value = match part {
                 Part::Object(g, key) => tables.objects.get_mut(&(shard, *g, key.clone())),
                 Part::Record(g, version) => tables.log.get_mut(&(shard, *g, *version)),
                 Part::Dedup(g, id) => tables.dedup.get_mut(&(shard, *g, *id)),
-                Part::Orphan(pair) => tables.orphans.get_mut(&(shard, *pair)),
+                Part::Orphan(position) => tables.orphans.get_mut(&(shard, *position)),
                 Part::Meta => tables.meta.get_mut(&shard),
             };
             value.is_some_and(|value| {
                 let mut bytes = value.to_vec();
-                how(&mut bytes);
+                mutate(&mut bytes);
                 *value = bytes.into();
                 true
             })
@@ -199,7 +201,7 @@ impl MemoryStore {
         damage(&mut self.durable)
     }
 
-    /// Takes a stored object away behind the store's back, as damage does; `false`: there is none.
+    /// Silently removes a stored object, as corruption might. Returns false if the object does not exist.
     pub fn lose_object(&mut self, shard: ShardId, generation: Generation, key: &[u8]) -> bool {
         let key = (shard, generation, Bytes::copy_from_slice(key));
         if let Some(written) = &mut self.written {
@@ -208,7 +210,7 @@ impl MemoryStore {
         self.durable.objects.remove(&key).is_some()
     }
 
-    /// What a copy holds, for a replica that starts; its batches are then numbered anew.
+    /// Loads the state of a starting replica. Its batch numbers restart.
     pub fn open_shard(&mut self, shard: ShardId) -> Result<Saved, StoreError> {
         self.numbers.remove(&shard);
         let tables = self.tables()?;
@@ -218,9 +220,9 @@ impl MemoryStore {
         let meta = Meta::decode(bytes).map_err(|error| corrupt(shard, "meta", error))?;
         let staged = meta.staging.as_ref().map(|s| s.contents.generation);
         Ok(Saved {
-            last: self.last(shard, meta.live.generation)?,
+            last: self.last_record(shard, meta.live.generation)?,
             staged_last: match staged {
-                Some(generation) => self.last(shard, generation)?,
+                Some(generation) => self.last_record(shard, generation)?,
                 None => None,
             },
             orphans: self.orphan_range(tables, shard, None).count() as u64,
@@ -228,7 +230,8 @@ impl MemoryStore {
         })
     }
 
-    /// Records without meta would be a copy whose promise was lost.
+    /// Loads a shard without metadata. Data without metadata is corruption, because the replica's promise would be
+    /// lost.
     fn without_meta(&self, shard: ShardId) -> Result<Saved, StoreError> {
         let tables = self.tables()?;
         let has_data = tables.log.keys().any(|key| key.0 == shard)
@@ -245,7 +248,7 @@ impl MemoryStore {
         })
     }
 
-    fn last(
+    fn last_record(
         &self,
         shard: ShardId,
         generation: Generation,
@@ -256,7 +259,7 @@ impl MemoryStore {
         }
     }
 
-    /// The shards of which anything is stored.
+    /// Returns the shards that have any stored data.
     pub fn shards(&self) -> Result<Vec<ShardId>, StoreError> {
         let tables = self.tables()?;
         let mut shards: Vec<ShardId> = tables.meta.keys().copied().collect();
@@ -269,7 +272,7 @@ impl MemoryStore {
         Ok(shards)
     }
 
-    /// Records of the orphan log after a log position, in order, until the bytes are reached.
+    /// Returns a page of the orphans after a log position, in order.
     pub fn orphans(
         &self,
         shard: ShardId,
@@ -292,7 +295,7 @@ impl MemoryStore {
     ) -> impl Iterator<Item = (&'a (ShardId, LogPosition), &'a Bytes)> + use<'a> {
         let from = match after {
             None => Bound::Included((shard, LogPosition::ZERO)),
-            Some(pair) => Bound::Excluded((shard, pair)),
+            Some(position) => Bound::Excluded((shard, position)),
         };
         let upto = Bound::Included((shard, LogPosition::new(u64::MAX, u64::MAX)));
         tables.orphans.range((from, upto))
@@ -307,8 +310,8 @@ impl MemoryStore {
 }
 
 impl Stored for MemoryStore {
-    fn room(&self) -> Room {
-        self.room
+    fn disk_space(&self) -> DiskSpace {
+        self.disk_space
     }
 
     fn feature_level(&self) -> FeatureLevel {
@@ -487,10 +490,10 @@ impl Stored for MemoryStore {
     }
 }
 
-/// What an id counts for in a page: client (16) and sequence (8), as in the real store's key.
+/// The size of an id in a page: client (16) and sequence (8), as in the real store's key.
 const DEDUP_ID_BYTES: usize = 24;
 
-/// Takes items while they fit; `read` gives an item and its bytes.
+/// Collects items while they fit. `read` returns an item's size and the item.
 fn page<T, I: Iterator>(
     bytes_max: usize,
     range: I,
@@ -500,7 +503,7 @@ fn page<T, I: Iterator>(
     let mut items = Vec::new();
     for entry in range {
         let (bytes, item) = read(entry)?;
-        if !budget.takes(bytes) {
+        if !budget.try_add(bytes) {
             return Ok(Page { items, done: false });
         }
         items.push(item);
@@ -540,7 +543,7 @@ fn decode_record(
     bytes: &Bytes,
 ) -> Result<EncodedRecord, StoreError> {
     EncodedRecord::check(shard, bytes.clone())
-        .and_then(|record| match record.pair.version == version {
+        .and_then(|record| match record.position.version == version {
             true => Ok(record),
             false => Err(Malformed("record under another version")),
         })
@@ -565,7 +568,7 @@ mod tests {
         let record = Record {
             format: Format::default(),
             shard: SHARD,
-            pair: LogPosition::new(1, version),
+            position: LogPosition::new(1, version),
             previous: LogPosition::ZERO,
             previous_epoch_start: LogPosition::ZERO,
             previous_checksum: 0,
@@ -613,36 +616,39 @@ mod tests {
         store
     }
 
-    fn held(store: &mut MemoryStore) -> (u64, usize) {
+    fn version_and_objects(store: &mut MemoryStore) -> (u64, usize) {
         let saved = store.open_shard(SHARD).unwrap();
         let objects = store.objects_after(SHARD, 0, None, usize::MAX).unwrap();
-        let version = saved.last.map_or(0, |record| record.pair.version.0);
+        let version = saved.last.map_or(0, |record| record.position.version.0);
         (version, objects.items.len())
     }
 
     #[test]
-    fn a_crash_keeps_whole_batches_from_the_oldest_on() {
+    fn a_crash_keeps_a_prefix_of_the_batches() {
         for (synced, kept, expected) in [(0, 0, 0), (0, 2, 2), (1, 0, 1), (2, 1, 3), (3, 9, 4)] {
             let mut store = with_batches(4);
             store.sync_upto(synced);
             store.crash(kept);
-            assert_eq!(held(&mut store), (expected, expected as usize));
+            assert_eq!(
+                version_and_objects(&mut store),
+                (expected, expected as usize)
+            );
         }
     }
 
     #[test]
-    fn what_is_not_synced_is_not_read_unless_asked_for() {
+    fn unsynced_writes_are_invisible_by_default() {
         let mut store = with_batches(2);
-        assert_eq!(held(&mut store), (0, 0));
+        assert_eq!(version_and_objects(&mut store), (0, 0));
         store.set_reads(Reads::Written);
-        assert_eq!(held(&mut store), (2, 2));
+        assert_eq!(version_and_objects(&mut store), (2, 2));
         assert_eq!(store.sync(), vec![(SHARD, 2)]);
         store.set_reads(Reads::Durable);
-        assert_eq!(held(&mut store), (2, 2));
+        assert_eq!(version_and_objects(&mut store), (2, 2));
     }
 
     #[test]
-    fn a_failed_store_takes_nothing_more_but_a_full_one_does() {
+    fn a_failed_store_rejects_later_writes_but_a_full_one_does_not() {
         let mut store = with_batches(1);
         store.fail_next_write(Reason::StorageFull);
         assert_eq!(store.write(batch(2)), Err(Reason::StorageFull));
@@ -652,18 +658,18 @@ mod tests {
         assert_eq!(store.write(batch(3)), Err(Reason::StorageFailed));
         store.sync();
         store.crash(0);
-        assert_eq!(held(&mut store), (2, 2));
+        assert_eq!(version_and_objects(&mut store), (2, 2));
     }
 
     #[test]
     #[should_panic(expected = "wrote batch 3 after batch Some(1)")]
-    fn a_batch_that_is_left_out_is_noticed() {
+    fn a_gap_in_batch_numbers_panics() {
         let mut store = with_batches(1);
         let _ = store.write(batch(3));
     }
 
     #[test]
-    fn a_record_that_vanished_is_damage_and_not_the_end() {
+    fn a_missing_record_is_corruption_and_not_the_end_of_the_log() {
         let mut store = with_batches(3);
         store.sync();
         store.durable.log.remove(&(SHARD, 0, Version(2)));

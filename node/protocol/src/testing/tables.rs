@@ -1,7 +1,7 @@
-//! The five column families of a store as ordered maps: keys as types, values in their stored form.
+//! The five column families of the in-memory store, as ordered maps with typed keys and encoded values.
 //!
-//! Values are kept encoded on purpose: the twin then exercises the same formats as the real store, and damage done to a
-//! value is met by the same checks.
+//! Values are kept encoded so that tests exercise the formats of the real store, and corrupt values hit the same
+//! checks.
 
 use crate::record::EncodedRecord;
 use crate::store::{Batch, Generation, NO_GENERATION, Orphan, StoreChange};
@@ -61,17 +61,20 @@ impl MemoryTables {
                 record,
                 epoch_starts,
             } => {
-                let taken = self.log.remove(&(shard, *generation, record.pair.version));
+                let removed = self
+                    .log
+                    .remove(&(shard, *generation, record.position.version));
                 assert!(
-                    *generation == NO_GENERATION || taken.as_ref() == Some(&record.bytes),
+                    *generation == NO_GENERATION || removed.as_ref() == Some(&record.bytes),
                     "shard {shard} moves record {} to the orphan log, but its log does not hold it",
-                    record.pair
+                    record.position
                 );
                 let orphan = Orphan {
                     record: record.clone(),
                     epoch_starts: epoch_starts.clone(),
                 };
-                self.orphans.insert((shard, record.pair), orphan.encode());
+                self.orphans
+                    .insert((shard, record.position), orphan.encode());
             }
             StoreChange::RemoveRecord {
                 generation,
@@ -79,8 +82,8 @@ impl MemoryTables {
             } => {
                 self.log.remove(&(shard, *generation, *version));
             }
-            StoreChange::DropOrphan { pair } => {
-                self.orphans.remove(&(shard, *pair));
+            StoreChange::DropOrphan { position } => {
+                self.orphans.remove(&(shard, *position));
             }
             StoreChange::TrimLog { generation, upto } => {
                 let range = (shard, *generation, Version::ZERO)..=(shard, *generation, *upto);
@@ -104,22 +107,24 @@ impl MemoryTables {
     fn append(&mut self, shard: ShardId, generation: Generation, record: &EncodedRecord) {
         let last = self.last_version(shard, generation);
         assert!(
-            last.is_none_or(|last| last.next() == record.pair.version),
+            last.is_none_or(|last| last.next() == record.position.version),
             "shard {shard} appends record {} after version {last:?}",
-            record.pair
+            record.position
         );
         self.log.insert(
-            (shard, generation, record.pair.version),
+            (shard, generation, record.position.version),
             record.bytes.clone(),
         );
     }
 
     fn drop_generations(&mut self, shard: ShardId, generations: RangeInclusive<Generation>) {
-        let gone =
-            |of: ShardId, generation: &Generation| of == shard && generations.contains(generation);
-        self.objects.retain(|(of, g, _), _| !gone(*of, g));
-        self.dedup.retain(|(of, g, _), _| !gone(*of, g));
-        self.log.retain(|(of, g, _), _| !gone(*of, g));
+        let is_dropped = |other: ShardId, generation: &Generation| {
+            other == shard && generations.contains(generation)
+        };
+        self.objects
+            .retain(|(other, g, _), _| !is_dropped(*other, g));
+        self.dedup.retain(|(other, g, _), _| !is_dropped(*other, g));
+        self.log.retain(|(other, g, _), _| !is_dropped(*other, g));
     }
 
     pub fn last_version(&self, shard: ShardId, generation: Generation) -> Option<Version> {

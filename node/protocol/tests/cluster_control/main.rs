@@ -1,11 +1,13 @@
-//! What managers decide: the tables, and the controllers of leaders and nodes.
+//! Tests of the managers' decisions: the tables, and the controllers of the leader and the nodes.
 
 #![allow(clippy::disallowed_methods)] // Tests may do I/O.
 
+mod builders;
 mod control;
 mod tables;
 
-/// The mistake that `UNDERSTUDY_MUTANT` names, in a build with the feature: each has to make some test fail.
+/// With the feature `mutants`, activates the mutant that `UNDERSTUDY_MUTANT` names. Each mutant must make some test
+/// fail.
 pub(crate) fn choose_mutant() {
     #[cfg(feature = "mutants")]
     if let Ok(name) = std::env::var("UNDERSTUDY_MUTANT") {

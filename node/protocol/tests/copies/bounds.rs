@@ -1,6 +1,6 @@
-//! What the copies of one process may cost: bytes under way, deltas, and ticks at rest.
+//! Tests the resource bounds for the replicas of one process: bytes in flight, delta scans, and idle ticks.
 
-use crate::process::{Process, SHARD, process, put, row};
+use crate::process::{Process, SHARD, assignment, process, put};
 use understudy_proto::{CopyId, Epoch, LogPosition, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::policy::ReplicationFormat;
@@ -10,13 +10,13 @@ use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::{Ack, Branch, BranchMode, Message, Pulse};
 use understudy_protocol::time::Duration;
 
-/// What is sent may be small; what the copy holds until its disk has it are records.
+/// An operation may be small on the wire, but the replica holds the full record until it is on disk.
 #[test]
-fn the_credit_bounds_records_whatever_is_sent_of_them() {
+fn credit_counts_full_record_size_even_if_operations_are_sent() {
     let (me, copy) = (process(1, 1), process(2, 1).copy());
     let mut primary = Process::new(me);
     primary.clients.replication_format = ReplicationFormat::Operation;
-    primary.assign(row(1, 4, me, &[copy]));
+    primary.assign(assignment(1, 4, me, &[copy]));
     primary.write(SHARD, 1, vec![put(200_000)]);
     for sequence in 2..=30 {
         let get = Op::Get { key: "k".into() };
@@ -30,55 +30,55 @@ fn the_credit_bounds_records_whatever_is_sent_of_them() {
         position: LogPosition::new(4, 1),
         sent: primary.now,
         beacon: None,
-        row: None,
+        revision: None,
     });
     let from = copy.node;
     primary.step(Input::Message { from, message });
-    let short = |sent: &&SentRecord| matches!(sent, SentRecord::Operation(_));
-    let shorts = primary.sent.iter().filter(short).count();
-    assert!(shorts > 1, "{shorts} operations");
+    let is_operation = |sent: &&SentRecord| matches!(sent, SentRecord::Operation(_));
+    let operations = primary.sent.iter().filter(is_operation).count();
+    assert!(operations > 1, "{operations} operations");
     assert!(primary.sent.len() < 10, "{} records", primary.sent.len());
 }
 
-/// Bounded for all copies that one driver steps: what a walk remembers is memory, and its steps are their time.
+/// The limit covers all replicas of one driver, because each scan uses memory and takes time from the other replicas.
 #[test]
-fn deltas_of_other_shards_count_too() {
-    let (me, joins) = (process(1, 1), process(2, 1).copy());
+fn delta_scan_limit_is_shared_between_shards() {
+    let (me, joiner) = (process(1, 1), process(2, 1).copy());
     let mut primary = Process::new(me);
     let with = |revision, joining: &[CopyId]| Assignment {
         joining: joining.to_vec(),
-        ..row(revision, 4, me, &[process(3, 1).copy()])
+        ..assignment(revision, 4, me, &[process(3, 1).copy()])
     };
     let shards = [ShardId(7), ShardId(8)];
     for shard in shards {
-        primary.assign_of(shard, with(1, &[joins]));
+        primary.assign_of(shard, with(1, &[joiner]));
         for sequence in 1..=4 {
             primary.write(shard, sequence, vec![put(500)]);
         }
     }
     let delta_scans =
         |primary: &Process| shards.map(|shard| primary.copies.get(shard).unwrap().delta_scans());
-    primary.subscribe(shards[0], joins, 1, true);
-    primary.subscribe(shards[1], joins, 1, true);
+    primary.subscribe(shards[0], joiner, 1, true);
+    primary.subscribe(shards[1], joiner, 1, true);
     assert_eq!(
         delta_scans(&primary),
         [1, 0],
-        "the other one is to ask again"
+        "the second subscriber has to retry"
     );
-    // The copy is named no more, so there is room.
+    // The assignment no longer names the replica, which frees its scan slot.
     primary.assign_of(shards[0], with(2, &[]));
-    primary.subscribe(shards[1], joins, 2, true);
+    primary.subscribe(shards[1], joiner, 2, true);
     assert_eq!(delta_scans(&primary), [0, 1]);
 }
 
 #[test]
-fn a_shard_that_rests_costs_its_primary_one_tick_for_each_pulse_and_a_copy_none() {
+fn idle_shard_costs_the_primary_one_tick_per_pulse_and_a_secondary_none() {
     let (me, other) = (process(1, 1), process(2, 1));
     let mut primary = Process::new(me);
     for shard in 1..=20 {
-        // They begin at any time, and beat together all the same.
+        // The shards start at different times, but their heartbeats (pulses) are aligned.
         primary.now = primary.now + Duration(7_300);
-        primary.assign_of(ShardId(shard), row(1, 1, me, &[other.copy()]));
+        primary.assign_of(ShardId(shard), assignment(1, 1, me, &[other.copy()]));
     }
     primary.pass_a_second();
     primary.pulses = 0;
@@ -91,9 +91,9 @@ fn a_shard_that_rests_costs_its_primary_one_tick_for_each_pulse_and_a_copy_none(
     );
 
     let mut copy = Process::new(other);
-    copy.assign(row(1, 1, me, &[other.copy()]));
+    copy.assign(assignment(1, 1, me, &[other.copy()]));
     assert_eq!(copy.pass_a_second(), 100, "it waits for its primary");
-    let streams = Message::Branch(Branch {
+    let branch = Message::Branch(Branch {
         epoch: Epoch(1),
         stream: copy.stream,
         cut: LogPosition::ZERO,
@@ -101,7 +101,7 @@ fn a_shard_that_rests_costs_its_primary_one_tick_for_each_pulse_and_a_copy_none(
     });
     copy.step(Input::Message {
         from: me.node,
-        message: streams,
+        message: branch,
     });
     copy.pass_a_second();
     assert_eq!(copy.pass_a_second(), 0);

@@ -1,19 +1,21 @@
-//! Flow control: copies catch up over ordered connections that are slow or long.
+//! Tests flow control: replicas catch up over ordered connections with low bandwidth or high latency.
 
-use crate::process::{Process, SHARD, process, put, row, settings};
+use crate::process::{Process, SHARD, assignment, process, put, settings};
 use std::collections::VecDeque;
 use understudy_proto::{CopyId, NodeId, ShardId};
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Settings, Steps};
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 use understudy_protocol::time::{Duration, Instant};
 
 const SHARDS: u64 = 8;
 const RECORDS: u64 = 300;
 const VALUE: usize = 1_000;
+/// The size limit of one message with records, in bytes.
 const STEP: usize = 4 * VALUE;
+/// The limit of catch-up bytes in flight, which all shards share.
 const SHARED: u64 = 128 * VALUE as u64;
 
 /// One direction of the connection.
@@ -22,12 +24,12 @@ struct Link {
     to: NodeId,
     delay: Duration,
     bytes_per_second: u64,
-    /// Each with the time at which it arrives.
+    /// The messages in flight, each with its arrival time.
     messages: VecDeque<(Instant, ShardId, Message)>,
     busy_until: Instant,
-    carried: u64,
-    most_under_way: u64,
-    /// The copy is of a release that does not read what a pulse holds back.
+    bytes_sent: u64,
+    max_in_flight: u64,
+    /// The replica runs an earlier release, which ignores `held_back_after` in a replication heartbeat (pulse).
     earlier_release: bool,
 }
 
@@ -47,8 +49,8 @@ impl Link {
             bytes_per_second,
             messages: VecDeque::new(),
             busy_until: Instant::ZERO,
-            carried: 0,
-            most_under_way: 0,
+            bytes_sent: 0,
+            max_in_flight: 0,
             earlier_release: false,
         }
     }
@@ -60,19 +62,19 @@ impl Link {
             match &mut message {
                 Message::Pulse(pulse) if self.earlier_release => pulse.held_back_after = None,
                 Message::Subscribe(subscribe) if self.earlier_release => {
-                    subscribe.waits_for_held_back = false;
+                    subscribe.knows_flow_control = false;
                 }
                 _ => {}
             }
             let bytes = bytes_of(&message);
-            let takes = Duration::from_millis(1_000).scale(bytes, self.bytes_per_second);
-            self.busy_until = self.busy_until.max(sender.now) + takes;
-            self.carried += bytes;
+            let send_time = Duration::from_millis(1_000).scale(bytes, self.bytes_per_second);
+            self.busy_until = self.busy_until.max(sender.now) + send_time;
+            self.bytes_sent += bytes;
             self.messages
                 .push_back((self.busy_until + self.delay, shard, message));
         }
-        let under_way = self.messages.iter().map(|(.., message)| bytes_of(message));
-        self.most_under_way = self.most_under_way.max(under_way.sum());
+        let in_flight = self.messages.iter().map(|(.., message)| bytes_of(message));
+        self.max_in_flight = self.max_in_flight.max(in_flight.sum());
         let (from, now) = (self.from, sender.now);
         let arrived = self.messages.partition_point(|(at, ..)| *at <= now);
         for (_, shard, message) in self.messages.drain(..arrived) {
@@ -128,19 +130,20 @@ impl Nodes {
         }
     }
 
-    /// The primary has the shard alone, and takes so many writes.
+    /// Makes the primary the shard's only replica, and applies `writes` writes.
     fn fill(&mut self, shard: ShardId, writes: u64, value: usize) {
-        self.primary.assign_of(shard, row(1, 1, process(1, 1), &[]));
+        self.primary
+            .assign_of(shard, assignment(1, 1, process(1, 1), &[]));
         self.write(shard, writes, value);
     }
 
-    /// The next epoch has these other nodes.
+    /// Starts the next epoch with a secondary and an optional joining replica, given as indexes into `others`.
     fn place(&mut self, shard: ShardId, secondary: usize, joining: Option<usize>) {
-        let mut row = row(2, 2, process(1, 1), &[copy_of(secondary)]);
-        row.joining.extend(joining.map(copy_of));
-        self.primary.assign_of(shard, row.clone());
+        let mut assignment = assignment(2, 2, process(1, 1), &[copy_of(secondary)]);
+        assignment.joining.extend(joining.map(copy_of));
+        self.primary.assign_of(shard, assignment.clone());
         for other in joining.into_iter().chain([secondary]) {
-            self.others[other].0.assign_of(shard, row.clone());
+            self.others[other].0.assign_of(shard, assignment.clone());
         }
     }
 
@@ -155,9 +158,18 @@ impl Nodes {
         }
     }
 
-    /// How many records the first of the other nodes lacks.
+    /// Returns the number of records that the first of the other nodes lacks.
     fn lag(&self) -> u64 {
-        let end = |of: &Process| of.copies.get(SHARD).unwrap().report().durable.version.0;
+        let end = |process: &Process| {
+            process
+                .copies
+                .get(SHARD)
+                .unwrap()
+                .report()
+                .durable
+                .version
+                .0
+        };
         end(&self.primary) - end(&self.others[0].0)
     }
 
@@ -172,7 +184,7 @@ impl Nodes {
     }
 }
 
-/// An empty node is to get the logs of some shards, which only the primary's store has.
+/// Sets up an empty node that has to fetch the logs of several shards, which only the primary's store has.
 fn with_empty_node(round_trip_ms: u64, bytes_per_second: u64) -> Nodes {
     let steps = Steps {
         records_bytes: STEP,
@@ -188,35 +200,35 @@ fn with_empty_node(round_trip_ms: u64, bytes_per_second: u64) -> Nodes {
 }
 
 #[test]
-fn records_are_sent_about_once_however_long_they_are_on_their_way() {
+fn records_are_sent_about_once_at_any_latency() {
     for (round_trip_ms, bytes_per_second) in [(0, 200_000), (40, 2_000_000), (500, 2_000_000)] {
         let mut nodes = with_empty_node(round_trip_ms, bytes_per_second);
         nodes.pass_ms(40_000);
-        let of = |process: &Process| -> u64 {
+        let log_bytes = |process: &Process| -> u64 {
             let logs = (1..=SHARDS).map(|shard| process.log_bytes(ShardId(shard)));
             logs.sum()
         };
-        let (logs, (copy, there, _)) = (of(&nodes.primary), &nodes.others[0]);
-        assert_eq!(of(copy), logs);
+        let (logs, (copy, there, _)) = (log_bytes(&nodes.primary), &nodes.others[0]);
+        assert_eq!(log_bytes(copy), logs);
         assert!(
-            there.carried <= logs + logs / 10,
+            there.bytes_sent <= logs + logs / 10,
             "{} bytes for logs of {logs}, with {round_trip_ms} ms at {bytes_per_second} B/s",
-            there.carried
+            there.bytes_sent
         );
     }
 }
 
 #[test]
-fn shards_share_a_link_that_takes_seconds_for_what_they_may_have_under_way() {
-    let under_way = [200_000, 100_000, 50_000, 25_000].map(|bytes_per_second| {
+fn shards_share_the_in_flight_limit_on_a_slow_link() {
+    let in_flight = [200_000, 100_000, 50_000, 25_000].map(|bytes_per_second| {
         let mut nodes = with_empty_node(0, bytes_per_second);
         nodes.pass_ms(40_000);
-        nodes.others[0].1.most_under_way
+        nodes.others[0].1.max_in_flight
     });
-    // The last message of each shard passes its share by less than a step and a record.
-    let most = SHARED + SHARDS * 2 * STEP as u64;
-    let is_about_shared = |bytes: &u64| (SHARED / 2..=most).contains(bytes);
-    assert!(under_way.iter().all(is_about_shared), "{under_way:?}");
+    // The last message of each shard exceeds the shard's share by less than a step plus a record.
+    let max_bytes = SHARED + SHARDS * 2 * STEP as u64;
+    let is_about_shared = |bytes: &u64| (SHARED / 2..=max_bytes).contains(bytes);
+    assert!(in_flight.iter().all(is_about_shared), "{in_flight:?}");
 }
 
 #[test]
@@ -235,7 +247,7 @@ fn a_distant_copy_of_an_earlier_release_keeps_up_with_writes() {
             round_trip_ms,
             earlier,
             nodes.lag(),
-            nodes.others[0].1.carried,
+            nodes.others[0].1.bytes_sent,
         )
     };
     let lags = [
@@ -244,20 +256,21 @@ fn a_distant_copy_of_an_earlier_release_keeps_up_with_writes() {
         lag(180, true),
         lag(240, true),
     ];
-    // What is written in a second.
+    // 25 records are written per second.
     assert!(lags.iter().all(|(_, _, lag, _)| *lag <= 25), "{lags:?}");
 }
 
 #[test]
-fn a_copy_whose_disk_has_room_again_catches_up_like_any_other() {
-    let [usual, after_short] = [Room::Enough, Room::Short { left: 20_000 }].map(|room| {
-        let mut nodes = Nodes::new(1, Steps::default(), 60, FAST);
-        nodes.fill(SHARD, 200, LARGE);
-        nodes.others[0].0.store.room = room;
-        nodes.place(SHARD, 0, None);
-        nodes.others[0].0.store.room = Room::Enough;
-        nodes.ms_to_catch_up()
-    });
+fn replica_catches_up_at_normal_speed_after_disk_space_is_freed() {
+    let [usual, after_short] =
+        [DiskSpace::Enough, DiskSpace::Short { left: 20_000 }].map(|space| {
+            let mut nodes = Nodes::new(1, Steps::default(), 60, FAST);
+            nodes.fill(SHARD, 200, LARGE);
+            nodes.others[0].0.store.disk_space = space;
+            nodes.place(SHARD, 0, None);
+            nodes.others[0].0.store.disk_space = DiskSpace::Enough;
+            nodes.ms_to_catch_up()
+        });
     assert!(after_short <= 4 * usual, "{after_short} ms, not {usual}");
 }
 
@@ -265,13 +278,13 @@ fn a_copy_whose_disk_has_room_again_catches_up_like_any_other() {
 fn a_node_with_a_full_disk_does_not_slow_a_full_copy_to_another_node() {
     let [alone, beside] = [0, 128].map(|shards| {
         let mut nodes = Nodes::new(2, Steps::default(), 0, FAST);
-        nodes.others[1].0.store.room = Room::Short { left: 1_000 };
+        nodes.others[1].0.store.disk_space = DiskSpace::Short { left: 1_000 };
         nodes.fill(SHARD, 250, LARGE);
         for shard in (100..100 + shards).map(ShardId) {
             nodes.fill(shard, 1, VALUE);
             nodes.place(shard, 1, None);
         }
-        // The log is trimmed. The full copy brings all that is left of it, for the secondary lacks that.
+        // The log is trimmed. The full copy includes the remaining log, because the secondary still lacks it.
         nodes.pass_ms(2_000);
         nodes.place(SHARD, 1, Some(0));
         let ms = nodes.ms_to_catch_up();

@@ -1,4 +1,4 @@
-//! The copies that one driver drives (`copies`).
+//! Tests `Copies`, the set of replicas that one driver steps.
 
 mod bounds;
 mod catching_up;

@@ -1,4 +1,4 @@
-//! A process with copies and a disk, and the rows and requests that the tests give it.
+//! Test fixture: a process with replicas and an in-memory disk, and builders for assignments and requests.
 
 use std::collections::VecDeque;
 use understudy_proto::{
@@ -22,31 +22,31 @@ use understudy_protocol::time::{Duration, Instant};
 pub const SHARD: ShardId = ShardId(7);
 
 /// A lease that always holds.
-struct Always {
+struct AlwaysLease {
     sends_beacons: bool,
 }
 
-impl Lease for Always {
+impl Lease for AlwaysLease {
     fn holds(&self, _: ShardId, _: Epoch, _: Instant) -> bool {
         true
     }
 
-    fn beacon(&self, _: Instant) -> Option<Duration> {
+    fn beacon_lease(&self, _: Instant) -> Option<Duration> {
         self.sends_beacons.then_some(Duration::from_millis(1_000))
     }
 }
 
-/// Only the link limits what is sent.
+/// A `Pace` in which only the link limits sending.
 struct LinkPace<'a>(Option<&'a LimitedLink>);
 
 impl Pace for LinkPace<'_> {
-    fn may_copy(&self, _: Instant) -> bool {
+    fn may_send_chunk(&self, _: Instant) -> bool {
         true
     }
 
-    fn copied(&self, _: u64, _: Instant) {}
+    fn on_chunk_sent(&self, _: u64, _: Instant) {}
 
-    fn has_room(&self, _: NodeId, bulk: Bulk) -> bool {
+    fn has_capacity(&self, _: NodeId, bulk: Bulk) -> bool {
         self.0.is_none_or(|link| link.queue.has_room(bulk))
     }
 
@@ -55,23 +55,25 @@ impl Pace for LinkPace<'_> {
     }
 }
 
-/// A process with its disk, on which all is durable at once.
+/// A process with a disk on which every write is durable at once.
 pub struct Process {
     pub copies: Copies,
     pub store: MemoryStore,
     pub now: Instant,
+    /// The number of batches written to the store.
     pub batches: usize,
     pub clients: KnownClients,
     /// Records that were sent, of any form.
     pub sent: Vec<SentRecord>,
     pub pulses: usize,
-    /// Of the newest subscription.
+    /// The stream number of the newest subscription.
     pub stream: u64,
-    /// All that was sent, and to whom, until somebody takes it.
+    /// All sent messages with their destinations, until the test takes them.
     pub outbox: VecDeque<(NodeId, ShardId, Message)>,
-    /// The link to its only peer. If there is one, it gets all messages in place of the outbox, and pulses have beacons.
+    /// The link to the only peer. If set, it gets all messages instead of the outbox, and replication heartbeats
+    /// (pulses) carry lease requests (beacons).
     pub link: Option<LimitedLink>,
-    /// What came of its ticks.
+    /// The notices that ticks produced.
     pub notices: Vec<Notice>,
 }
 
@@ -83,7 +85,12 @@ pub fn process(node: u64, incarnation: u64) -> ProcessId {
     }
 }
 
-pub fn row(revision: u64, epoch: u64, primary: ProcessId, secondaries: &[CopyId]) -> Assignment {
+pub fn assignment(
+    revision: u64,
+    epoch: u64,
+    primary: ProcessId,
+    secondaries: &[CopyId],
+) -> Assignment {
     Assignment {
         revision: Revision(revision),
         epoch: Epoch(epoch),
@@ -133,16 +140,16 @@ impl Process {
         }
     }
 
-    pub fn assign(&mut self, row: Assignment) -> Vec<Notice> {
-        self.assign_of(SHARD, row)
+    pub fn assign(&mut self, assignment: Assignment) -> Vec<Notice> {
+        self.assign_of(SHARD, assignment)
     }
 
-    pub fn assign_of(&mut self, shard: ShardId, row: Assignment) -> Vec<Notice> {
-        if self.copies.lacks(shard, &row) {
+    pub fn assign_of(&mut self, shard: ShardId, assignment: Assignment) -> Vec<Notice> {
+        if self.copies.must_open(shard, &assignment) {
             let saved = self.store.open_shard(shard).unwrap();
             self.copies.open(shard, saved, self.now);
         }
-        self.step_of(shard, Input::Assignment(row))
+        self.step_of(shard, Input::Assignment(assignment))
     }
 
     pub fn step(&mut self, input: Input) -> Vec<Notice> {
@@ -154,7 +161,7 @@ impl Process {
             now: self.now,
             wall_ms: 0,
             stored: &self.store,
-            lease: &Always {
+            lease: &AlwaysLease {
                 sends_beacons: self.link.is_some(),
             },
             clients: &self.clients,
@@ -187,7 +194,7 @@ impl Process {
         notices
     }
 
-    /// Lets a second pass as a thread does. The ticks that copies wanted in it.
+    /// Advances time by a second, as a data thread would. Returns the number of ticks that were due.
     pub fn pass_a_second(&mut self) -> usize {
         (0..100).map(|_| self.pass_10_ms()).sum()
     }
@@ -197,7 +204,7 @@ impl Process {
         self.tick()
     }
 
-    /// Lets a shorter time pass. Ticks still come every 10 ms.
+    /// Advances time by less than a tick. Ticks still come every 10 ms.
     pub fn pass(&mut self, time: Duration) {
         let next_tick = self.now.next_beat(Duration::from_millis(10));
         self.now = self.now + time;
@@ -222,9 +229,10 @@ impl Process {
         sizes.sum()
     }
 
+    /// Takes the pending replica reports, and returns for each whether the replica is present.
     pub fn reported(&mut self) -> Vec<bool> {
         let mut notices = Vec::new();
-        self.copies.reports(&mut notices);
+        self.copies.take_reports(&mut notices);
         let present = |notice: &Notice| match notice {
             Notice::Report(report) => Some(report.present),
             _ => None,
@@ -232,7 +240,7 @@ impl Process {
         notices.iter().filter_map(present).collect()
     }
 
-    /// A request of the same client each time.
+    /// Submits a write. All writes come from the same client.
     pub fn write(&mut self, shard: ShardId, sequence: u64, ops: Vec<Op>) {
         let id = RequestId {
             client: ClientId(9),
@@ -251,7 +259,7 @@ impl Process {
         );
     }
 
-    /// A copy whose log ends with the epoch's start subscribes.
+    /// Subscribes a replica whose log ends with the epoch-start record.
     pub fn subscribe(&mut self, shard: ShardId, copy: CopyId, stream: u64, delta: bool) {
         let start = LogPosition::new(4, 1);
         let generation = self.copies.get(shard).unwrap().log_view().generation;
@@ -268,7 +276,7 @@ impl Process {
             base: LogPosition::ZERO,
             delta_since: delta.then_some(start),
             whole: false,
-            waits_for_held_back: true,
+            knows_flow_control: true,
         });
         let from = copy.node;
         self.step_of(shard, Input::Message { from, message });

@@ -1,18 +1,19 @@
-//! Catch-ups and large records on a link with limited bandwidth, through the real send queue and window, in simulated time.
+//! Tests catch-ups and large records on a link with limited bandwidth. The tests use the real send queue and window, in
+//! simulated time.
 //!
 //! To see the measurements: `cargo test -p understudy-protocol --test copies slow_links -- --nocapture`.
 
-use crate::process::{Process, process, row, settings};
+use crate::process::{Process, assignment, process, settings};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::{Assignment, InSyncSet};
-use understudy_protocol::control::message::Ask;
+use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::copies::Notice;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::request::Op;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 use understudy_protocol::testing::LimitedLink;
 use understudy_protocol::time::{Duration, Instant};
 
@@ -22,40 +23,45 @@ const MBIT: u64 = 125_000;
 const SHARDS: u64 = 8;
 const SHARD_BYTES: usize = 2_000_000;
 
+/// The mechanism by which a replica catches up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Way {
+enum Method {
     Records,
     Delta,
     FullCopy,
 }
 
 /// Node 1 has all primaries, and node 2 is behind the link.
-struct Pair {
+struct TwoNodes {
     primary: Process,
     copy: Process,
     sequence: u64,
-    /// Messages of the catch-up that arrived, in the order of [`Way`].
+    /// The number of catch-up messages that arrived, indexed by `Method`.
     arrived: [usize; 3],
-    /// So many of the next chunks are lost.
+    /// The number of upcoming chunks that the link drops.
     chunks_to_lose: usize,
-    /// The copy's process is frozen, or its disk hangs: bytes arrive, and nothing is acknowledged.
+    /// The replica's process is frozen, or its disk hangs: bytes arrive, but nothing is acknowledged.
     copy_hangs: bool,
 }
 
 struct Measured {
     took: Duration,
-    /// Bytes on the link for a hundred bytes of values.
+    /// Bytes sent on the link, as a percentage of the bytes of the values.
     sent_percent: u64,
-    /// Of the slowest live write, without its own transfer and the round trip.
-    waited: Duration,
+    /// The latency of the slowest live write, excluding its own transfer time and the round trip.
+    max_wait: Duration,
 }
 
-impl Pair {
-    fn new(mbit: u64, round_trip_ms: u64, way: Way) -> Pair {
+impl TwoNodes {
+    fn new(mbit: u64, round_trip_ms: u64, method: Method) -> TwoNodes {
         let settings = Settings {
-            log_bytes: if way == Way::FullCopy { 1 } else { 64 << 20 },
+            log_bytes: if method == Method::FullCopy {
+                1
+            } else {
+                64 << 20
+            },
             log_age: Duration::from_millis(3_600_000),
-            delta_records_min: if way == Way::Delta { 2 } else { u64::MAX },
+            delta_records_min: if method == Method::Delta { 2 } else { u64::MAX },
             delta_scans_max: SHARDS as usize,
             buffers_records: true,
             ..settings()
@@ -63,12 +69,12 @@ impl Pair {
         let [primary, copy] = [1, 2].map(|node| {
             let mut process = Process::with(process(node, 1), settings.clone());
             let delay = Duration::from_millis(round_trip_ms).scale(1, 2);
-            // At the first level a record has each value twice.
+            // At the first feature level, a record contains each value twice.
             process.store.feature_level = FeatureLevel::KNOWN;
             process.link = Some(LimitedLink::new(mbit * MBIT, delay));
             process
         });
-        let mut pair = Pair {
+        let mut nodes = TwoNodes {
             primary,
             copy,
             sequence: 0,
@@ -82,29 +88,29 @@ impl Pair {
             eligible: Default::default(),
             min: 2,
         });
-        let secondary = row(1, 1, me, &[other]);
-        pair.assign(
+        let secondary = assignment(1, 1, me, &[other]);
+        nodes.assign(
             LIVE,
             Assignment {
                 in_sync,
                 ..secondary
             },
         );
-        pair.pass_ms(3_000);
-        pair.primary.notices.clear();
-        pair
+        nodes.pass_ms(3_000);
+        nodes.primary.notices.clear();
+        nodes
     }
 
-    fn assign(&mut self, shard: ShardId, row: Assignment) {
-        self.primary.assign_of(shard, row.clone());
-        self.copy.assign_of(shard, row);
+    fn assign(&mut self, shard: ShardId, assignment: Assignment) {
+        self.primary.assign_of(shard, assignment.clone());
+        self.copy.assign_of(shard, assignment);
     }
 
     fn link(&mut self) -> &mut LimitedLink {
         self.primary.link.as_mut().unwrap()
     }
 
-    /// One request that puts `values` objects of that size.
+    /// Submits one request that puts `values` objects of `bytes` bytes each.
     fn write(&mut self, shard: ShardId, first_key: usize, values: usize, bytes: usize) {
         let put = |key: usize| Op::Put {
             key: key.to_string().into(),
@@ -135,15 +141,15 @@ impl Pair {
     }
 
     fn arrives(&mut self, shard: ShardId, message: &Message) -> bool {
-        let way = match message {
-            Message::Records(_) if shard != LIVE => Way::Records,
-            Message::Delta(_) => Way::Delta,
-            Message::CopyChunk(_) => Way::FullCopy,
+        let method = match message {
+            Message::Records(_) if shard != LIVE => Method::Records,
+            Message::Delta(_) => Method::Delta,
+            Message::CopyChunk(_) => Method::FullCopy,
             _ => return !self.copy_hangs,
         };
-        let is_lost = way != Way::Records && self.chunks_to_lose > 0;
+        let is_lost = method != Method::Records && self.chunks_to_lose > 0;
         self.chunks_to_lose -= usize::from(is_lost);
-        self.arrived[way as usize] += 1;
+        self.arrived[method as usize] += 1;
         !is_lost
     }
 
@@ -153,21 +159,28 @@ impl Pair {
     }
 
     fn has_caught_up(&self) -> bool {
-        let end = |of: &Process, shard| of.copies.get(ShardId(shard)).unwrap().report().durable;
+        let end =
+            |process: &Process, shard| process.copies.get(ShardId(shard)).unwrap().report().durable;
         (1..=SHARDS).all(|shard| end(&self.copy, shard) == end(&self.primary, shard))
     }
 
-    fn asked_to_drop(&self) -> bool {
-        let drops = |notice: &Notice| matches!(notice, Notice::Ask(Ask::DropInSync { .. }));
+    fn requested_drop(&self) -> bool {
+        let drops = |notice: &Notice| {
+            matches!(
+                notice,
+                Notice::Request(AssignmentRequest::DropInSync { .. })
+            )
+        };
         self.primary.notices.iter().any(drops)
     }
 
-    /// Fills lazy shards with values of that size, and lets node 2 join them while a client keeps writing to the in_sync shard.
-    fn catch_up(&mut self, way: Way, value_bytes: usize, live_bytes: usize) -> Measured {
-        let alone = row(1, 1, process(1, 1), &[]);
+    /// Fills lazy shards with values of `value_bytes`, and lets node 2 join them while a client keeps writing to the
+    /// `in_sync` shard.
+    fn catch_up(&mut self, method: Method, value_bytes: usize, live_bytes: usize) -> Measured {
+        let alone = assignment(1, 1, process(1, 1), &[]);
         for shard in (1..=SHARDS).map(ShardId) {
             self.primary.assign_of(shard, alone.clone());
-            for _ in 0..if way == Way::Delta { 2 } else { 1 } {
+            for _ in 0..if method == Method::Delta { 2 } else { 1 } {
                 (0..SHARD_BYTES / value_bytes)
                     .for_each(|key| self.write(shard, key, 1, value_bytes));
             }
@@ -175,38 +188,38 @@ impl Pair {
         // Logs are trimmed.
         self.pass_ms(3_000);
         for shard in (1..=SHARDS).map(ShardId) {
-            let mut row = row(2, 1, process(1, 1), &[]);
-            row.joining.push(process(2, 1).copy());
-            self.assign(shard, row);
+            let mut assignment = assignment(2, 1, process(1, 1), &[]);
+            assignment.joining.push(process(2, 1).copy());
+            self.assign(shard, assignment);
         }
-        let (began, before) = (self.primary.now, self.link().carried);
-        let own = Duration(1_000_000).scale(live_bytes as u64, self.link().bytes_per_second);
-        let own = own + self.link().delay.scale(2, 1);
+        let (began, before) = (self.primary.now, self.link().bytes_sent);
+        let base_time = Duration(1_000_000).scale(live_bytes as u64, self.link().bytes_per_second);
+        let base_time = base_time + self.link().delay.scale(2, 1);
         let (mut slowest, mut writes) = (Duration::ZERO, 0);
         while !self.has_caught_up() {
             writes += 1;
-            let written = self.primary.now;
+            let write_start = self.primary.now;
             self.write(LIVE, writes, 1, live_bytes);
-            self.pass_until(began, Pair::is_committed);
-            slowest = slowest.max(self.primary.now.since(written));
-            let next = self.primary.now + own.scale(2, 1).max(Duration::from_millis(20));
+            self.pass_until(began, TwoNodes::is_committed);
+            slowest = slowest.max(self.primary.now.since(write_start));
+            let next = self.primary.now + base_time.scale(2, 1).max(Duration::from_millis(20));
             self.pass_until(began, |it| it.primary.now >= next || it.has_caught_up());
         }
         assert!(
-            self.arrived[way as usize] >= SHARDS as usize,
-            "{way:?}: {:?}",
+            self.arrived[method as usize] >= SHARDS as usize,
+            "{method:?}: {:?}",
             self.arrived
         );
         let values = SHARDS * SHARD_BYTES as u64 + (writes * live_bytes) as u64;
         Measured {
             took: self.primary.now.since(began),
-            sent_percent: (self.link().carried - before) * 100 / values,
-            waited: slowest.saturating_sub(own),
+            sent_percent: (self.link().bytes_sent - before) * 100 / values,
+            max_wait: slowest.saturating_sub(base_time),
         }
     }
 
-    fn pass_until(&mut self, began: Instant, holds: impl Fn(&Pair) -> bool) {
-        while !holds(self) {
+    fn pass_until(&mut self, began: Instant, is_done: impl Fn(&TwoNodes) -> bool) {
+        while !is_done(self) {
             assert!(
                 self.primary.now.since(began).as_millis() < 120_000,
                 "no progress"
@@ -216,14 +229,14 @@ impl Pair {
     }
 }
 
-fn meets_the_targets(way: Way, value_bytes: usize, live_bytes: usize) {
+fn assert_targets(method: Method, value_bytes: usize, live_bytes: usize) {
     for (mbit, round_trip_ms) in [(8, 2), (40, 2), (100, 2), (8, 100), (100, 100)] {
-        let mut pair = Pair::new(mbit, round_trip_ms, way);
-        let measured = pair.catch_up(way, value_bytes, live_bytes);
-        assert!(!pair.asked_to_drop());
-        let (sent, waited) = (measured.sent_percent, measured.waited.as_millis());
+        let mut nodes = TwoNodes::new(mbit, round_trip_ms, method);
+        let measured = nodes.catch_up(method, value_bytes, live_bytes);
+        assert!(!nodes.requested_drop());
+        let (sent, waited) = (measured.sent_percent, measured.max_wait.as_millis());
         let line = format!(
-            "{way:?}, values of {value_bytes} B, live writes of {live_bytes} B, {mbit} Mbit/s, round trip {round_trip_ms} ms: \
+            "{method:?}, values of {value_bytes} B, live writes of {live_bytes} B, {mbit} Mbit/s, round trip {round_trip_ms} ms: \
              {sent} % of the data sent in {} ms, a live write waited {waited} ms",
             measured.took.as_millis()
         );
@@ -234,50 +247,53 @@ fn meets_the_targets(way: Way, value_bytes: usize, live_bytes: usize) {
 
 #[test]
 fn full_copies_are_sent_once_and_give_way_to_live_writes() {
-    meets_the_targets(Way::FullCopy, 100_000, 100);
+    assert_targets(Method::FullCopy, 100_000, 100);
 }
 
 #[test]
 fn deltas_are_sent_once_and_give_way_to_live_writes() {
-    meets_the_targets(Way::Delta, 100_000, 100);
+    assert_targets(Method::Delta, 100_000, 100);
 }
 
 #[test]
 fn old_records_are_sent_once_and_give_way_to_live_writes() {
-    meets_the_targets(Way::Records, 100_000, 100);
+    assert_targets(Method::Records, 100_000, 100);
 }
 
 #[test]
 fn large_old_records_give_way_to_large_live_writes() {
-    meets_the_targets(Way::Records, 1_000_000, 300_000);
+    assert_targets(Method::Records, 1_000_000, 300_000);
 }
 
 #[test]
 fn a_lost_chunk_is_sent_again() {
-    for way in [Way::FullCopy, Way::Delta] {
+    for method in [Method::FullCopy, Method::Delta] {
         let [usual, lossy] = [0, 3].map(|lost| {
-            let mut pair = Pair::new(100, 2, way);
-            pair.chunks_to_lose = lost;
-            pair.catch_up(way, 100_000, 100).took.as_millis()
+            let mut nodes = TwoNodes::new(100, 2, method);
+            nodes.chunks_to_lose = lost;
+            nodes.catch_up(method, 100_000, 100).took.as_millis()
         });
-        assert!(lossy <= usual + 4_000, "{way:?}: {lossy} ms, not {usual}");
+        assert!(
+            lossy <= usual + 4_000,
+            "{method:?}: {lossy} ms, not {usual}"
+        );
     }
 }
 
-/// A new connection has to find its window first, which may cost a long link a few round trips.
+/// A new connection has to probe its window size first, which may cost a few round trips on a high-latency link.
 #[test]
 fn the_window_does_not_slow_fast_or_long_links() {
-    for way in [Way::Records, Way::FullCopy] {
+    for method in [Method::Records, Method::FullCopy] {
         for (mbit, round_trip_ms) in [(10_000, 0), (1_000, 20), (100, 200)] {
             let [with, without] = [true, false].map(|has_window| {
-                let mut pair = Pair::new(mbit, round_trip_ms, way);
+                let mut nodes = TwoNodes::new(mbit, round_trip_ms, method);
                 if !has_window {
-                    pair.link().queue.disable_window();
+                    nodes.link().queue.disable_window();
                 }
-                pair.catch_up(way, 100_000, 100).took.as_millis()
+                nodes.catch_up(method, 100_000, 100).took.as_millis()
             });
             let line = format!(
-                "{way:?}, {mbit} Mbit/s, round trip {round_trip_ms} ms: {with} ms, without a window {without} ms"
+                "{method:?}, {mbit} Mbit/s, round trip {round_trip_ms} ms: {with} ms, without a window {without} ms"
             );
             println!("{line}");
             assert!(with <= without + 3 * round_trip_ms + 20, "{line}");
@@ -287,39 +303,39 @@ fn the_window_does_not_slow_fast_or_long_links() {
 
 #[test]
 fn a_copy_stays_in_sync_while_a_large_record_arrives() {
-    let mut pair = Pair::new(8, 2, Way::Records);
-    let began = pair.primary.now;
-    pair.write(LIVE, 0, 4, 1_000_000);
-    pair.pass_until(began, Pair::is_committed);
-    assert!(pair.link().carried.abs_diff(4_000_000) < 100_000);
-    assert!(!pair.asked_to_drop());
+    let mut nodes = TwoNodes::new(8, 2, Method::Records);
+    let began = nodes.primary.now;
+    nodes.write(LIVE, 0, 4, 1_000_000);
+    nodes.pass_until(began, TwoNodes::is_committed);
+    assert!(nodes.link().bytes_sent.abs_diff(4_000_000) < 100_000);
+    assert!(!nodes.requested_drop());
 }
 
 #[test]
 fn a_copy_that_acknowledges_nothing_leaves_the_set_although_bytes_arrive() {
-    let mut pair = Pair::new(8, 2, Way::Records);
-    pair.copy_hangs = true;
-    (0..60).for_each(|key| pair.write(LIVE, key, 1, 100_000));
-    pair.pass_ms(1_500);
-    assert!(pair.asked_to_drop() && !pair.link().is_idle());
+    let mut nodes = TwoNodes::new(8, 2, Method::Records);
+    nodes.copy_hangs = true;
+    (0..60).for_each(|key| nodes.write(LIVE, key, 1, 100_000));
+    nodes.pass_ms(1_500);
+    assert!(nodes.requested_drop() && !nodes.link().is_idle());
 }
 
 #[test]
 fn a_copy_leaves_the_set_when_its_link_stops_in_the_middle_of_a_record() {
-    let mut pair = Pair::new(8, 2, Way::Records);
-    pair.write(LIVE, 0, 4, 1_000_000);
-    pair.pass_ms(2_000);
-    assert!(!pair.asked_to_drop());
-    pair.link().bytes_per_second = 1;
-    pair.pass_ms(1_500);
-    assert!(pair.asked_to_drop());
+    let mut nodes = TwoNodes::new(8, 2, Method::Records);
+    nodes.write(LIVE, 0, 4, 1_000_000);
+    nodes.pass_ms(2_000);
+    assert!(!nodes.requested_drop());
+    nodes.link().bytes_per_second = 1;
+    nodes.pass_ms(1_500);
+    assert!(nodes.requested_drop());
 }
 
 #[test]
 fn a_copy_leaves_the_set_when_its_full_disk_refuses_the_same_record_again_and_again() {
-    let mut pair = Pair::new(8, 2, Way::Records);
-    pair.copy.store.room = Room::Short { left: 1_000_000 };
-    pair.write(LIVE, 0, 1, 1_000_000);
-    pair.pass_ms(5_000);
-    assert!(pair.asked_to_drop());
+    let mut nodes = TwoNodes::new(8, 2, Method::Records);
+    nodes.copy.store.disk_space = DiskSpace::Short { left: 1_000_000 };
+    nodes.write(LIVE, 0, 1, 1_000_000);
+    nodes.pass_ms(5_000);
+    assert!(nodes.requested_drop());
 }

@@ -139,7 +139,7 @@ fn find(text: &str, hook: &Hook) -> Result<(usize, usize), usize> {
             .filter(|c| !c.is_whitespace())
             .collect::<String>()
     };
-    let at: Vec<usize> = text
+    let offsets: Vec<usize> = text
         .char_indices()
         .filter(|(_, c)| !c.is_whitespace())
         .flat_map(|(at, c)| (0..c.len_utf8()).map(move |byte| at + byte))
@@ -152,5 +152,5 @@ fn find(text: &str, hook: &Hook) -> Result<(usize, usize), usize> {
         return Err(found.len());
     };
     let start = found + before.len();
-    Ok((at[start], at[start + expression.len() - 1] + 1))
+    Ok((offsets[start], offsets[start + expression.len() - 1] + 1))
 }

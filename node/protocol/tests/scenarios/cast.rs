@@ -1,27 +1,28 @@
-//! The machines of a story: which there are, when their processes start and die, and what becomes durable on their disks.
+//! Scenario commands for machines: creating them, starting and crashing their processes, and making their writes
+//! durable.
 
-use super::command::{Parsed, Words};
+use super::command::{Args, Parsed};
 use super::machine::{Machine, SHARD};
 use super::trace::{self, numbers};
 use super::world::{World, unknown};
 use understudy_proto::{LogPosition, NodeId};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::shard::effect::Input;
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 use understudy_protocol::time::Duration;
 
 impl World {
-    pub(super) fn copies(&mut self, words: &mut Words) -> Parsed<()> {
-        if let Some(ms) = words.number_option("interval")? {
+    pub(super) fn copies(&mut self, args: &mut Args) -> Parsed<()> {
+        if let Some(ms) = args.number_option("interval")? {
             self.settings.interval = Duration::from_millis(ms);
         }
-        if let Some(bytes) = words.number_option("log-bytes")? {
+        if let Some(bytes) = args.number_option("log-bytes")? {
             self.settings.log_bytes = bytes;
         }
-        if let Some(records) = words.number_option("delta")? {
+        if let Some(records) = args.number_option("delta")? {
             self.settings.delta_records_min = records;
         }
-        for node in words.all_nodes()? {
+        for node in args.all_nodes()? {
             if self.machines.contains_key(&node) {
                 return Err(format!("n{node} is there"));
             }
@@ -31,9 +32,9 @@ impl World {
         Ok(())
     }
 
-    /// What most stories begin with: the first copy is the primary of epoch 1, the others follow.
-    pub(super) fn cluster(&mut self, words: &mut Words) -> Parsed<()> {
-        self.copies(words)?;
+    /// The usual setup of a scenario: the first replica is the primary of epoch 1, and the others follow it.
+    pub(super) fn cluster(&mut self, args: &mut Args) -> Parsed<()> {
+        self.copies(args)?;
         let mut nodes = self.machines.keys();
         let primary = *nodes.next().ok_or("a copy is missing")?;
         let others = trace::list(nodes, ",", |node| format!("n{node}"));
@@ -49,8 +50,8 @@ impl World {
             .clone()
             .open_shard(SHARD)
             .expect("it can be read");
-        let at = at.last.map_or(LogPosition::ZERO, |last| last.pair);
-        self.say(format!(
+        let at = at.last.map_or(LogPosition::ZERO, |last| last.position);
+        self.log(format!(
             "n{primary} is the primary of epoch 1 with a lease, all are at {at}"
         ));
         Ok(())
@@ -66,7 +67,7 @@ impl World {
             .as_ref()
             .expect("it was just started")
             .report();
-        self.say(format!(
+        self.log(format!(
             "n{node} starts as process {}, at {}, promise {}",
             process.incarnation, report.position, report.promise
         ));
@@ -77,57 +78,57 @@ impl World {
         Ok(())
     }
 
-    /// A copy that could not go on is taken up again by its process, when its time has come.
+    /// Reopens a failed replica, as its process does when the retry is due.
     pub(super) fn open_again(&mut self, node: NodeId) -> Parsed<()> {
         let now = self.now;
         let machine = self.machine_mut(node)?;
         let replica = machine.replica.as_mut();
-        let replica = replica.filter(|copy| copy.may_open_again(now));
+        let replica = replica.filter(|copy| copy.may_reopen(now));
         let replica = replica.ok_or_else(|| format!("n{node} is not to be opened again"))?;
-        let row = replica.assignment().cloned().ok_or("it has no row")?;
-        let opened = replica.open_again(machine.store.open_shard(SHARD), now);
+        let assignment = replica.assignment().cloned().ok_or("it has no row")?;
+        let opened = replica.reopen(machine.store.open_shard(SHARD), now);
         let (copy, report) = (
             machine.copy(),
             machine.replica.as_ref().map(|it| it.report()),
         );
         let at = report.map_or(LogPosition::ZERO, |report| report.durable);
         match opened {
-            true => self.say(format!("n{node} is opened again, at {at}")),
+            true => self.log(format!("n{node} is opened again, at {at}")),
             false => return Err(format!("n{node} cannot be opened")),
         }
         let sound = self.invariants.on_opened(copy, SHARD, at);
         self.check(sound);
-        self.step(node, Input::Assignment(row))
+        self.step(node, Input::Assignment(assignment))
     }
 
-    /// What the disks of these machines say of their room from now on.
-    pub(super) fn set_room(&mut self, words: &mut Words) -> Parsed<()> {
-        let left = words.number_option("left")?;
-        let room = match (words.next("enough, tight or short")?, left) {
-            ("enough", None) => Room::Enough,
-            ("tight", None) => Room::Tight,
-            ("short", Some(left)) => Room::Short { left },
+    /// Sets the free space that the disks of these machines report.
+    pub(super) fn set_room(&mut self, args: &mut Args) -> Parsed<()> {
+        let left = args.number_option("left")?;
+        let room = match (args.next("enough, tight or short")?, left) {
+            ("enough", None) => DiskSpace::Enough,
+            ("tight", None) => DiskSpace::Tight,
+            ("short", Some(left)) => DiskSpace::Short { left },
             _ => return Err("the room is enough, tight, or short with left=BYTES".to_string()),
         };
-        for node in words.all_nodes()? {
-            self.machine_mut(node)?.store.room = room;
+        for node in args.all_nodes()? {
+            self.machine_mut(node)?.store.disk_space = room;
         }
         Ok(())
     }
 
-    pub(super) fn set_level(&mut self, words: &mut Words) -> Parsed<()> {
-        let level = words
+    pub(super) fn set_level(&mut self, args: &mut Args) -> Parsed<()> {
+        let level = args
             .next_number()?
             .ok_or("a level, such as 2, is missing")?;
-        for node in words.all_nodes()? {
+        for node in args.all_nodes()? {
             self.machine_mut(node)?.store.feature_level = FeatureLevel(level as u32);
         }
         Ok(())
     }
 
-    pub(super) fn crash(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let keep = words.number_option("keep")?.unwrap_or(0);
+    pub(super) fn crash(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let keep = args.number_option("keep")?.unwrap_or(0);
         if self.machine(node)?.replica.is_none() {
             return Err(format!("n{node} is down"));
         }
@@ -142,17 +143,17 @@ impl World {
                 numbers(kept)
             ),
         };
-        self.say(happened);
+        self.log(happened);
         Ok(())
     }
 
-    /// Batches become durable, and the replica is not told yet.
+    /// Makes batches durable without notifying the replica.
     pub(super) fn sync(&mut self, node: NodeId, count: Option<usize>) -> Parsed<()> {
         let synced = self.sync_batches(node, count.unwrap_or(usize::MAX))?;
         match synced.is_empty() {
             true => Err(format!("n{node} has nothing to persist")),
             false => {
-                self.say(format!("n{node} has {} on disk", numbers(synced)));
+                self.log(format!("n{node} has {} on disk", numbers(synced)));
                 Ok(())
             }
         }
@@ -175,8 +176,8 @@ impl World {
     }
 
     pub(super) fn report(&mut self, node: NodeId) -> Parsed<()> {
-        let untold = self.machine_mut(node)?.untold.take();
-        let number = untold.ok_or_else(|| format!("n{node} knows what is on its disk"))?;
+        let unreported = self.machine_mut(node)?.unreported.take();
+        let number = unreported.ok_or_else(|| format!("n{node} knows what is on its disk"))?;
         self.step(node, Input::Persisted { number })
     }
 }

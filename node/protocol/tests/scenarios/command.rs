@@ -1,4 +1,4 @@
-//! The words of a command: names of copies, options, requests. Whatever is not understood is refused with a sentence.
+//! Parses the arguments of scenario commands: node names, options and requests. Invalid input returns an error message.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -13,30 +13,30 @@ use understudy_protocol::time::Duration;
 
 pub type Parsed<T> = Result<T, String>;
 
-/// The words after a command's name: those that stand alone, and the options `name=value`.
-pub struct Words<'a> {
-    alone: std::vec::IntoIter<&'a str>,
+/// The arguments of a command: positional ones, and options of the form `name=value`.
+pub struct Args<'a> {
+    positional: std::vec::IntoIter<&'a str>,
     options: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Words<'a> {
-    pub fn new(text: &'a str) -> Words<'a> {
-        let mut alone = Vec::new();
+impl<'a> Args<'a> {
+    pub fn new(text: &'a str) -> Args<'a> {
+        let mut positional = Vec::new();
         let mut options = BTreeMap::new();
         for word in text.split_whitespace() {
             match word.split_once('=') {
                 Some((name, value)) => drop(options.insert(name, value)),
-                None => alone.push(word),
+                None => positional.push(word),
             }
         }
-        Words {
-            alone: alone.into_iter(),
+        Args {
+            positional: positional.into_iter(),
             options,
         }
     }
 
     pub fn next(&mut self, what: &str) -> Parsed<&'a str> {
-        self.alone
+        self.positional
             .next()
             .ok_or_else(|| format!("{what} is missing"))
     }
@@ -46,11 +46,11 @@ impl<'a> Words<'a> {
     }
 
     pub fn all_nodes(&mut self) -> Parsed<Vec<NodeId>> {
-        self.alone.by_ref().map(node).collect()
+        self.positional.by_ref().map(node).collect()
     }
 
     pub fn next_number(&mut self) -> Parsed<Option<usize>> {
-        self.alone.next().map(number).transpose()
+        self.positional.next().map(number).transpose()
     }
 
     pub fn option(&mut self, name: &str) -> Option<&'a str> {
@@ -61,12 +61,12 @@ impl<'a> Words<'a> {
         self.option(name).map(number).transpose()
     }
 
-    pub fn pairs_option(&mut self, name: &str) -> Parsed<Vec<LogPosition>> {
+    pub fn positions_option(&mut self, name: &str) -> Parsed<Vec<LogPosition>> {
         let listed = self.option(name).unwrap_or_default();
         listed
             .split(',')
             .filter(|part| !part.is_empty())
-            .map(pair)
+            .map(position)
             .collect()
     }
 
@@ -79,9 +79,9 @@ impl<'a> Words<'a> {
             .collect()
     }
 
-    /// Nothing is left over.
+    /// Fails if any argument was not consumed.
     pub fn finish(mut self) -> Parsed<()> {
-        match (self.alone.next(), self.options.pop_first()) {
+        match (self.positional.next(), self.options.pop_first()) {
             (None, None) => Ok(()),
             (Some(word), _) => Err(format!("'{word}' is not understood here")),
             (None, Some((name, _))) => Err(format!("the option '{name}=' is not understood here")),
@@ -89,7 +89,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// `n3`.
+/// Parses a node name, such as `n3`.
 pub fn node(text: &str) -> Parsed<NodeId> {
     let digits = text
         .strip_prefix('n')
@@ -99,7 +99,7 @@ pub fn node(text: &str) -> Parsed<NodeId> {
         .ok_or_else(|| format!("'{text}' is no copy, such as n1"))
 }
 
-/// `n1->n2`.
+/// Parses a link, such as `n1->n2`.
 pub fn link(text: &str) -> Parsed<(NodeId, NodeId)> {
     let (from, to) = text
         .split_once("->")
@@ -111,25 +111,26 @@ pub fn number<T: FromStr>(text: &str) -> Parsed<T> {
     text.parse().map_err(|_| format!("'{text}' is no number"))
 }
 
-pub fn pair(text: &str) -> Parsed<LogPosition> {
+pub fn position(text: &str) -> Parsed<LogPosition> {
     text.parse()
         .map_err(|error| format!("{error}, such as 1.2"))
 }
 
-/// `c1:5`: the fifth request of client 1.
+/// Parses a request id. `c1:5` is the fifth request of client 1.
 pub fn request_id(text: &str) -> Parsed<RequestId> {
-    let wrong = || format!("'{text}' is no request id, such as c1:5");
+    let error = || format!("'{text}' is no request id, such as c1:5");
     let (client, sequence) = text
         .strip_prefix('c')
         .and_then(|rest| rest.split_once(':'))
-        .ok_or_else(wrong)?;
+        .ok_or_else(error)?;
     Ok(RequestId {
-        client: ClientId(client.parse().map_err(|_| wrong())?),
-        sequence: Sequence(sequence.parse().map_err(|_| wrong())?),
+        client: ClientId(client.parse().map_err(|_| error())?),
+        sequence: Sequence(sequence.parse().map_err(|_| error())?),
     })
 }
 
-/// A write as it stands in the file: `n1 c1:5 copies=1 if x absent; put x a`. `n1 c1:5 fence`: it must never run.
+/// A parsed `write` command, such as `n1 c1:5 copies=1 if x absent; put x a`. `n1 c1:5 fence` prevents the request from
+/// ever running.
 pub struct Write {
     pub node: NodeId,
     pub request: Request,
@@ -139,7 +140,7 @@ pub struct Write {
 }
 
 pub fn write(text: &str) -> Parsed<Write> {
-    // Options stand before the content, in which everything may stand.
+    // Options come before the content, because the content may contain any character.
     let head: Vec<&str> = text
         .split_inclusive(' ')
         .enumerate()
@@ -147,22 +148,22 @@ pub fn write(text: &str) -> Parsed<Write> {
         .map(|(_, word)| word)
         .collect();
     let length: usize = head.iter().map(|word| word.len()).sum();
-    let mut words = Words::new(&text[..length]);
-    let node = words.next_node()?;
-    let id = request_id(words.next("a request id, such as c1:5,")?)?;
-    let copies = words.number_option("copies")?.unwrap_or(0);
-    let within_ms = words.number_option("within")?.unwrap_or(10_000);
-    let answered = words.number_option("answered")?.unwrap_or(0);
-    let first_attempt = words.number_option("attempt")? == Some(1);
-    let (asked, willing) = (
-        words.number_option("consent")?,
-        words.number_option("willing")?,
+    let mut args = Args::new(&text[..length]);
+    let node = args.next_node()?;
+    let id = request_id(args.next("a request id, such as c1:5,")?)?;
+    let copies = args.number_option("copies")?.unwrap_or(0);
+    let within_ms = args.number_option("within")?.unwrap_or(10_000);
+    let answered = args.number_option("answered")?.unwrap_or(0);
+    let first_attempt = args.number_option("attempt")? == Some(1);
+    let (consent_ms, willing) = (
+        args.number_option("consent")?,
+        args.number_option("willing")?,
     );
-    let consent = asked.or(willing).map(|time_ms| Consent {
+    let consent = consent_ms.or(willing).map(|time_ms| Consent {
         time: Duration::from_millis(time_ms),
         willing: willing.is_some(),
     });
-    words.finish()?;
+    args.finish()?;
     if text[length..].trim() == "fence" {
         return Ok(Write {
             node,
@@ -189,10 +190,10 @@ pub fn write(text: &str) -> Parsed<Write> {
     }
     let (mut ops, mut preconditions) = (Vec::new(), Vec::new());
     for clause in text[length..].split(';') {
-        let words: Vec<&str> = clause.split_whitespace().collect();
-        match words.split_first() {
+        let args: Vec<&str> = clause.split_whitespace().collect();
+        match args.split_first() {
             Some((&"if", condition)) => preconditions.push(precondition(condition)?),
-            _ => ops.push(op(&words)?),
+            _ => ops.push(op(&args)?),
         }
     }
     let request = Request::new(id, NamespaceId(1), ops, preconditions, Sequence(answered));
@@ -205,9 +206,9 @@ pub fn write(text: &str) -> Parsed<Write> {
     })
 }
 
-fn op(words: &[&str]) -> Parsed<Op> {
+fn op(args: &[&str]) -> Parsed<Op> {
     let plain = Bytes::new();
-    Ok(match *words {
+    Ok(match *args {
         ["put", key, value] => Op::Put {
             key: bytes(key),
             value: value_of(value)?,
@@ -236,12 +237,12 @@ fn op(words: &[&str]) -> Parsed<Op> {
         ["resolve", conflict] => Op::Delete {
             key: conflict_of(conflict)?,
         },
-        _ => return Err(format!("'{}' is no operation", words.join(" "))),
+        _ => return Err(format!("'{}' is no operation", args.join(" "))),
     })
 }
 
-fn precondition(words: &[&str]) -> Parsed<Precondition> {
-    Ok(match *words {
+fn precondition(args: &[&str]) -> Parsed<Precondition> {
+    Ok(match *args {
         [key, "absent"] => Precondition::Absent {
             key: bytes(key),
             absent: true,
@@ -252,33 +253,33 @@ fn precondition(words: &[&str]) -> Parsed<Precondition> {
         },
         ["conflict", conflict, "at", at] => Precondition::WrittenAt {
             key: conflict_of(conflict)?,
-            pair: pair(at)?,
+            position: position(at)?,
         },
         [key, "at", at] => Precondition::WrittenAt {
             key: bytes(key),
-            pair: pair(at)?,
+            position: position(at)?,
         },
         [key, "is", value] => Precondition::ComponentValue {
             key: bytes(key),
             name: Bytes::new(),
             value: understudy_protocol::object::Value::Data(value_of(value)?),
         },
-        _ => return Err(format!("'if {}' is no condition", words.join(" "))),
+        _ => return Err(format!("'if {}' is no condition", args.join(" "))),
     })
 }
 
-/// `c1:2@1.3`: the key of the conflict about the request whose record 1.3 was cut off.
+/// Parses `c1:2@1.3` into the key of the conflict about request c1:2, whose record 1.3 was undone.
 fn conflict_of(text: &str) -> Parsed<Bytes> {
-    let wrong = || format!("'{text}' is no conflict, such as c1:2@1.3");
-    let (id, cut_off) = text.split_once('@').ok_or_else(wrong)?;
-    Ok(conflict_key(request_id(id)?, pair(cut_off)?))
+    let error = || format!("'{text}' is no conflict, such as c1:2@1.3");
+    let (id, undone_at) = text.split_once('@').ok_or_else(error)?;
+    Ok(conflict_key(request_id(id)?, position(undone_at)?))
 }
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The text itself; `a*300000` is that many times the letter.
+/// Parses a value. `a*300000` repeats the letter; any other text is literal.
 fn value_of(text: &str) -> Parsed<Bytes> {
     match text.split_once('*') {
         Some((letter, times)) if letter.len() == 1 => {

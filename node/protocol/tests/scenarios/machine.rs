@@ -1,4 +1,4 @@
-//! One machine of a story: a disk of which the file says what becomes durable, and the process on it, if one runs.
+//! One machine of a scenario: a disk whose syncs the scenario controls, and the process on it, if one runs.
 
 use bytes::Bytes;
 use std::cell::RefCell;
@@ -15,10 +15,10 @@ use understudy_protocol::store::Batch;
 use understudy_protocol::testing::{KnownClients, MemoryStore, TestFunctions};
 use understudy_protocol::time::{Duration, Instant};
 
-/// The one shard of all stories.
+/// The only shard in any scenario.
 pub const SHARD: ShardId = ShardId(1);
 
-/// 2026-01-01, when every story begins; only the age of logs depends on it.
+/// The wall-clock time at which every scenario begins (2026-01-01). Only the age of logs depends on it.
 const WALL_MS: u64 = 1_767_225_600_000;
 
 pub struct Machine {
@@ -26,37 +26,38 @@ pub struct Machine {
     pub store: MemoryStore,
     pub replica: Option<Replica>,
     incarnation: u64,
-    /// Written and not durable, oldest first.
+    /// Batches that are written but not yet durable, oldest first.
     pub unsynced: VecDeque<Batch>,
-    /// Durable, and the replica was not told yet.
-    pub untold: Option<u64>,
-    pub lease: Granted,
+    /// The number of the newest durable batch that has not been reported to the replica.
+    pub unreported: Option<u64>,
+    pub lease: GrantedLease,
+    /// The process's view of client sessions and of the namespace's settings.
     pub clients: KnownClients,
-    /// At which it sends full copies.
+    /// The rate limit for sending full copies.
     pub pace: RefCell<CopyPace>,
 }
 
-/// The lease that the file gave this process.
+/// The lease that the scenario gave this process.
 #[derive(Default)]
-pub struct Granted {
+pub struct GrantedLease {
     pub epoch: Option<Epoch>,
     pub until: Option<Instant>,
-    /// What its beacons ask for; `None`: it sends none and answers none.
+    /// The duration in this process's lease requests (beacons). With `None`, it neither sends nor responds to them.
     pub beacon: Option<Duration>,
 }
 
-impl Lease for Granted {
+impl Lease for GrantedLease {
     fn holds(&self, _: ShardId, epoch: Epoch, now: Instant) -> bool {
         self.epoch == Some(epoch) && self.until.is_none_or(|until| now < until)
     }
 
-    fn beacon(&self, _: Instant) -> Option<Duration> {
+    fn beacon_lease(&self, _: Instant) -> Option<Duration> {
         self.beacon
     }
 }
 
 impl Machine {
-    /// Which contents of the copy are the live ones.
+    /// Returns the generation of the replica's live contents.
     pub fn generation(&self) -> Result<u32, String> {
         let replica = self
             .replica
@@ -72,8 +73,8 @@ impl Machine {
             replica: None,
             incarnation: 0,
             unsynced: VecDeque::new(),
-            untold: None,
-            lease: Granted::default(),
+            unreported: None,
+            lease: GrantedLease::default(),
             clients: KnownClients::default(),
             pace: RefCell::new(CopyPace::new(0, Instant::ZERO)),
         }
@@ -105,11 +106,11 @@ impl Machine {
         Ok(())
     }
 
-    /// The process dies; of what was not durable the oldest `keep` batches happen to have reached the disk.
+    /// Kills the process, and discards all batches that are not durable.
     pub fn crash(&mut self) {
         self.replica = None;
-        self.lease = Granted::default();
-        self.untold = None;
+        self.lease = GrantedLease::default();
+        self.unreported = None;
         self.unsynced.clear();
         self.store.crash(0);
     }
@@ -118,7 +119,7 @@ impl Machine {
     pub fn sync_one(&mut self) -> Option<Batch> {
         let batch = self.unsynced.pop_front()?;
         self.store.sync_upto(1);
-        self.untold = Some(batch.number);
+        self.unreported = Some(batch.number);
         Some(batch)
     }
 
@@ -148,35 +149,35 @@ impl Machine {
             .read(&context, keys, level))
     }
 
-    /// How old its copy is at most; `None`: it does not know.
+    /// Returns an upper bound on the replica's staleness, or `None` if that is unknown.
     pub fn age(&self, now: Instant) -> Option<Duration> {
         let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
         self.replica.as_ref()?.age(&context)
     }
 
-    /// The entry of a request for somebody who asks what became of it, and whether it may be forgotten if there is none.
+    /// Looks up a request's outcome. Returns its dedup entry, and whether a missing entry may have expired.
     pub fn find(&self, now: Instant, id: RequestId) -> Result<(Option<DedupEntry>, bool), String> {
         let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
         let down = || format!("n{} is down", self.node);
         let replica = self.replica.as_ref().ok_or_else(down)?;
         let entry = replica.durable_dedup(&context, id);
-        let found = entry.and_then(|entry| Ok((entry, replica.is_forgotten(&context, id)?)));
-        found.map_err(|error| error.to_string())
+        let result = entry.and_then(|entry| Ok((entry, replica.may_have_expired(&context, id)?)));
+        result.map_err(|error| error.to_string())
     }
 
-    /// Whether it holds a lease for the epoch in which it is primary.
-    pub fn holds(&self, now: Instant) -> Option<Epoch> {
+    /// Returns the epoch in which the replica is primary, if it holds a lease for that epoch.
+    pub fn leased_epoch(&self, now: Instant) -> Option<Epoch> {
         let replica = self.replica.as_ref()?;
-        let epoch = replica.claim()?;
-        let either = self.lease.holds(SHARD, epoch, now) || replica.has_witnesses(now);
-        either.then_some(epoch)
+        let epoch = replica.primary_epoch()?;
+        let has_lease = self.lease.holds(SHARD, epoch, now) || replica.has_witness_lease(now);
+        has_lease.then_some(epoch)
     }
 }
 
 fn context<'a>(
     now: Instant,
     store: &'a MemoryStore,
-    lease: &'a Granted,
+    lease: &'a GrantedLease,
     clients: &'a KnownClients,
     pace: &'a RefCell<CopyPace>,
 ) -> Context<'a> {

@@ -1,6 +1,7 @@
-//! Messages under way: a queue for each pair of copies, out of which the file takes, loses, repeats and defers.
+//! The network of a scenario: one queue per pair of replicas, whose messages the scenario delivers, drops, repeats and
+//! defers.
 
-use super::command::{Parsed, Words, link};
+use super::command::{Args, Parsed, link};
 use super::trace;
 use super::world::World;
 use std::collections::VecDeque;
@@ -8,87 +9,87 @@ use understudy_proto::NodeId;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
 
-/// Rounds after which `settle` gives up.
+/// The number of rounds after which `settle` fails.
 const ROUNDS_MAX: usize = 1_000;
 
 impl World {
-    pub(super) fn deliver(&mut self, words: &mut Words) -> Parsed<()> {
-        let (from, to) = link(words.next("a link, such as n1->n2,")?)?;
-        let waiting = self.under_way(from, to)?.len();
-        for _ in 0..words.next_number()?.unwrap_or(waiting).min(waiting) {
+    pub(super) fn deliver(&mut self, args: &mut Args) -> Parsed<()> {
+        let (from, to) = link(args.next("a link, such as n1->n2,")?)?;
+        let queued = self.in_flight(from, to)?.len();
+        for _ in 0..args.next_number()?.unwrap_or(queued).min(queued) {
             let message = self
-                .under_way(from, to)?
+                .in_flight(from, to)?
                 .pop_front()
                 .expect("as many were counted");
-            self.take(from, to, message)?;
+            self.receive(from, to, message)?;
         }
         Ok(())
     }
 
-    pub(super) fn take(&mut self, from: NodeId, to: NodeId, message: Message) -> Parsed<()> {
+    pub(super) fn receive(&mut self, from: NodeId, to: NodeId, message: Message) -> Parsed<()> {
         let text = trace::message(&message);
         if self.machine(to)?.replica.is_none() {
-            self.say(format!("n{to} is down and misses: {text}"));
+            self.log(format!("n{to} is down and misses: {text}"));
             return Ok(());
         }
-        self.say(format!("n{to} takes from n{from}: {text}"));
+        self.log(format!("n{to} takes from n{from}: {text}"));
         self.step(to, Input::Message { from, message })
     }
 
-    pub(super) fn drop_messages(&mut self, words: &mut Words) -> Parsed<()> {
-        let (from, to) = link(words.next("a link, such as n1->n2,")?)?;
-        let count = words.next_number()?.unwrap_or(usize::MAX);
-        let waiting = self.under_way(from, to)?;
-        let lost: Vec<Message> = waiting.drain(..count.min(waiting.len())).collect();
+    pub(super) fn drop_messages(&mut self, args: &mut Args) -> Parsed<()> {
+        let (from, to) = link(args.next("a link, such as n1->n2,")?)?;
+        let count = args.next_number()?.unwrap_or(usize::MAX);
+        let queue = self.in_flight(from, to)?;
+        let lost: Vec<Message> = queue.drain(..count.min(queue.len())).collect();
         for message in lost {
-            self.say(format!("lost: {}", trace::message(&message)));
+            self.log(format!("lost: {}", trace::message(&message)));
         }
         Ok(())
     }
 
-    /// The oldest message arrives, and is under way once more.
-    pub(super) fn repeat(&mut self, words: &mut Words) -> Parsed<()> {
-        let (from, to) = link(words.next("a link, such as n1->n2,")?)?;
+    /// Delivers the oldest message and keeps it in flight.
+    pub(super) fn repeat(&mut self, args: &mut Args) -> Parsed<()> {
+        let (from, to) = link(args.next("a link, such as n1->n2,")?)?;
         let message = self
-            .under_way(from, to)?
+            .in_flight(from, to)?
             .front()
             .cloned()
             .expect("a queue is never empty");
-        self.take(from, to, message)
+        self.receive(from, to, message)
     }
 
-    /// The oldest message falls behind all others of its link.
-    pub(super) fn defer(&mut self, words: &mut Words) -> Parsed<()> {
-        let (from, to) = link(words.next("a link, such as n1->n2,")?)?;
-        let waiting = self.under_way(from, to)?;
-        waiting.rotate_left(1);
-        let text = trace::list(waiting.iter(), "; ", trace::message);
-        self.say(format!("n{from} -> n{to}: {text}"));
+    /// Moves the oldest message behind all others of its link.
+    pub(super) fn defer(&mut self, args: &mut Args) -> Parsed<()> {
+        let (from, to) = link(args.next("a link, such as n1->n2,")?)?;
+        let queue = self.in_flight(from, to)?;
+        queue.rotate_left(1);
+        let text = trace::list(queue.iter(), "; ", trace::message);
+        self.log(format!("n{from} -> n{to}: {text}"));
         Ok(())
     }
 
     pub(super) fn show_network(&mut self) {
         let mut lines = Vec::new();
-        for ((from, to), waiting) in &self.network {
-            for message in waiting {
+        for ((from, to), queue) in &self.network {
+            for message in queue {
                 lines.push(format!("n{from} -> n{to}: {}", trace::message(message)));
             }
         }
         if lines.is_empty() {
             lines.push("nothing is under way".to_string());
         }
-        lines.into_iter().for_each(|line| self.say(line));
+        lines.into_iter().for_each(|line| self.log(line));
     }
 
-    pub(super) fn under_way(&mut self, from: NodeId, to: NodeId) -> Parsed<&mut VecDeque<Message>> {
-        let waiting = self
+    pub(super) fn in_flight(&mut self, from: NodeId, to: NodeId) -> Parsed<&mut VecDeque<Message>> {
+        let queue = self
             .network
             .get_mut(&(from, to))
-            .filter(|waiting| !waiting.is_empty());
-        waiting.ok_or_else(|| format!("nothing is under way from n{from} to n{to}"))
+            .filter(|queue| !queue.is_empty());
+        queue.ok_or_else(|| format!("nothing is under way from n{from} to n{to}"))
     }
 
-    /// Disks and network do what they have to do, in the order of their names, until there is nothing left.
+    /// Syncs disks and delivers messages, in node order, until nothing is pending.
     pub(super) fn settle(&mut self) -> Parsed<()> {
         for _ in 0..ROUNDS_MAX {
             let disks: Vec<NodeId> = self
@@ -101,12 +102,12 @@ impl World {
                 self.sync(*node, None)?;
                 self.report(*node)?;
             }
-            self.network.retain(|_, waiting| !waiting.is_empty());
+            self.network.retain(|_, queue| !queue.is_empty());
             let links: Vec<_> = self.network.keys().copied().collect();
             for (from, to) in &links {
-                while let Ok(waiting) = self.under_way(*from, *to) {
-                    let message = waiting.pop_front().expect("it is not empty");
-                    self.take(*from, *to, message)?;
+                while let Ok(queue) = self.in_flight(*from, *to) {
+                    let message = queue.pop_front().expect("it is not empty");
+                    self.receive(*from, *to, message)?;
                 }
             }
             if disks.is_empty() && links.is_empty() {

@@ -1,12 +1,13 @@
-//! A story's file: text for readers, commands, and under each command, indented, what happens upon it.
+//! Parses and runs a scenario file: comments, commands, and under each command its expected output, indented.
 //!
-//! Knows nothing of replicas. Runs the commands in order, and stops at the first that does not do what the file says.
+//! This module knows nothing about replicas. The commands run in order, up to the first whose output differs from the
+//! file.
 
 use super::world::World;
 use std::fmt;
 use std::path::Path;
 
-/// How far the expected lines stand from the margin.
+/// The indentation of expected lines.
 const INDENT: &str = "    ";
 
 pub struct Script {
@@ -26,7 +27,7 @@ struct Command {
 }
 
 impl Script {
-    /// `Err`: what to say after the file's name, beginning with the line.
+    /// An error starts with the line number, and is meant to be appended to the file name.
     pub fn parse(text: &str) -> Result<Script, String> {
         let mut parts = Vec::new();
         for (at, line) in text.lines().enumerate() {
@@ -54,31 +55,31 @@ impl Script {
             }
         }
         if !matches!(parts.first(), Some(Part::Text(text)) if text.starts_with('#')) {
-            return Err(":1: a story opens with a comment: what it tells".to_string());
+            return Err(":1: a scenario opens with a comment that describes it".to_string());
         }
         if !parts.iter().any(|part| matches!(part, Part::Command(_))) {
-            return Err(":1: the story has no command".to_string());
+            return Err(":1: the scenario has no command".to_string());
         }
         Ok(Script { parts })
     }
 
-    /// Runs the commands; with `rewrite` the expected lines become what happened.
+    /// Runs the commands. With `rewrite`, the actual output replaces the expected lines.
     pub fn run(&mut self, path: &Path, world: &mut World, rewrite: bool) -> Result<(), String> {
         for part in &mut self.parts {
             let Part::Command(command) = part else {
                 continue;
             };
-            let place = Place(path, command);
-            let done = world.run(&command.text);
-            let happened = world.take_trace();
-            std::mem::forget(place);
+            let guard = PanicLocation(path, command);
+            let result = world.run(&command.text);
+            let actual = world.take_trace();
+            std::mem::forget(guard);
             let Command { line, text, .. } = command;
             if rewrite {
-                command.expected.clone_from(&happened);
+                command.expected.clone_from(&actual);
             }
-            done.map_err(|wrong| format!(":{line}: {text}\n{INDENT}{wrong}"))?;
-            if command.expected != happened {
-                return Err(mismatch(path, command, &happened, world.violation()));
+            result.map_err(|error| format!(":{line}: {text}\n{INDENT}{error}"))?;
+            if command.expected != actual {
+                return Err(mismatch(path, command, &actual, world.violation()));
             }
             if let Some(violation) = world.violation() {
                 return Err(format!(":{line}: {text}\n{INDENT}{violation}"));
@@ -88,10 +89,10 @@ impl Script {
     }
 }
 
-/// Says where the story was, when a replica panics.
-struct Place<'a>(&'a Path, &'a Command);
+/// Prints the current scenario line if a replica panics.
+struct PanicLocation<'a>(&'a Path, &'a Command);
 
-impl Drop for Place<'_> {
+impl Drop for PanicLocation<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("at {}:{}: {}", self.0.display(), self.1.line, self.1.text);
@@ -99,26 +100,21 @@ impl Drop for Place<'_> {
     }
 }
 
-fn mismatch(
-    path: &Path,
-    command: &Command,
-    happened: &[String],
-    violation: Option<&str>,
-) -> String {
+fn mismatch(path: &Path, command: &Command, actual: &[String], violation: Option<&str>) -> String {
     let mut out = format!(":{}: {}\n", command.line, command.text);
-    for (mark, line) in differences(&command.expected, happened) {
+    for (mark, line) in differences(&command.expected, actual) {
         out += &format!("{mark}{INDENT}{line}\n");
     }
-    out += "(- stands in the file, + happened)\n";
+    out += "(- expected by the file, + actual)\n";
     if let Some(violation) = violation {
         out += &format!("and {violation}\n");
     }
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    out + "when it is right as it happened: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci "
+    out + "to accept the actual output: UNDERSTUDY_REWRITE=1 cargo nextest run --cargo-profile ci "
         + &format!("-p understudy-protocol --test scenarios {name}\n")
 }
 
-/// The lines of both, in order, each marked as common or as one side's, with as many common ones as there are.
+/// Returns a line diff by longest common subsequence, with each line marked ` `, `-` or `+`.
 fn differences<'a>(left: &'a [String], right: &'a [String]) -> Vec<(char, &'a str)> {
     let mut common = vec![vec![0; right.len() + 1]; left.len() + 1];
     for l in (0..left.len()).rev() {

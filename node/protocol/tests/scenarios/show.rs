@@ -1,7 +1,7 @@
-//! What a copy has, as lines: what is on its disk, where its replica stands, and how copies differ.
+//! Formats a replica's state for transcripts: its disk contents, its position, and the differences between replicas.
 
 use super::machine::{Machine, SHARD};
-use super::trace::{dedup, list, object, outcome, pairs, progress, record, request_id};
+use super::trace::{dedup, list, object, outcome, positions, progress, record, request_id};
 use understudy_proto::{LogPosition, RequestId, Version};
 use understudy_protocol::store::{Saved, Stored};
 use understudy_protocol::time::Instant;
@@ -21,11 +21,11 @@ pub fn show(machine: &Machine, what: &str) -> Result<Vec<String>, String> {
             .objects_after(SHARD, generation, None, ALL)
             .map(|page| {
                 let line = |(key, o)| {
-                    let found: &understudy_protocol::object::Object = &o;
-                    let last = found.last;
+                    let stored: &understudy_protocol::object::Object = &o;
+                    let last = stored.last;
                     format!(
                         "{}, last {} {}",
-                        object(&key, Some(found)),
+                        object(&key, Some(stored)),
                         last.pair,
                         request_id(last.request)
                     )
@@ -47,7 +47,7 @@ pub fn show(machine: &Machine, what: &str) -> Result<Vec<String>, String> {
                 format!(
                     "{}, epochs {}",
                     record(&orphan.record),
-                    pairs(&orphan.epoch_starts)
+                    positions(&orphan.epoch_starts)
                 )
             };
             page.items.iter().map(line).collect()
@@ -69,7 +69,7 @@ pub fn show(machine: &Machine, what: &str) -> Result<Vec<String>, String> {
         .collect())
 }
 
-/// How old the copy is, by its own clock.
+/// Formats the replica's staleness, by its own clock.
 pub fn age(machine: &Machine, now: Instant) -> Result<String, String> {
     let node = machine.node;
     Ok(match machine.age(now) {
@@ -78,17 +78,17 @@ pub fn age(machine: &Machine, now: Instant) -> Result<String, String> {
     })
 }
 
-/// What somebody is told who asks what became of a request.
+/// Formats the result of an outcome lookup for a request.
 pub fn request(machine: &Machine, id: RequestId, now: Instant) -> Result<String, String> {
     let (node, name) = (machine.node, request_id(id));
     Ok(match machine.find(now, id)? {
-        (Some(entry), _) => format!("n{node} has {name} at {}", entry.pair),
+        (Some(entry), _) => format!("n{node} has {name} at {}", entry.position),
         (None, true) => format!("n{node} may have forgotten {name}"),
         (None, false) => format!("n{node} has nothing of {name}, and forgot nothing of it"),
     })
 }
 
-/// What is on the disk. A clone, because opening a shard begins its numbering of batches anew.
+/// Reads the saved state from a clone of the store, because opening a shard resets its batch numbering.
 fn saved(machine: &Machine) -> Result<Saved, String> {
     machine
         .store
@@ -105,7 +105,7 @@ fn position(machine: &Machine, saved: &Saved) -> String {
         None => format!("n{node} is down, on disk {durable}"),
         Some(replica) => {
             let report = replica.report();
-            let role = match (report.serving, replica.claim()) {
+            let role = match (report.serving, replica.primary_epoch()) {
                 (Some(epoch), _) => format!("serves epoch {epoch}"),
                 (None, Some(epoch)) => format!("takes over epoch {epoch}"),
                 (None, None) => format!("followed in epoch {}", report.followed),
@@ -116,7 +116,7 @@ fn position(machine: &Machine, saved: &Saved) -> String {
     text += &format!(
         ", promise {}, epochs {}",
         meta.promise,
-        pairs(&meta.live.epoch_starts)
+        positions(&meta.live.epoch_starts)
     );
     if meta.live.base != LogPosition::ZERO {
         text += &format!(", log after {}", meta.live.base);
@@ -146,40 +146,40 @@ fn end(saved: &Saved) -> LogPosition {
     saved
         .last
         .as_ref()
-        .map_or(saved.meta.live.base, |last| last.pair)
+        .map_or(saved.meta.live.base, |last| last.position)
 }
 
-/// One line: the copies hold the same, or what of the first one's the others do not.
+/// Returns one line that says that the replicas are equal, or which parts differ from the first replica.
 pub fn compare(machines: &[&Machine]) -> Result<String, String> {
     let [first, others @ ..] = machines else {
         return Err("two copies or more can be compared".to_string());
     };
-    let wanted = contents(first)?;
-    let mut differ = Vec::new();
+    let expected = contents(first)?;
+    let mut diffs = Vec::new();
     for other in others {
-        let found = contents(other)?;
+        let actual = contents(other)?;
         let parts = [
-            ("end of log", found.end != wanted.end),
-            ("checksum", found.checksum != wanted.checksum),
-            ("objects", found.objects != wanted.objects),
-            ("dedup", found.dedup != wanted.dedup),
+            ("end of log", actual.end != expected.end),
+            ("checksum", actual.checksum != expected.checksum),
+            ("objects", actual.objects != expected.objects),
+            ("dedup", actual.dedup != expected.dedup),
         ];
         let parts = list(parts.iter().filter(|part| part.1), ", ", |part| {
             part.0.to_string()
         });
         if !parts.is_empty() {
-            differ.push(format!(
+            diffs.push(format!(
                 "n{} differs from n{}: {parts}",
                 other.node, first.node
             ));
         }
     }
-    match differ.is_empty() {
+    match diffs.is_empty() {
         true => Ok(format!(
             "alike at {}: checksum, objects ({}), dedup ({})",
-            wanted.end, wanted.counts.0, wanted.counts.1
+            expected.end, expected.counts.0, expected.counts.1
         )),
-        false => Ok(differ.join("; ")),
+        false => Ok(diffs.join("; ")),
     }
 }
 
@@ -195,16 +195,16 @@ struct Contents {
 fn contents(machine: &Machine) -> Result<Contents, String> {
     let saved = saved(machine)?;
     let generation = saved.meta.live.generation;
-    let said = |error: understudy_protocol::store::StoreError| error.to_string();
+    let to_text = |error: understudy_protocol::store::StoreError| error.to_string();
     let objects = machine
         .store
         .objects_after(SHARD, generation, None, ALL)
-        .map_err(said)?
+        .map_err(to_text)?
         .items;
     let dedup = machine
         .store
         .dedup_after(SHARD, generation, None, ALL)
-        .map_err(said)?
+        .map_err(to_text)?
         .items;
     Ok(Contents {
         end: end(&saved),

@@ -1,6 +1,7 @@
-//! Subscribers of the shard, as the file has them speak to a primary. They follow no log here: the file knows what was opened.
+//! Scenario commands that play the shard's subscribers. An open update is a write that waits for the subscribers'
+//! consent. These subscribers follow no log, so the scenario itself names the open updates that they respond to.
 
-use super::command::{Parsed, Words, pair, request_id};
+use super::command::{Args, Parsed, position, request_id};
 use super::trace;
 use super::world::World;
 use bytes::Bytes;
@@ -12,51 +13,52 @@ use understudy_protocol::shard::subscriber_call::{ConsentAnswer, SubscriberReque
 use understudy_protocol::time::Duration;
 
 impl World {
-    /// `subscribe n1 s1 scope=a,b keep=60000`.
-    pub(super) fn subscribe(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let name = words.next("a subscriber, such as s1,")?;
+    /// Handles `subscribe n1 s1 scope=a,b keep=60000`.
+    pub(super) fn subscribe(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let name = args.next("a subscriber, such as s1,")?;
         let id = subscriber(name)?;
-        let scope = words.option("scope").ok_or("scope= is missing")?;
+        let scope = args.option("scope").ok_or("scope= is missing")?;
         let prefixes = scope
             .split(',')
             .map(|prefix| Bytes::from(prefix.to_string()));
-        let keep = words.number_option("keep")?.unwrap_or(60_000);
-        let known = Subscriber {
+        let keep = args.number_option("keep")?.unwrap_or(60_000);
+        let entry = Subscriber {
             name: name.to_string(),
             scope: Scope::new(prefixes).map_err(|failure| failure.to_string())?,
             keep: Duration::from_millis(keep),
         };
-        self.say_of(node, name, SubscriberRequest::Subscribe(id, known))
+        self.send_subscriber_request(node, name, SubscriberRequest::Subscribe(id, entry))
     }
 
-    /// `renew n1 s1 s2`.
-    pub(super) fn renew(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
+    /// Handles `renew n1 s1 s2`.
+    pub(super) fn renew(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
         let mut ids = Vec::new();
-        while let Ok(name) = words.next("") {
+        while let Ok(name) = args.next("") {
             ids.push(subscriber(name)?);
         }
-        self.say_of(node, "who renews", SubscriberRequest::Renew(ids))
+        self.send_subscriber_request(node, "who renews", SubscriberRequest::Renew(ids))
     }
 
-    pub(super) fn leave(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let name = words.next("a subscriber, such as s1,")?;
-        self.say_of(node, name, SubscriberRequest::Leave(subscriber(name)?))
+    pub(super) fn leave(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let name = args.next("a subscriber, such as s1,")?;
+        self.send_subscriber_request(node, name, SubscriberRequest::Leave(subscriber(name)?))
     }
 
-    /// `consent n1 s1 c1:5@1.4`, for the update c1:5 that 1.4 opened. With `refuses=REASON` it declines.
-    pub(super) fn consent(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let name = words.next("a subscriber, such as s1,")?;
+    /// Handles `consent n1 s1 c1:5@1.4`, for the update c1:5 that record 1.4 opened. With `refuses=REASON` the
+    /// subscriber declines.
+    pub(super) fn consent(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let name = args.next("a subscriber, such as s1,")?;
         let subscriber = subscriber(name)?;
-        let update = words.next("an update, such as c1:5@1.4,")?;
+        let update = args.next("an update, such as c1:5@1.4,")?;
         let (id, opened) = update
             .split_once('@')
             .ok_or("an update is written as c1:5@1.4")?;
-        let refusal = words.option("refuses").map(str::to_string);
-        let (update, opened) = (request_id(id)?, pair(opened)?);
+        let refusal = args.option("refuses").map(str::to_string);
+        let (update, opened) = (request_id(id)?, position(opened)?);
         if refusal.is_none() {
             self.invariants
                 .on_accepted(super::machine::SHARD, opened, subscriber);
@@ -67,33 +69,36 @@ impl World {
             opened,
             refusal,
         };
-        self.say_of(node, name, SubscriberRequest::Answer(answer))
+        self.send_subscriber_request(node, name, SubscriberRequest::Answer(answer))
     }
 
-    pub(super) fn cancel(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let update = request_id(words.next("a request id, such as c1:5,")?)?;
-        self.say_of(node, "who cancels", SubscriberRequest::Cancel(update))
+    pub(super) fn cancel(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let update = request_id(args.next("a request id, such as c1:5,")?)?;
+        self.send_subscriber_request(node, "who cancels", SubscriberRequest::Cancel(update))
     }
 
-    fn say_of(
+    fn send_subscriber_request(
         &mut self,
         node: understudy_proto::NodeId,
         name: &str,
-        asks: SubscriberRequest,
+        request: SubscriberRequest,
     ) -> Parsed<()> {
-        self.say(format!("n{node} hears of {name}: {}", trace::asks(&asks)));
+        self.log(format!(
+            "n{node} hears of {name}: {}",
+            trace::subscriber_request(&request)
+        ));
         let caller = self.call(name.to_string(), None);
-        self.step(node, Input::Subscriber(SubscriberCall { caller, asks }))
+        self.step(node, Input::Subscriber(SubscriberCall { caller, request }))
     }
 }
 
-/// Under which the subscriber `s3` is kept.
+/// Returns the key under which a subscriber such as `s3` is stored.
 pub(super) fn key_of(text: &str) -> Parsed<Bytes> {
     subscriber(text).map(subscriber_key)
 }
 
-/// `s3`.
+/// Parses a subscriber name, such as `s3`.
 fn subscriber(text: &str) -> Parsed<SubscriberId> {
     let digits = text
         .strip_prefix('s')

@@ -1,4 +1,4 @@
-//! Effects, messages and values as one line each, in the words of the commands. Nothing here decides anything.
+//! Formats effects, messages and values as transcript lines, in the vocabulary of the scenario commands.
 
 use bytes::Bytes;
 use understudy_proto::failure::Failure;
@@ -12,8 +12,8 @@ use understudy_protocol::record::conflict::{Conflict, is_reserved, parse_conflic
 use understudy_protocol::record::expiry::shard_state_id;
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::record::{Body, EncodedRecord, Record};
-use understudy_protocol::request::{OWN, Op, Precondition};
-use understudy_protocol::shard::effect::{Ask, Difference, SealedCopy, WriteAnswer};
+use understudy_protocol::request::{INTERNAL, Op, Precondition};
+use understudy_protocol::shard::effect::{AssignmentRequest, Difference, SealedCopy, WriteAnswer};
 use understudy_protocol::shard::message::{
     Beacon, BranchMode, Message, NO_STREAM, ReconciliationKind,
 };
@@ -24,11 +24,11 @@ use understudy_protocol::store::{Batch, CopyProgress, Meta, Staged, StoreChange}
 pub fn list<T>(
     items: impl IntoIterator<Item = T>,
     separator: &str,
-    one: impl Fn(T) -> String,
+    format_item: impl Fn(T) -> String,
 ) -> String {
     items
         .into_iter()
-        .map(one)
+        .map(format_item)
         .collect::<Vec<_>>()
         .join(separator)
 }
@@ -37,8 +37,8 @@ pub fn nodes(nodes: impl IntoIterator<Item = NodeId>) -> String {
     list(nodes, " ", |node| format!("n{node}"))
 }
 
-pub fn pairs<'a>(pairs: impl IntoIterator<Item = &'a LogPosition>) -> String {
-    let text = list(pairs, " ", |pair| pair.to_string());
+pub fn positions<'a>(positions: impl IntoIterator<Item = &'a LogPosition>) -> String {
+    let text = list(positions, " ", |position| position.to_string());
     if text.is_empty() {
         "none".to_string()
     } else {
@@ -48,7 +48,7 @@ pub fn pairs<'a>(pairs: impl IntoIterator<Item = &'a LogPosition>) -> String {
 
 // ---- effects
 
-/// Longer batches stand on several lines, one for each change.
+/// Longer batches are printed with one line per change.
 const LINE_MAX: usize = 120;
 
 pub fn batch(batch: &Batch) -> Vec<String> {
@@ -87,10 +87,12 @@ fn change(change: &StoreChange) -> String {
             0 => staged(*generation, format!("no {}", state_of(*id))),
             _ => staged(*generation, format!("no dedup {}", request_id(*id))),
         },
-        StoreChange::PutMeta(found) => meta(found),
-        StoreChange::MoveToOrphans { record, .. } => format!("{} to the orphan log", record.pair),
+        StoreChange::PutMeta(new_meta) => meta(new_meta),
+        StoreChange::MoveToOrphans { record, .. } => {
+            format!("{} to the orphan log", record.position)
+        }
         StoreChange::RemoveRecord { version, .. } => format!("version {version} out of the log"),
-        StoreChange::DropOrphan { pair } => format!("{pair} out of the orphan log"),
+        StoreChange::DropOrphan { position } => format!("{position} out of the orphan log"),
         StoreChange::TrimLog { upto, .. } => format!("the log up to version {upto} goes"),
         StoreChange::DropGeneration { generation } => format!("generation {generation} goes"),
         StoreChange::DropCopy => "the copy goes".to_string(),
@@ -99,7 +101,7 @@ fn change(change: &StoreChange) -> String {
     }
 }
 
-/// What a delta says.
+/// Formats an item of a delta.
 fn staged_item(item: &Staged) -> String {
     match item {
         Staged::Object { key, object: o } => object(key, o.as_ref()),
@@ -111,7 +113,7 @@ fn staged_item(item: &Staged) -> String {
     }
 }
 
-/// Which generation of the copy, but for the first.
+/// Appends the replica's generation, unless it is the first.
 fn staged(generation: u32, text: String) -> String {
     match generation {
         0 => text,
@@ -123,7 +125,7 @@ fn meta(meta: &Meta) -> String {
     let mut text = format!(
         "promise {}, epochs {}",
         meta.promise,
-        pairs(&meta.live.epoch_starts)
+        positions(&meta.live.epoch_starts)
     );
     if let Some(applied) = meta.live.applied {
         text += &format!(", committed {applied}");
@@ -167,11 +169,11 @@ pub fn message(message: &Message) -> String {
                 .copying
                 .as_ref()
                 .map(|p| format!(", copying {}{}", progress(p), delta(m.delta_since)));
-            let whole = if m.whole { ", whole records" } else { "" };
+            let full_records = if m.whole { ", whole records" } else { "" };
             format!(
-                "subscribe from {}, epochs {}{}{whole} (epoch {epoch}, stream {})",
+                "subscribe from {}, epochs {}{}{full_records} (epoch {epoch}, stream {})",
                 m.position,
-                pairs(&m.epoch_starts),
+                positions(&m.epoch_starts),
                 copying.unwrap_or_default(),
                 stream(m.stream)
             )
@@ -197,20 +199,17 @@ pub fn message(message: &Message) -> String {
             )
         }
         Message::Ack(m) => {
-            let answers = m
+            let echo = m
                 .beacon
                 .map(|it| format!("beacon of {} ms", it.sent.0 / 1_000));
-            match (m.stream, answers) {
-                (NO_STREAM, answers) => {
-                    format!(
-                        "answer to the {} (epoch {epoch})",
-                        answers.unwrap_or_default()
-                    )
+            match (m.stream, echo) {
+                (NO_STREAM, echo) => {
+                    format!("answer to the {} (epoch {epoch})", echo.unwrap_or_default())
                 }
-                (number, answers) => format!(
+                (number, echo) => format!(
                     "ack {}{} (epoch {epoch}, stream {})",
                     m.position,
-                    answers.map_or(String::new(), |it| format!(", answer to the {it}")),
+                    echo.map_or(String::new(), |it| format!(", answer to the {it}")),
                     stream(number)
                 ),
             }
@@ -223,9 +222,9 @@ pub fn message(message: &Message) -> String {
                 .filter(|piece| !piece.is_empty());
             format!(
                 "chunk of {}: {} (then {}; read at {}, epoch {epoch}, stream {})",
-                progress(&m.continues),
+                progress(&m.starts_at),
                 list(pieces, ", ", |piece| piece),
-                progress(&m.then),
+                progress(&m.ends_at),
                 m.at,
                 stream(m.stream)
             )
@@ -243,9 +242,9 @@ pub fn message(message: &Message) -> String {
                 "delta after {} upto {}, {}: {} (then {}; read at {}, epoch {epoch}, stream {})",
                 m.since,
                 m.upto,
-                progress(&m.continues),
+                progress(&m.starts_at),
                 list(pieces, ", ", |piece| piece),
-                progress(&m.then),
+                progress(&m.ends_at),
                 m.at,
                 stream(m.stream)
             )
@@ -263,7 +262,7 @@ pub fn message(message: &Message) -> String {
         ),
         Message::Reject(_) => format!("reject (epoch {epoch})"),
         Message::Submit(m) => {
-            let sent = list(&m.orphans, " ", |orphan| orphan.record.pair.to_string());
+            let sent = list(&m.orphans, " ", |orphan| orphan.record.position.to_string());
             match sent.is_empty() {
                 true => format!("submit nothing more (epoch {epoch})"),
                 false => format!("submit {sent} (epoch {epoch})"),
@@ -280,11 +279,11 @@ pub fn message(message: &Message) -> String {
                     }
                     ReconciliationKind::Discarded => "discarded at".to_string(),
                 };
-                format!("{} {how} {}, ", reconciled.pair, reconciled.stands)
+                format!("{} {how} {}, ", reconciled.pair, reconciled.outcome_at)
             });
             format!(
                 "{reconciled}everywhere up to {} (epoch {epoch})",
-                m.everywhere
+                m.durable_on_all
             )
         }
         Message::Scrub(m) => {
@@ -311,22 +310,22 @@ pub fn message(message: &Message) -> String {
     }
 }
 
-/// Its log position; what is not sent as it is logged, with what is sent of it.
+/// Formats a sent record as its log position. For an operation or a record with objects, adds the content that is sent.
 fn forwarded(forwarded: &SentRecord) -> String {
-    let pair = forwarded.pair();
+    let position = forwarded.position();
     match forwarded {
-        SentRecord::Record(_) => pair.to_string(),
+        SentRecord::Record(_) => position.to_string(),
         SentRecord::Operation(operation) => {
             let operation = operation.decode().expect("the operation can be read");
             let request = operation.request;
             format!(
-                "{pair} as {}",
+                "{position} as {}",
                 content(&request.preconditions, &request.ops)
             )
         }
         SentRecord::WithObjects(_, objects) => {
             let objects = list(objects, ", ", |(key, o)| object(key, o.as_ref()));
-            format!("{pair} with {{{objects}}}")
+            format!("{position} with {{{objects}}}")
         }
     }
 }
@@ -337,23 +336,25 @@ fn content(preconditions: &[Precondition], ops: &[Op]) -> String {
     format!("[{conditions}{}]", list(ops, "; ", op))
 }
 
-/// What a copy tells of a difference from what was forwarded.
-pub fn difference(pair: LogPosition, what: &Difference) -> String {
+/// Formats a mismatch that a replica found between a replicated record and its own state.
+pub fn difference(position: LogPosition, what: &Difference) -> String {
     match what {
-        Difference::NotTaken => format!("does not take {pair}: it comes to another record here"),
-        Difference::Mended(key) => format!("takes the primary's {} at {pair}", text(key)),
+        Difference::Rejected => {
+            format!("does not take {position}: it comes to another record here")
+        }
+        Difference::Repaired(key) => format!("takes the primary's {} at {position}", text(key)),
     }
 }
 
 /// Only in_sync shards have a commit point.
-fn commit(pair: LogPosition) -> String {
-    match pair {
+fn commit(position: LogPosition) -> String {
+    match position {
         LogPosition::ZERO => String::new(),
-        pair => format!(", committed {pair}"),
+        position => format!(", committed {position}"),
     }
 }
 
-/// Process start and number: a copy draws its streams from both.
+/// Formats a stream id as its two parts: the process's incarnation and a counter.
 fn stream(stream: u64) -> String {
     format!("{}/{}", stream >> 32, stream & 0xffff_ffff)
 }
@@ -398,43 +399,47 @@ fn beacon(beacon: &Beacon) -> String {
     format!(", beacon of {sent} ms for {lease} ms, it {primary}")
 }
 
-pub fn ask(ask: &Ask) -> String {
-    match ask {
-        Ask::NewEpoch { epoch } => format!("for an epoch after {epoch}"),
-        Ask::Complete { epoch, copy, .. } => {
+pub fn assignment_request(request: &AssignmentRequest) -> String {
+    match request {
+        AssignmentRequest::NewEpoch { epoch } => format!("for an epoch after {epoch}"),
+        AssignmentRequest::Complete { epoch, copy, .. } => {
             format!("to let n{} be a secondary (epoch {epoch})", copy.node)
         }
-        Ask::TooFarBehind { epoch, copy, .. } => {
+        AssignmentRequest::TooFarBehind { epoch, copy, .. } => {
             format!("to mark n{} as joining (epoch {epoch})", copy.node)
         }
-        Ask::AddInSync { epoch, copy, .. } => {
+        AssignmentRequest::AddInSync { epoch, copy, .. } => {
             format!(
                 "to take n{} into the in-sync set (epoch {epoch})",
                 copy.node
             )
         }
-        Ask::DropInSync { epoch, copy, .. } => {
+        AssignmentRequest::DropInSync { epoch, copy, .. } => {
             format!(
                 "to drop n{} from the in-sync set (epoch {epoch})",
                 copy.node
             )
         }
-        Ask::AddWitness { epoch, copy, .. } => {
+        AssignmentRequest::AddWitness { epoch, copy, .. } => {
             format!("to take n{} as a witness (epoch {epoch})", copy.node)
         }
-        Ask::DropWitness { epoch, copy, .. } => {
+        AssignmentRequest::DropWitness { epoch, copy, .. } => {
             format!("to drop n{} as a witness (epoch {epoch})", copy.node)
         }
-        Ask::HandOver { epoch, to } => format!("to hand over to n{} (epoch {epoch})", to.node),
+        AssignmentRequest::HandOver { epoch, to } => {
+            format!("to hand over to n{} (epoch {epoch})", to.node)
+        }
     }
 }
 
 pub fn scrubbed(page: &ScrubbedPage) -> String {
     let keys = |keys: &[Bytes]| list(keys, " ", text);
-    let copies = list(&page.copies, ", ", |(copy, found)| match found {
+    let copies = list(&page.copies, ", ", |(copy, result)| match result {
         ScrubbedCopy::Same => format!("n{} the same", copy.node),
-        ScrubbedCopy::Differs { keys: told, .. } => {
-            format!("n{} differs in {}", copy.node, keys(told))
+        ScrubbedCopy::Differs {
+            keys: differing, ..
+        } => {
+            format!("n{} differs in {}", copy.node, keys(differing))
         }
         ScrubbedCopy::NotCompared => format!("n{} not compared", copy.node),
     });
@@ -460,12 +465,12 @@ pub fn sealed(answer: &SealedCopy) -> String {
             position,
             complete,
         } => {
-            let whole = if *complete {
+            let completeness = if *complete {
                 "complete"
             } else {
                 "not complete"
             };
-            format!("promised epoch {epoch}, at {position}, {whole}")
+            format!("promised epoch {epoch}, at {position}, {completeness}")
         }
         SealedCopy::Higher { epoch } => format!("promised epoch {epoch} before"),
         SealedCopy::NotHandedOver => "nothing was handed over".to_string(),
@@ -475,62 +480,62 @@ pub fn sealed(answer: &SealedCopy) -> String {
 
 // ---- contents
 
-/// A record: its log position, the request, and what it came to.
+/// Formats a record: its log position, the request and the outcome.
 pub fn record(record: &EncodedRecord) -> String {
     let (decoded, _) = Record::decode(&record.bytes).expect("a stored record can be read");
     match decoded.body {
-        Body::EpochStart => format!("{} epoch start", record.pair),
+        Body::EpochStart => format!("{} epoch start", record.position),
         Body::Expiry(body) => {
             let clients = list(&body.clients, "; ", |gone| {
                 let numbers = list(&gone.removed, " ", |(number, _)| number.to_string());
-                let stays = match gone.floor {
+                let state = match gone.floor {
                     Some(floor) => format!("floor {floor}"),
                     None => "ended".to_string(),
                 };
-                format!("c{} {stays}, without {numbers}", gone.client.0)
+                format!("c{} {state}, without {numbers}", gone.client.0)
             });
-            format!("{} expiry: {clients}", record.pair)
+            format!("{} expiry: {clients}", record.position)
         }
         Body::Request(body) => {
-            let asked = content(&body.preconditions, &body.ops);
+            let request = content(&body.preconditions, &body.ops);
             let id = request_id(body.id);
-            let again = match &body.earlier[..] {
+            let rerun = match &body.earlier[..] {
                 [] => String::new(),
-                earlier => format!(" again (before {})", pairs(earlier)),
+                earlier => format!(" again (before {})", positions(earlier)),
             };
             format!(
-                "{} {id}{again} {asked} {}",
-                record.pair,
+                "{} {id}{rerun} {request} {}",
+                record.position,
                 outcome(&body.outcome)
             )
         }
         Body::Conflict(body) => {
             let request = body.conflict.request();
             let keys = request.changes.iter().map(|change| name(&change.key));
-            let stands = keys
-                .zip(&body.conflict.stands)
+            let current = keys
+                .zip(&body.conflict.last_writers)
                 .map(|(key, last)| match last {
                     None => format!("{key} absent"),
                     Some(last) => format!("{key} by {} {}", last.pair, request_id(last.request)),
                 });
             format!(
                 "{} {} {} ({}): {} was cut off; {}",
-                record.pair,
+                record.position,
                 request_id(body.id),
                 match body.change {
                     Some(_) => "CONFLICT",
                     None => "DISCARDED",
                 },
                 body.conflict.reason.as_str(),
-                body.conflict.cut_off.pair,
-                list(stands, ", ", |one| one)
+                body.conflict.orphan.position,
+                list(current, ", ", |one| one)
             )
         }
     }
 }
 
 pub fn request_id(id: RequestId) -> String {
-    if id.client == OWN {
+    if id.client == INTERNAL {
         return "its own".to_string();
     }
     format!("c{}:{}", id.client.0, id.sequence)
@@ -540,7 +545,7 @@ fn op(op: &Op) -> String {
     match op {
         Op::Put { key, .. } if is_reserved(key) => format!("put {}", name(key)),
         Op::Put { key, value } => format!("put {} {}", text(key), text(value)),
-        Op::Delete { key } if is_reserved(key) => decides(key),
+        Op::Delete { key } if is_reserved(key) => decision(key),
         Op::Delete { key } => format!("delete {}", text(key)),
         Op::SetComponent { key, name, value } => {
             format!("set {} {} {}", text(key), text(name), text(value))
@@ -555,31 +560,31 @@ fn op(op: &Op) -> String {
 fn precondition(precondition: &Precondition) -> String {
     let key = name(precondition.key());
     match precondition {
-        Precondition::WrittenAt { pair, .. } => format!("{key} at {pair}"),
+        Precondition::WrittenAt { position, .. } => format!("{key} at {position}"),
         Precondition::ComponentValue { value: v, .. } => format!("{key} is {}", value(v)),
         Precondition::Absent { absent: true, .. } => format!("{key} absent"),
         Precondition::Absent { absent: false, .. } => format!("{key} present"),
     }
 }
 
-/// What an operation decides that takes such an object away.
-fn decides(key: &Bytes) -> String {
+/// Formats the deletion of a reserved key as the decision that it represents.
+fn decision(key: &Bytes) -> String {
     name(key)
         .replace("conflict", "resolve")
         .replace("open ", "decide ")
 }
 
-/// What a command calls a key.
+/// Returns the name of a key in scenario commands.
 fn name(key: &Bytes) -> String {
     match parse_conflict_key(key) {
         Some((id, cut_off)) => format!("conflict {}@{cut_off}", request_id(id)),
         None if key == FENCE_KEY => "the fence".to_string(),
-        None => of_distribution(key).unwrap_or_else(|| text(key)),
+        None => distribution_name(key).unwrap_or_else(|| text(key)),
     }
 }
 
-/// A subscriber, or an update that waits for consent.
-fn of_distribution(key: &Bytes) -> Option<String> {
+/// Returns the name of a key that holds a subscriber, or an update that waits for consent.
+fn distribution_name(key: &Bytes) -> Option<String> {
     let last = |key: &[u8], bytes: usize| -> u128 {
         let number = key[key.len() - bytes..].iter();
         number.fold(0, |sum, byte| sum << 8 | u128::from(*byte))
@@ -593,9 +598,9 @@ fn of_distribution(key: &Bytes) -> Option<String> {
     })
 }
 
-/// What a subscriber, or somebody who cancels, says.
-pub fn asks(asks: &SubscriberRequest) -> String {
-    match asks {
+/// Formats a subscriber's request, or a cancellation.
+pub fn subscriber_request(request: &SubscriberRequest) -> String {
+    match request {
         SubscriberRequest::Subscribe(_, subscriber) => {
             format!("it wants {}", list(subscriber.scope.prefixes(), " ", text))
         }
@@ -614,7 +619,7 @@ pub fn asks(asks: &SubscriberRequest) -> String {
     }
 }
 
-pub fn told(answer: &Result<SubscriberReply, Failure>) -> String {
+pub fn subscriber_reply(answer: &Result<SubscriberReply, Failure>) -> String {
     match answer {
         Ok(SubscriberReply::Subscribed(since)) => format!("subscribed since {since}"),
         Ok(SubscriberReply::Renewed { unknown }) if unknown.is_empty() => "known".to_string(),
@@ -626,22 +631,23 @@ pub fn told(answer: &Result<SubscriberReply, Failure>) -> String {
     }
 }
 
-/// An entry: where the request ran; of what stays of a client, or of all that ended, up to where something was removed.
+/// Formats a dedup entry with the position of its request. Sequence 0 holds the state of a client, or of all ended
+/// clients, with the position up to which entries were removed.
 pub fn dedup(id: RequestId, entry: &DedupEntry) -> String {
     match (id.sequence.0, id == shard_state_id()) {
         (0, true) => format!(
             "{}: sessions as of {}, removed up to {}",
             state_of(id),
             entry.fingerprint,
-            entry.pair
+            entry.position
         ),
         (0, false) => format!(
             "{}: floor {}, removed up to {}",
             state_of(id),
             entry.fingerprint,
-            entry.pair
+            entry.position
         ),
-        _ => format!("{} at {}", request_id(id), entry.pair),
+        _ => format!("{} at {}", request_id(id), entry.position),
     }
 }
 
@@ -654,7 +660,7 @@ fn state_of(id: RequestId) -> String {
 
 pub fn outcome(outcome: &Outcome) -> String {
     match outcome {
-        // What the protocol does for itself gives none.
+        // The protocol's internal requests have no results.
         Outcome::Applied(results) if results.is_empty() => "applied".to_string(),
         Outcome::Applied(results) => format!("applied ({})", list(results, ", ", result)),
         Outcome::ConditionFailed(index) => format!("condition {} failed", index + 1),
@@ -690,9 +696,9 @@ fn result(result: &OpResult) -> String {
     }
 }
 
-/// `x=a`, with names where an object has more than its plain value.
+/// Formats an object as `x=a`, with component names if it has more than a plain value.
 pub fn object(key: &Bytes, object: Option<&Object>) -> String {
-    if let Some(name) = of_distribution(key) {
+    if let Some(name) = distribution_name(key) {
         return match object {
             Some(_) => name,
             None => format!("no {name}"),
@@ -702,7 +708,7 @@ pub fn object(key: &Bytes, object: Option<&Object>) -> String {
         return match object.map(Conflict::of_object) {
             Some(Ok(conflict)) => {
                 let id = request_id(conflict.request().id);
-                format!("conflict {id} {}", conflict.cut_off.pair)
+                format!("conflict {id} {}", conflict.orphan.position)
             }
             Some(Err(malformed)) => malformed.to_string(),
             None => "the conflict absent".to_string(),
@@ -729,7 +735,7 @@ fn value(value: &Value) -> String {
     }
 }
 
-/// Text as it is; what is long and of one letter as the commands write it.
+/// Formats bytes as text. A long run of one letter is abbreviated as in the commands, such as `a*300000`.
 pub fn text(bytes: &Bytes) -> String {
     match bytes.first() {
         Some(first) if bytes.len() > 20 && bytes.iter().all(|byte| byte == first) => {

@@ -1,8 +1,8 @@
-//! Random stories of one lazy shard: primaries die with tails that nobody else has, and these come back while messages are late,
-//! repeated and lost, disks are behind, and clients ask again.
+//! Random scenarios for one lazy shard. Primaries die with unreplicated tails, which are resubmitted while messages are
+//! delayed, repeated and lost, disks lag, and clients retry.
 //!
-//! The row is that of the real tables. What the leader may do next, dice choose. All commands are kept: those of a walk that fails are
-//! a story like those of `scenarios/`.
+//! Each random scenario is called a walk. The shard's row comes from the real tables, and the leader's next action is
+//! picked at random. All commands are recorded, so a failing walk prints a scenario like those in `scenarios/`.
 
 use super::machine::SHARD;
 use super::world::World;
@@ -13,17 +13,17 @@ use understudy_proto::{
 };
 use understudy_protocol::features::FeatureLevel;
 
-use understudy_protocol::shard::effect::{Ask, Report, SealedCopy};
+use understudy_protocol::shard::effect::{AssignmentRequest, Report, SealedCopy};
 use understudy_protocol::store::Stored;
 use understudy_protocol::tables::command::{Answer, Command, Envelope, RowChange, RowOp};
 use understudy_protocol::tables::{
     Forced, LaunchId, NamespaceSettings, NodeState, Registration, ShardRow, Tables,
 };
 
-/// What went wrong.
-type Walked<T = ()> = Result<T, String>;
+/// The result of a step. The error describes the failure.
+type WalkResult<T = ()> = Result<T, String>;
 
-/// Rounds of a healed cluster within which all has to be whole again.
+/// The number of rounds within which a healed cluster must converge.
 const ROUNDS_MAX: usize = 300;
 const KEYS: [&str; 4] = ["x", "y", "z", "w"];
 const CLIENTS: usize = 3;
@@ -31,37 +31,39 @@ const CLIENTS: usize = 3;
 pub struct Walk {
     world: World,
     managers: Managers,
-    dice: Dice,
+    rng: Rng,
     /// All commands so far.
-    pub story: Vec<String>,
+    pub commands: Vec<String>,
     nodes: Vec<u64>,
-    copies: usize,
-    /// The row is on its way to them.
-    untold: BTreeSet<u64>,
-    /// What was written, to be asked again.
-    written: Vec<(String, String)>,
+    copy_count: usize,
+    /// The nodes that have not yet received the newest row.
+    stale_nodes: BTreeSet<u64>,
+    /// The ids and contents of earlier writes, for retries.
+    past_writes: Vec<(String, String)>,
     sequences: [u64; CLIENTS],
 }
 
-/// The tables, and what the leader heard.
+/// The tables, and the reports that the leader has received.
 struct Managers {
     tables: Tables,
     commands: u64,
     shard: ShardId,
-    /// Copies that promised an epoch, and where their logs end.
+    /// The replicas that promised an epoch, with the end of their logs.
     sealed: Vec<(CopyId, Epoch, LogPosition)>,
-    /// Asked by the primary, upon the present row.
+    /// The replicas that the primary reported as complete under the current row.
     complete: BTreeSet<CopyId>,
+    /// The replicas that the primary reported as too far behind under the current row.
     too_far: BTreeSet<CopyId>,
-    /// Somebody needs a higher epoch than this.
+    /// The highest epoch that any replica is known to have promised.
     promised: Epoch,
+    /// Whether a replica has requested a new epoch.
     new_epoch: bool,
 }
 
-/// splitmix64.
-struct Dice(u64);
+/// A splitmix64 generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, sides: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -74,13 +76,13 @@ impl Dice {
         self.below(100) < chance
     }
 
-    fn one<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
+    fn one<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())]
     }
 
-    fn any<T: Copy>(&mut self, of: impl IntoIterator<Item = T>) -> Option<T> {
-        let of: Vec<T> = of.into_iter().collect();
-        (!of.is_empty()).then(|| self.one(&of))
+    fn any<T: Copy>(&mut self, items: impl IntoIterator<Item = T>) -> Option<T> {
+        let items: Vec<T> = items.into_iter().collect();
+        (!items.is_empty()).then(|| self.one(&items))
     }
 }
 
@@ -133,7 +135,7 @@ impl Managers {
         applied.answer.expect("the walk asks for what is allowed")
     }
 
-    /// A process starts.
+    /// Registers a new process of the node.
     fn register(&mut self, node: u64) {
         let row = self.tables.node(NodeId(node));
         let registration = Registration {
@@ -147,7 +149,7 @@ impl Managers {
         self.run(Command::RegisterNode(registration));
     }
 
-    fn is_down(&mut self, node: NodeId) {
+    fn mark_down(&mut self, node: NodeId) {
         let row = self.tables.node(node).expect("it is registered");
         let (revision, state) = (row.revision, NodeState::Down);
         self.run(Command::SetNodeState {
@@ -157,7 +159,7 @@ impl Managers {
         });
     }
 
-    /// A person chooses that copy.
+    /// Forces the promotion of `copy`, as the operator would.
     fn force(&mut self, copy: CopyId) {
         let (shard, revision) = (self.shard, self.row().revision);
         let forced = Forced {
@@ -188,17 +190,17 @@ impl Managers {
         }
         self.complete.clear();
         self.too_far.clear();
-        self.let_witnesses_go();
+        self.drop_witnesses();
     }
 
-    /// Leases are the walk's.
-    fn let_witnesses_go(&mut self) {
+    /// Drops all witnesses, because the walk grants leases itself.
+    fn drop_witnesses(&mut self) {
         let row = self.row();
         let (epoch, revision) = (row.epoch, row.revision);
         let Some(copy) = row.witnesses.first().copied() else {
             return;
         };
-        let op = match row.is_bound(copy) {
+        let op = match row.is_last_witness(copy) {
             true => RowOp::DropLastWitness { epoch, copy },
             false => RowOp::DropWitness { copy },
         };
@@ -208,22 +210,22 @@ impl Managers {
             revision,
             op,
         }]));
-        self.let_witnesses_go();
+        self.drop_witnesses();
     }
 
-    fn hear(&mut self, node: NodeId, ask: Ask) {
+    fn on_request(&mut self, node: NodeId, request: AssignmentRequest) {
         let row = self.row();
         let (epoch, is_primary) = (row.epoch, row.primary.is_some_and(|it| it.node == node));
-        match ask {
-            Ask::NewEpoch { epoch: of } => self.new_epoch |= of == epoch,
-            Ask::Complete {
-                epoch: of, copy, ..
-            } if is_primary && of == epoch => {
+        match request {
+            AssignmentRequest::NewEpoch { epoch: seen } => self.new_epoch |= seen == epoch,
+            AssignmentRequest::Complete {
+                epoch: seen, copy, ..
+            } if is_primary && seen == epoch => {
                 self.complete.insert(copy);
             }
-            Ask::TooFarBehind {
-                epoch: of, copy, ..
-            } if is_primary && of == epoch => {
+            AssignmentRequest::TooFarBehind {
+                epoch: seen, copy, ..
+            } if is_primary && seen == epoch => {
                 self.too_far.insert(copy);
             }
             _ => {}
@@ -232,19 +234,19 @@ impl Managers {
 }
 
 impl Walk {
-    /// Everything about a walk follows from its seed.
-    pub fn begin(seed: u64) -> Walked<Walk> {
-        let mut dice = Dice(seed);
-        let copies = 2 + dice.below(2);
-        let nodes: Vec<u64> = (1..=copies as u64 + dice.below(2) as u64).collect();
+    /// Starts a walk, which is fully determined by its seed.
+    pub fn begin(seed: u64) -> WalkResult<Walk> {
+        let mut rng = Rng(seed);
+        let copies = 2 + rng.below(2);
+        let nodes: Vec<u64> = (1..=copies as u64 + rng.below(2) as u64).collect();
         let mut walk = Walk {
             world: World::new(),
             managers: Managers::new(&nodes),
-            dice,
-            story: Vec::new(),
-            copies,
-            untold: BTreeSet::new(),
-            written: Vec::new(),
+            rng,
+            commands: Vec::new(),
+            copy_count: copies,
+            stale_nodes: BTreeSet::new(),
+            past_writes: Vec::new(),
             sequences: [0; CLIENTS],
             nodes,
         };
@@ -252,58 +254,58 @@ impl Walk {
         Ok(walk)
     }
 
-    fn set_up(&mut self) -> Walked {
+    fn set_up(&mut self) -> WalkResult {
         let names: Vec<String> = self.nodes.iter().map(|node| format!("n{node}")).collect();
         let names = names.join(" ");
-        let log_bytes = self.dice.one(&[500, 2_000, 10_000, 1_000_000]);
-        let delta = self.dice.one(&[4, 10, 100_000]);
-        self.tell(&format!(
+        let log_bytes = self.rng.one(&[500, 2_000, 10_000, 1_000_000]);
+        let delta = self.rng.one(&[4, 10, 100_000]);
+        self.exec(&format!(
             "copies log-bytes={log_bytes} delta={delta} {names}"
         ))?;
-        let keep = self.dice.one(&[1, 3, 1_000]);
-        let age = self.dice.one(&[500, 1_000_000]);
+        let keep = self.rng.one(&[1, 3, 1_000]);
+        let age = self.rng.one(&[500, 1_000_000]);
         let policy = self
-            .dice
+            .rng
             .one(&["reapply", "reapply", "reapply", "hold", "discard"]);
         let format = self
-            .dice
+            .rng
             .one(&["components", "components", "operation", "object"]);
         for node in self.nodes.clone() {
-            let kept = format!("keep={keep} age={age} cut-off={policy} forward={format}");
-            self.tell(&format!("clients n{node} {kept}"))?;
+            let options = format!("keep={keep} age={age} cut-off={policy} forward={format}");
+            self.exec(&format!("clients n{node} {options}"))?;
         }
-        let secondaries = (2..=self.copies as u64).map(copy_of).collect();
+        let secondaries = (2..=self.copy_count as u64).map(copy_of).collect();
         let place = RowOp::Place {
             primary: self.process(1),
             secondaries,
         };
         self.change(place)?;
-        self.tell("lease n1 epoch=1")
+        self.exec("lease n1 epoch=1")
     }
 
-    /// Some steps, then everything heals and has to be whole again.
-    pub fn go(&mut self, steps: usize) -> Walked {
+    /// Runs `steps` random steps, then heals all faults and checks that the cluster converges.
+    pub fn run(&mut self, steps: usize) -> WalkResult {
         for _ in 0..steps {
             self.step()?;
         }
         self.heal()
     }
 
-    // ---- the story
+    // ---- commands
 
-    fn tell(&mut self, command: &str) -> Walked {
-        self.story.push(command.to_string());
-        let told = self.world.run(command);
+    fn exec(&mut self, command: &str) -> WalkResult {
+        self.commands.push(command.to_string());
+        let result = self.world.run(command);
         self.world.take_trace();
-        for (node, ask) in std::mem::take(&mut self.world.asked) {
-            self.managers.hear(node, ask);
+        for (node, request) in std::mem::take(&mut self.world.requests) {
+            self.managers.on_request(node, request);
         }
         for (node, sealed) in std::mem::take(&mut self.world.sealed) {
             self.on_sealed(node, sealed);
         }
         match self.world.violation() {
             Some(violation) => Err(violation.to_string()),
-            None => told,
+            None => result,
         }
     }
 
@@ -325,7 +327,7 @@ impl Walk {
         }
     }
 
-    // ---- what is
+    // ---- state
 
     fn is_up(&self, node: u64) -> bool {
         self.world.machines[&NodeId(node)].replica.is_some()
@@ -345,7 +347,7 @@ impl Walk {
         primary.expect("it is placed").node.0
     }
 
-    /// Links on which something is under way.
+    /// Returns the links that have messages in flight.
     fn links(&self) -> Vec<(NodeId, NodeId)> {
         let links = self.world.network.iter();
         let used = links.filter(|(_, waiting)| !waiting.is_empty());
@@ -354,60 +356,60 @@ impl Walk {
 
     // ---- disturbances
 
-    fn step(&mut self) -> Walked {
-        match self.dice.below(100) {
+    fn step(&mut self) -> WalkResult {
+        match self.rng.below(100) {
             0..24 => self.write(),
             24..44 => self.deliver(),
             44..60 => self.persist(),
             60..64 => self.disturb_messages(),
             64..74 => self.pass_time(),
-            74..84 => self.tell_one(),
+            74..84 => self.send_row_to_one(),
             84..92 => self.manage(false),
             92..94 => self.crash(),
             94..97 => self.start(),
-            97 => match self.dice.below(3) {
+            97 => match self.rng.below(3) {
                 0 => self.shed(),
                 1 => self.hand_over(),
-                _ => self.choose(),
+                _ => self.force_old_replica(),
             },
-            _ => self.cut_off(),
+            _ => self.crash_with_tail(),
         }
     }
 
-    fn write(&mut self) -> Walked {
-        let at = match self.dice.percent(95) {
+    fn write(&mut self) -> WalkResult {
+        let at = match self.rng.percent(95) {
             true => self.primary(),
-            false => self.dice.one(&self.nodes),
+            false => self.rng.one(&self.nodes),
         };
         if !self.is_up(at) {
             return Ok(());
         }
-        let recent = self.written.len().saturating_sub(10);
-        let again = self.dice.any(recent..self.written.len());
-        let (id, request) = match again.filter(|_| self.dice.percent(25)) {
-            Some(again) => self.written[again].clone(),
+        let recent = self.past_writes.len().saturating_sub(10);
+        let retry = self.rng.any(recent..self.past_writes.len());
+        let (id, request) = match retry.filter(|_| self.rng.percent(25)) {
+            Some(retry) => self.past_writes[retry].clone(),
             None => self.request(),
         };
-        let copies = if self.dice.percent(10) {
+        let copies = if self.rng.percent(10) {
             " copies=1"
         } else {
             ""
         };
-        self.tell(&format!("write n{at} {id}{copies} {request}"))
+        self.exec(&format!("write n{at} {id}{copies} {request}"))
     }
 
     fn request(&mut self) -> (String, String) {
-        let client = self.dice.below(CLIENTS);
+        let client = self.rng.below(CLIENTS);
         self.sequences[client] += 1;
         let id = format!("c{}:{}", client + 1, self.sequences[client]);
-        let (key, other) = (self.dice.one(&KEYS), self.dice.one(&KEYS));
-        let value = self.dice.one(&["a", "b", "a*80"]);
-        let condition = match self.dice.below(8) {
+        let (key, other) = (self.rng.one(&KEYS), self.rng.one(&KEYS));
+        let value = self.rng.one(&["a", "b", "a*80"]);
+        let condition = match self.rng.below(8) {
             0 => format!("if {other} absent; "),
             1 => format!("if {other} present; "),
             _ => String::new(),
         };
-        let operation = match self.dice.below(9) {
+        let operation = match self.rng.below(9) {
             0..3 => format!("put {key} {value}"),
             3 | 4 => format!("delete {key}"),
             5 => format!("set {key} m {value}"),
@@ -416,125 +418,125 @@ impl Walk {
             _ => format!("get {other}; put {key} {value}"),
         };
         let request = (id, condition + &operation);
-        self.written.push(request.clone());
+        self.past_writes.push(request.clone());
         request
     }
 
-    fn deliver(&mut self) -> Walked {
-        let Some((from, to)) = self.dice.any(self.links()) else {
+    fn deliver(&mut self) -> WalkResult {
+        let Some((from, to)) = self.rng.any(self.links()) else {
             return Ok(());
         };
-        let count = 1 + self.dice.below(3);
-        self.tell(&format!("deliver n{from}->n{to} {count}"))
+        let count = 1 + self.rng.below(3);
+        self.exec(&format!("deliver n{from}->n{to} {count}"))
     }
 
-    fn disturb_messages(&mut self) -> Walked {
-        let Some((from, to)) = self.dice.any(self.links()) else {
+    fn disturb_messages(&mut self) -> WalkResult {
+        let Some((from, to)) = self.rng.any(self.links()) else {
             return Ok(());
         };
-        let how = self.dice.one(&["drop", "drop", "repeat", "defer"]);
-        let is_there = how != "repeat" || self.is_up(to.0);
-        match is_there {
-            true => self.tell(&format!("{how} n{from}->n{to}")),
+        let how = self.rng.one(&["drop", "drop", "repeat", "defer"]);
+        let is_possible = how != "repeat" || self.is_up(to.0);
+        match is_possible {
+            true => self.exec(&format!("{how} n{from}->n{to}")),
             false => Ok(()),
         }
     }
 
-    fn persist(&mut self) -> Walked {
-        let node = self.dice.one(&self.nodes);
-        let count = self.dice.one(&["", "", " 1"]);
+    fn persist(&mut self) -> WalkResult {
+        let node = self.rng.one(&self.nodes);
+        let count = self.rng.one(&["", "", " 1"]);
         self.persist_one(node, count)
     }
 
-    fn persist_one(&mut self, node: u64, count: &str) -> Walked {
+    fn persist_one(&mut self, node: u64, count: &str) -> WalkResult {
         match self.world.machines[&NodeId(node)].unsynced.is_empty() {
             true => Ok(()),
-            false => self.tell(&format!("persist n{node}{count}")),
+            false => self.exec(&format!("persist n{node}{count}")),
         }
     }
 
-    fn pass_time(&mut self) -> Walked {
-        let ms = self.dice.one(&[10, 100, 100, 300, 1_100]);
-        self.tell(&format!("time {ms}"))?;
-        self.tell("tick")?;
+    fn pass_time(&mut self) -> WalkResult {
+        let ms = self.rng.one(&[10, 100, 100, 300, 1_100]);
+        self.exec(&format!("time {ms}"))?;
+        self.exec("tick")?;
         self.open_again()
     }
 
-    fn tell_one(&mut self) -> Walked {
-        match self.dice.any(self.untold.clone()) {
-            Some(node) => self.tell_row(node),
+    fn send_row_to_one(&mut self) -> WalkResult {
+        match self.rng.any(self.stale_nodes.clone()) {
+            Some(node) => self.send_row(node),
             None => Ok(()),
         }
     }
 
-    fn tell_row(&mut self, node: u64) -> Walked {
-        match self.is_up(node) && self.untold.remove(&node) {
-            true => self.tell(&format!("tell n{node}")),
+    fn send_row(&mut self, node: u64) -> WalkResult {
+        match self.is_up(node) && self.stale_nodes.remove(&node) {
+            true => self.exec(&format!("tell n{node}")),
             false => Ok(()),
         }
     }
 
-    fn crash(&mut self) -> Walked {
-        let node = self.dice.one(&self.nodes);
+    fn crash(&mut self) -> WalkResult {
+        let node = self.rng.one(&self.nodes);
         self.crash_one(node)
     }
 
-    fn crash_one(&mut self, node: u64) -> Walked {
+    fn crash_one(&mut self, node: u64) -> WalkResult {
         if !self.is_up(node) {
             return Ok(());
         }
         let waiting = self.world.machines[&NodeId(node)].unsynced.len();
-        let keep = self.dice.below(waiting + 1);
-        self.tell(&format!("crash n{node} keep={keep}"))?;
-        // What was on its way on its connections is lost, or nearly all.
+        let keep = self.rng.below(waiting + 1);
+        self.exec(&format!("crash n{node} keep={keep}"))?;
+        // Most of the messages that the process had in flight are lost.
         for (from, to) in self.links() {
-            if from.0 == node && self.dice.percent(80) {
-                self.tell(&format!("drop n{from}->n{to}"))?;
+            if from.0 == node && self.rng.percent(80) {
+                self.exec(&format!("drop n{from}->n{to}"))?;
             }
         }
         Ok(())
     }
 
-    fn start(&mut self) -> Walked {
+    fn start(&mut self) -> WalkResult {
         let down = self.nodes.iter().copied();
         let down: Vec<u64> = down.filter(|node| !self.is_up(*node)).collect();
-        match self.dice.any(down) {
+        match self.rng.any(down) {
             Some(node) => self.start_one(node),
             None => Ok(()),
         }
     }
 
-    fn start_one(&mut self, node: u64) -> Walked {
-        self.tell(&format!("start n{node}"))?;
+    fn start_one(&mut self, node: u64) -> WalkResult {
+        self.exec(&format!("start n{node}"))?;
         self.managers.register(node);
-        self.untold.insert(node);
+        self.stale_nodes.insert(node);
         Ok(())
     }
 
-    /// One secondary is too many.
-    fn shed(&mut self) -> Walked {
+    /// Marks one secondary as leaving.
+    fn shed(&mut self) -> WalkResult {
         let row = self.managers.row();
         if row.begun.is_some() || row.secondaries.len() < 2 {
             return Ok(());
         }
-        let copy = self.dice.one(&row.secondaries);
+        let copy = self.rng.one(&row.secondaries);
         self.change(RowOp::MarkLeaving { copy })
     }
 
-    /// All complete copies are away, and a person chooses an old one.
-    fn choose(&mut self) -> Walked {
+    /// Takes all complete replicas down, and lets the operator force the promotion of an old one.
+    fn force_old_replica(&mut self) -> WalkResult {
         let row = self.managers.row().clone();
         let has_something = |copy: &CopyId| {
             let report = self.report(*copy);
             report.is_some_and(|it| it.complete && it.durable > LogPosition::ZERO)
         };
         let old: Vec<CopyId> = row.joining.iter().copied().filter(has_something).collect();
-        let Some(copy) = self.dice.any(old) else {
+        let Some(copy) = self.rng.any(old) else {
             return Ok(());
         };
-        for full in row.full_copies() {
+        for full in row.complete_copies() {
             self.crash_one(full.node.0)?;
-            self.managers.is_down(full.node);
+            self.managers.mark_down(full.node);
         }
         self.managers.force(copy);
         for _ in 0..3 {
@@ -543,17 +545,17 @@ impl Walk {
         Ok(())
     }
 
-    /// The primary dies with writes that nobody else has, and another one or itself goes on.
-    fn cut_off(&mut self) -> Walked {
+    /// Crashes the primary with an unreplicated tail. Another replica, or the restarted primary, takes over.
+    fn crash_with_tail(&mut self) -> WalkResult {
         let primary = self.primary();
         if self.is_up(primary) {
-            for _ in 0..1 + self.dice.below(5) {
+            for _ in 0..1 + self.rng.below(5) {
                 self.write()?;
             }
             self.persist_one(primary, "")?;
             for (from, to) in self.links() {
-                if from.0 == primary && self.dice.percent(85) {
-                    self.tell(&format!("drop n{from}->n{to}"))?;
+                if from.0 == primary && self.rng.percent(85) {
+                    self.exec(&format!("drop n{from}->n{to}"))?;
                 }
             }
             self.crash_one(primary)?;
@@ -561,32 +563,32 @@ impl Walk {
         for _ in 0..3 {
             self.manage(false)?;
         }
-        if self.dice.percent(50) && !self.is_up(primary) {
+        if self.rng.percent(50) && !self.is_up(primary) {
             self.start_one(primary)?;
             self.damage_tail(primary)?;
-            self.tell_row(primary)?;
+            self.send_row(primary)?;
         }
         Ok(())
     }
 
-    /// Sometimes something of what a returning copy has to undo is damaged.
-    fn damage_tail(&mut self, node: u64) -> Walked {
+    /// Sometimes corrupts a part of the tail that a returning replica has to undo.
+    fn damage_tail(&mut self, node: u64) -> WalkResult {
         let (row, primary) = (self.managers.row(), self.primary());
         let serving = self.report(copy_of(primary)).and_then(|it| it.serving);
         let undoes = row.begun.is_none() && primary != node && serving == Some(row.epoch);
-        if !undoes || self.dice.percent(50) {
+        if !undoes || self.rng.percent(50) {
             return Ok(());
         }
-        let (here, there) = (self.log(node)?, self.log(primary)?);
-        let is_cut_off = |pair: &LogPosition| {
-            let begins = there
+        let (own_log, primary_log) = (self.log(node)?, self.log(primary)?);
+        let is_in_tail = |position: &LogPosition| {
+            let begins = primary_log
                 .first()
-                .is_some_and(|first| first.version <= pair.version);
-            here.contains(pair) && begins && !there.contains(pair)
+                .is_some_and(|first| first.version <= position.version);
+            own_log.contains(position) && begins && !primary_log.contains(position)
         };
-        // The last one is read when the process starts.
-        let records = here.iter().copied().filter(is_cut_off);
-        let records: Vec<LogPosition> = records.filter(|it| here.last() != Some(it)).collect();
+        // The last record is spared, because the process reads it at startup.
+        let records = own_log.iter().copied().filter(is_in_tail);
+        let records: Vec<LogPosition> = records.filter(|it| own_log.last() != Some(it)).collect();
         let machine = &self.world.machines[&NodeId(node)];
         let generation = machine.generation()?;
         let last_written = |key: &str| {
@@ -595,72 +597,72 @@ impl Walk {
         };
         let objects = KEYS
             .into_iter()
-            .filter(|key| last_written(key).is_some_and(|it| is_cut_off(&it)));
+            .filter(|key| last_written(key).is_some_and(|it| is_in_tail(&it)));
         let objects: Vec<&str> = objects.collect();
-        let record = self.dice.any(records).filter(|_| self.dice.percent(50));
-        let command = match (record, self.dice.any(objects)) {
+        let record = self.rng.any(records).filter(|_| self.rng.percent(50));
+        let command = match (record, self.rng.any(objects)) {
             (Some(record), _) => format!("garble n{node} {record}"),
-            (None, Some(key)) => format!("{} n{node} {key}", self.dice.one(&["lose", "garble"])),
+            (None, Some(key)) => format!("{} n{node} {key}", self.rng.one(&["lose", "garble"])),
             (None, None) => return Ok(()),
         };
-        self.tell(&command)?;
-        self.tell_row(node)?;
-        self.tell("settle")
+        self.exec(&command)?;
+        self.send_row(node)?;
+        self.exec("settle")
     }
 
-    /// The records of a copy's log.
-    fn log(&self, node: u64) -> Walked<Vec<LogPosition>> {
+    /// Returns the positions of the records in a replica's log.
+    fn log(&self, node: u64) -> WalkResult<Vec<LogPosition>> {
         let machine = &self.world.machines[&NodeId(node)];
         let records =
             machine
                 .store
                 .records(SHARD, machine.generation()?, Version::ZERO, usize::MAX);
         let records = records.map_err(|error| error.to_string())?;
-        Ok(records.into_iter().map(|it| it.pair).collect())
+        Ok(records.into_iter().map(|it| it.position).collect())
     }
 
-    /// Copies that could not go on are taken up again.
-    fn open_again(&mut self) -> Walked {
+    /// Reopens failed replicas.
+    fn open_again(&mut self) -> WalkResult {
         for node in self.nodes.clone() {
             let replica = &self.world.machines[&NodeId(node)].replica;
             if replica
                 .as_ref()
-                .is_some_and(|it| it.may_open_again(self.world.now))
+                .is_some_and(|it| it.may_reopen(self.world.now))
             {
-                self.tell(&format!("again n{node}"))?;
+                self.exec(&format!("again n{node}"))?;
             }
         }
         Ok(())
     }
 
-    fn hand_over(&mut self) -> Walked {
+    fn hand_over(&mut self) -> WalkResult {
         let (primary, row) = (self.primary(), self.managers.row().clone());
-        let to = self.dice.any(row.secondaries.clone());
+        let to = self.rng.any(row.secondaries.clone());
         let Some(to) = to.filter(|_| row.begun.is_none() && self.is_up(primary)) else {
             return Ok(());
         };
         let epoch = self.managers.promised.max(row.epoch).next();
         let preferred = Some(to);
         self.change(RowOp::BeginFailover { epoch, preferred })?;
-        self.tell(&format!(
+        self.exec(&format!(
             "seal n{primary} epoch={epoch} hand-over=n{} within=300",
             to.node
         ))?;
-        self.tell("settle")?;
-        self.tell(&format!("lease n{primary} none"))
+        self.exec("settle")?;
+        self.exec(&format!("lease n{primary} none"))
     }
 
     // ---- the managers
 
-    fn change(&mut self, op: RowOp) -> Walked {
+    fn change(&mut self, op: RowOp) -> WalkResult {
         self.managers.change(op);
-        self.untold = self.nodes.iter().copied().collect();
+        self.stale_nodes = self.nodes.iter().copied().collect();
         let row = row_of(self.managers.row());
-        self.tell(&format!("row {row} to=nobody"))
+        self.exec(&format!("row {row} to=nobody"))
     }
 
-    /// What the leader does next. `all`: without waiting for luck.
-    fn manage(&mut self, all: bool) -> Walked {
+    /// Runs the leader's next action. With `all`, no step is skipped at random.
+    fn manage(&mut self, all: bool) -> WalkResult {
         let row = self.managers.row().clone();
         let primary = row.primary.expect("it is placed");
         let runs = self.is_up(primary.node.0) && self.process(primary.node.0) == primary;
@@ -669,34 +671,34 @@ impl Walk {
         }
         match self.next_change(&row) {
             Some(op) => self.change(op),
-            None => self.delete_strays(&row),
+            None => self.delete_unassigned(&row),
         }
     }
 
     fn next_change(&mut self, row: &ShardRow) -> Option<RowOp> {
-        let gave_all = |copy: &CopyId| {
+        let is_drained = |copy: &CopyId| {
             let report = self.report(*copy);
             report.is_some_and(|it| it.orphans == 0 && it.followed == row.epoch)
-                && !row.cut_lists(*copy)
+                && !row.is_in_open_cut(*copy)
         };
         for cut in &row.open_cuts {
-            let back = cut.stores.iter().find_map(|copy| {
+            let resolved = cut.stores.iter().find_map(|copy| {
                 let report = self.report(*copy)?;
-                let is_back = report.followed >= cut.new_epoch && report.orphans == 0;
-                is_back.then_some((*copy, report.followed))
+                let is_resolved = report.followed >= cut.new_epoch && report.orphans == 0;
+                is_resolved.then_some((*copy, report.followed))
             });
-            if let Some((copy, followed)) = back {
+            if let Some((copy, followed)) = resolved {
                 return Some(RowOp::CloseCuts { copy, followed });
             }
         }
-        if let Some(copy) = row.leaving.iter().copied().find(gave_all) {
+        if let Some(copy) = row.leaving.iter().copied().find(is_drained) {
             return Some(RowOp::Remove { copy });
         }
         let strays = self.nodes.iter().map(|node| copy_of(*node));
         let is_stray = |copy: &CopyId| {
             let replica = &self.world.machines[&copy.node].replica;
             let is_present = replica.as_ref().is_some_and(|it| it.is_present());
-            !row.names(*copy) && is_present && !gave_all(copy)
+            !row.has_copy(*copy) && is_present && !is_drained(copy)
         };
         if let Some(copy) = strays.clone().find(is_stray) {
             let leaving = true;
@@ -711,38 +713,38 @@ impl Walk {
         if let Some(copy) = too_far.find(|copy| row.is_secondary(*copy)) {
             return Some(RowOp::MarkJoining { copy });
         }
-        let here = row.copies().filter(|copy| !row.leaving.contains(copy));
-        if here.count() < self.copies {
+        let staying = row.copies().filter(|copy| !row.leaving.contains(copy));
+        if staying.count() < self.copy_count {
             let free = strays.filter(|copy| {
-                let is_free = !row.names(*copy) || row.leaving.contains(copy);
+                let is_free = !row.has_copy(*copy) || row.leaving.contains(copy);
                 is_free && self.is_up(copy.node.0)
             });
             let free: Vec<CopyId> = free.collect();
             let leaving = false;
             let add = |copy| RowOp::AddJoining { copy, leaving };
-            return self.dice.any(free).map(add);
+            return self.rng.any(free).map(add);
         }
-        // A person chose a copy that was leaving, and another one had taken its place.
-        if row.full_copies().count() > self.copies {
-            let surplus = self.dice.any(row.secondaries.clone());
+        // The operator chose a replica that was leaving, after another had replaced it.
+        if row.complete_copies().count() > self.copy_count {
+            let surplus = self.rng.any(row.secondaries.clone());
             return surplus.map(|copy| RowOp::MarkLeaving { copy });
         }
         None
     }
 
-    fn delete_strays(&mut self, row: &ShardRow) -> Walked {
+    fn delete_unassigned(&mut self, row: &ShardRow) -> WalkResult {
         for node in self.nodes.clone() {
             let replica = &self.world.machines[&NodeId(node)].replica;
             let is_present = replica.as_ref().is_some_and(|it| it.is_present());
-            if is_present && !row.names(copy_of(node)) && !row.cut_lists(copy_of(node)) {
-                self.tell(&format!("delete n{node}"))?;
+            if is_present && !row.has_copy(copy_of(node)) && !row.is_in_open_cut(copy_of(node)) {
+                self.exec(&format!("delete n{node}"))?;
             }
         }
         Ok(())
     }
 
-    /// A step of a failover: it begins, more copies are sealed, one is promoted.
-    fn fail_over(&mut self, all: bool) -> Walked {
+    /// Runs one step of a failover: begins it, seals more replicas, or promotes one.
+    fn fail_over(&mut self, all: bool) -> WalkResult {
         let row = self.managers.row().clone();
         let begun = row.begun.map(|begun| begun.epoch);
         let old = self.primary();
@@ -757,31 +759,31 @@ impl Walk {
                 preferred: None,
             };
             self.change(begin)?;
-            // The leases are over before anybody is promoted.
-            return self.tell(&format!("lease n{old} none"));
+            // The leases expire before any replica is promoted.
+            return self.exec(&format!("lease n{old} none"));
         };
-        let asked: BTreeSet<CopyId> = row.full_copies().chain(row.promotable()).collect();
-        for copy in asked {
+        let targets: BTreeSet<CopyId> = row.complete_copies().chain(row.promotable()).collect();
+        for copy in targets {
             let is_sealed = self
                 .managers
                 .sealed
                 .iter()
-                .any(|(it, of, _)| (*it, *of) == (copy, epoch));
-            if !is_sealed && self.is_up(copy.node.0) && (all || self.dice.percent(70)) {
-                self.tell(&format!("seal n{} epoch={epoch}", copy.node))?;
+                .any(|(it, promise, _)| (*it, *promise) == (copy, epoch));
+            if !is_sealed && self.is_up(copy.node.0) && (all || self.rng.percent(70)) {
+                self.exec(&format!("seal n{} epoch={epoch}", copy.node))?;
                 self.persist_one(copy.node.0, "")?;
             }
         }
-        // Who died since, or was made joining, counts as not sealed.
+        // A replica that has died since, or was made joining, counts as not sealed.
         let counts =
             |copy: &CopyId| self.is_up(copy.node.0) && row.promotable().any(|it| it == *copy);
         let sealed = self.managers.sealed.iter();
-        let sealed = sealed.filter(|(copy, of, _)| *of == epoch && counts(copy));
+        let sealed = sealed.filter(|(copy, promise, _)| *promise == epoch && counts(copy));
         let sealed: Vec<(LogPosition, CopyId)> = sealed.map(|(copy, _, at)| (*at, *copy)).collect();
         let Some((last, copy)) = sealed.iter().max().copied() else {
             return Ok(());
         };
-        if self.managers.promised > epoch || !all && self.dice.percent(30) {
+        if self.managers.promised > epoch || !all && self.rng.percent(30) {
             return Ok(());
         }
         let promoted = self.process(copy.node.0);
@@ -792,12 +794,12 @@ impl Walk {
             last,
             sealed: sealed.into_iter().map(|(_, copy)| copy).collect(),
         })?;
-        self.tell(&format!("lease n{} epoch={epoch}", copy.node))
+        self.exec(&format!("lease n{} epoch={epoch}", copy.node))
     }
 
     // ---- the end
 
-    fn heal(&mut self) -> Walked {
+    fn heal(&mut self) -> WalkResult {
         for _ in 0..ROUNDS_MAX {
             for node in self.nodes.clone() {
                 if !self.is_up(node) {
@@ -806,16 +808,16 @@ impl Walk {
             }
             self.manage(true)?;
             for node in self.nodes.clone() {
-                self.tell_row(node)?;
+                self.send_row(node)?;
             }
-            self.tell("settle")?;
-            if self.is_whole() {
+            self.exec("settle")?;
+            if self.has_converged() {
                 return self.compare();
             }
-            self.tell("time 300")?;
-            self.tell("tick")?;
+            self.exec("time 300")?;
+            self.exec("tick")?;
             self.open_again()?;
-            self.tell("settle")?;
+            self.exec("settle")?;
         }
         let reports: Vec<_> = self
             .nodes
@@ -823,12 +825,12 @@ impl Walk {
             .map(|node| self.report(copy_of(*node)))
             .collect();
         Err(format!(
-            "it is never whole: {:?} {reports:?}",
+            "the cluster never converges: {:?} {reports:?}",
             self.managers.row()
         ))
     }
 
-    fn is_whole(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let row = self.managers.row();
         let position = |copy: CopyId| {
             self.report(copy)
@@ -839,12 +841,12 @@ impl Walk {
         row.open_cuts.is_empty()
             && row.begun.is_none()
             && row.joining.is_empty()
-            && row.secondaries.len() + 1 == self.copies
+            && row.secondaries.len() + 1 == self.copy_count
             && copies.all(|copy| position(copy) == primary)
             && primary.is_some_and(|(orphans, followed, _)| orphans == 0 && followed == row.epoch)
     }
 
-    fn compare(&mut self) -> Walked {
+    fn compare(&mut self) -> WalkResult {
         let names = self
             .managers
             .row()
@@ -852,18 +854,18 @@ impl Walk {
             .map(|copy| format!("n{}", copy.node));
         let names: Vec<String> = names.collect();
         let command = format!("compare {}", names.join(" "));
-        self.story.push(command.clone());
+        self.commands.push(command.clone());
         self.world.run(&command)?;
-        let told = self.world.take_trace();
+        let trace = self.world.take_trace();
         match self.world.violation() {
             Some(violation) => Err(violation.to_string()),
-            None if told.iter().any(|line| line.contains("alike")) => Ok(()),
-            None => Err(told.join("; ")),
+            None if trace.iter().any(|line| line.contains("alike")) => Ok(()),
+            None => Err(trace.join("; ")),
         }
     }
 }
 
-/// As a story's command has it.
+/// Formats a row as the arguments of the `row` command.
 fn row_of(row: &ShardRow) -> String {
     let names = |copies: Vec<CopyId>, between: &str| {
         let names = copies.iter().map(|copy| format!("n{}", copy.node));

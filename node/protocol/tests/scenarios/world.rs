@@ -1,11 +1,12 @@
-//! All of a story: machines, messages under way, the shard's row, time, and the commands that move them.
+//! The state of a scenario (machines, messages in flight, the shard's row, time) and the dispatch of its commands.
 //!
-//! Decides nothing: a command is one stimulus to one replica, or several in a fixed order, and the trace says what came of
-//! each. Those invariants that one shard's copies can show look on; what breaks one fails, whatever the file expects.
+//! This module makes no protocol decisions. A command is one input to one replica, or several in a fixed order, and the
+//! trace records the effects of each. The invariants that apply to one shard are checked throughout, and a violation
+//! fails the scenario whatever the file expects.
 
-use super::command::{Parsed, Words, number, pair, request_id, write};
+use super::command::{Args, Parsed, number, position, request_id, write};
 use super::machine::{Machine, SHARD};
-use super::managers::NamedRow;
+use super::managers::ScenarioRow;
 use super::{show, trace};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -15,7 +16,9 @@ use understudy_proto::{Epoch, LogPosition, NodeId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants};
 use understudy_protocol::request::Request;
-use understudy_protocol::shard::effect::{self, Ask, Caller, Effect, Input, SealedCopy};
+use understudy_protocol::shard::effect::{
+    self, AssignmentRequest, Caller, Effect, Input, SealedCopy,
+};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel, Settings};
 use understudy_protocol::testing::Part;
@@ -26,25 +29,27 @@ pub struct World {
     pub(super) settings: Settings,
     pub(super) machines: BTreeMap<NodeId, Machine>,
     pub(super) network: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
-    pub(super) row: Option<NamedRow>,
+    pub(super) row: Option<ScenarioRow>,
     callers: Vec<Call>,
     pub(super) trace: Vec<Line>,
     pub(super) invariants: Invariants,
     violation: Option<String>,
-    /// How the copy that takes a step acted before: what it answers while it steps down counts as answered then.
-    acted: Option<(Epoch, bool)>,
-    /// What the managers heard since somebody looked.
-    pub(super) asked: Vec<(NodeId, Ask)>,
+    /// The epoch and lease state of the stepping replica before its step. Responses that it sends while stepping down
+    /// are checked against this state.
+    role_before: Option<(Epoch, bool)>,
+    /// The assignment requests that the managers received, until a random scenario (`walk.rs`) takes them.
+    pub(super) requests: Vec<(NodeId, AssignmentRequest)>,
+    /// The responses to seals, until a random scenario (`walk.rs`) takes them.
     pub(super) sealed: Vec<(NodeId, SealedCopy)>,
 }
 
-/// A line of the trace, and whether it is for somebody outside the shard's copies.
+/// A line of the trace, and whether it is addressed to a client or a manager rather than to a replica.
 pub(super) struct Line {
     pub text: String,
     pub outside: bool,
 }
 
-/// Who waits for an answer, by the number of its caller.
+/// A caller that waits for a response. `Caller` is an index into `World::callers`.
 struct Call {
     name: String,
     request: Option<Request>,
@@ -57,17 +62,17 @@ struct PendingRead {
     freshness: Freshness,
 }
 
-fn machine_row(machine: &Machine) -> Option<&Assignment> {
+fn assignment_of(machine: &Machine) -> Option<&Assignment> {
     machine.replica.as_ref()?.assignment()
 }
 
-/// What a disk does to an object.
+/// A kind of corruption of a stored object.
 #[derive(Clone, Copy)]
 enum Damage {
     Lost,
-    /// It has another value.
+    /// The object has another value.
     Altered,
-    /// It cannot be read.
+    /// The object cannot be read.
     Garbled,
 }
 
@@ -91,13 +96,13 @@ impl World {
             trace: Vec::new(),
             invariants: Invariants::default(),
             violation: None,
-            acted: None,
-            asked: Vec::new(),
+            role_before: None,
+            requests: Vec::new(),
             sealed: Vec::new(),
         }
     }
 
-    /// What happened since the last call, as lines.
+    /// Returns the trace lines since the last call.
     pub fn take_trace(&mut self) -> Vec<String> {
         self.trace.drain(..).map(|line| line.text).collect()
     }
@@ -106,7 +111,7 @@ impl World {
         self.violation.as_deref()
     }
 
-    /// Runs one command. `Err`: it is not understood, or cannot be done here.
+    /// Runs one command. Fails if the command is invalid, or impossible in the current state.
     pub fn run(&mut self, line: &str) -> Parsed<()> {
         if let Some(command) = line.strip_prefix("quietly ") {
             self.run(command)?;
@@ -117,68 +122,68 @@ impl World {
         if name == "write" {
             return self.write(rest);
         }
-        let mut words = Words::new(rest);
+        let mut args = Args::new(rest);
         match name {
-            "copies" => self.copies(&mut words)?,
-            "cluster" => self.cluster(&mut words)?,
-            "row" => self.new_row(&mut words)?,
-            "tell" => self.tell(words.next_node()?)?,
-            "lease" => self.lease(&mut words)?,
-            "clients" => self.know_clients(&mut words)?,
-            "beacons" => self.beacons(&mut words)?,
-            "pace" => self.set_pace(&mut words)?,
-            "read" => self.read(&mut words)?,
-            "scrub" => self.scrub(&mut words)?,
-            "lose" => self.damage(&mut words, Damage::Lost)?,
-            "alter" => self.damage(&mut words, Damage::Altered)?,
-            "garble" => self.damage(&mut words, Damage::Garbled)?,
+            "copies" => self.copies(&mut args)?,
+            "cluster" => self.cluster(&mut args)?,
+            "row" => self.new_row(&mut args)?,
+            "tell" => self.send_assignment(args.next_node()?)?,
+            "lease" => self.lease(&mut args)?,
+            "clients" => self.set_clients(&mut args)?,
+            "beacons" => self.beacons(&mut args)?,
+            "pace" => self.set_pace(&mut args)?,
+            "read" => self.read(&mut args)?,
+            "scrub" => self.scrub(&mut args)?,
+            "lose" => self.damage(&mut args, Damage::Lost)?,
+            "alter" => self.damage(&mut args, Damage::Altered)?,
+            "garble" => self.damage(&mut args, Damage::Garbled)?,
             "persist" => {
-                let node = words.next_node()?;
-                self.sync(node, words.next_number()?)?;
+                let node = args.next_node()?;
+                self.sync(node, args.next_number()?)?;
                 self.report(node)?;
             }
-            "sync" => self.sync(words.next_node()?, words.next_number()?)?,
-            "report" => self.report(words.next_node()?)?,
-            "deliver" => self.deliver(&mut words)?,
-            "drop" => self.drop_messages(&mut words)?,
-            "repeat" => self.repeat(&mut words)?,
-            "defer" => self.defer(&mut words)?,
+            "sync" => self.sync(args.next_node()?, args.next_number()?)?,
+            "report" => self.report(args.next_node()?)?,
+            "deliver" => self.deliver(&mut args)?,
+            "drop" => self.drop_messages(&mut args)?,
+            "repeat" => self.repeat(&mut args)?,
+            "defer" => self.defer(&mut args)?,
             "network" => self.show_network(),
             "settle" => self.settle()?,
             "time" => {
-                self.now = self.now + Duration::from_millis(number(words.next("milliseconds")?)?)
+                self.now = self.now + Duration::from_millis(number(args.next("milliseconds")?)?)
             }
-            "tick" => self.tick(words.all_nodes()?)?,
-            "seal" => self.seal(&mut words)?,
-            "delete" => self.delete(&mut words)?,
-            "subscribe" => self.subscribe(&mut words)?,
-            "renew" => self.renew(&mut words)?,
-            "leave" => self.leave(&mut words)?,
-            "consent" => self.consent(&mut words)?,
-            "cancel" => self.cancel(&mut words)?,
-            "crash" => self.crash(&mut words)?,
-            "start" => self.start(words.next_node()?)?,
-            "again" => self.open_again(words.next_node()?)?,
-            "room" => self.set_room(&mut words)?,
-            "level" => self.set_level(&mut words)?,
+            "tick" => self.tick(args.all_nodes()?)?,
+            "seal" => self.seal(&mut args)?,
+            "delete" => self.delete(&mut args)?,
+            "subscribe" => self.subscribe(&mut args)?,
+            "renew" => self.renew(&mut args)?,
+            "leave" => self.leave(&mut args)?,
+            "consent" => self.consent(&mut args)?,
+            "cancel" => self.cancel(&mut args)?,
+            "crash" => self.crash(&mut args)?,
+            "start" => self.start(args.next_node()?)?,
+            "again" => self.open_again(args.next_node()?)?,
+            "room" => self.set_room(&mut args)?,
+            "level" => self.set_level(&mut args)?,
             "show" => {
-                let machine = self.machine(words.next_node()?)?;
-                let lines = match words.next("what to show")? {
+                let machine = self.machine(args.next_node()?)?;
+                let lines = match args.next("what to show")? {
                     "age" => vec![show::age(machine, self.now)?],
                     what => show::show(machine, what)?,
                 };
-                lines.into_iter().for_each(|line| self.say(line));
+                lines.into_iter().for_each(|line| self.log(line));
             }
             "find" => {
-                let machine = self.machine(words.next_node()?)?;
-                let id = request_id(words.next("a request id, such as c1:5,")?)?;
+                let machine = self.machine(args.next_node()?)?;
+                let id = request_id(args.next("a request id, such as c1:5,")?)?;
                 let line = show::request(machine, id, self.now)?;
-                self.say(line);
+                self.log(line);
             }
-            "compare" => self.compare(&words.all_nodes()?)?,
+            "compare" => self.compare(&args.all_nodes()?)?,
             _ => return Err(format!("no command is called '{name}'")),
         }
-        words.finish()?;
+        args.finish()?;
         self.check_holders();
         Ok(())
     }
@@ -188,16 +193,16 @@ impl World {
     fn write(&mut self, text: &str) -> Parsed<()> {
         let write = write(text)?;
         let id = trace::request_id(write.request.id);
-        let times = self.callers.iter().filter(|call| {
+        let attempts = self.callers.iter().filter(|call| {
             call.request
                 .as_ref()
                 .is_some_and(|request| request.id == write.request.id)
         });
-        let name = match times.count() {
+        let name = match attempts.count() {
             0 => id,
             before => format!("{id} (call {})", before + 1),
         };
-        self.say(format!("n{} is asked {name}", write.node));
+        self.log(format!("n{} is asked {name}", write.node));
         let caller = self.call(name, Some(write.request.clone()));
         let deadline = self.now + Duration::from_millis(write.within_ms);
         let (request, copies, consent) = (write.request, write.copies, write.consent);
@@ -222,20 +227,20 @@ impl World {
         Caller(self.callers.len() as u64 - 1)
     }
 
-    fn read(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let key = Bytes::copy_from_slice(words.next("a key")?.as_bytes());
-        let level = words.option("level");
+    fn read(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let key = Bytes::copy_from_slice(args.next("a key")?.as_bytes());
+        let level = args.option("level");
         let freshness = match level {
-            Some("session") => Some(Freshness::Session(words.pairs_option("token")?)),
+            Some("session") => Some(Freshness::Session(args.positions_option("token")?)),
             Some("bounded") => {
-                let staleness = words.number_option("staleness")?.unwrap_or(0);
+                let staleness = args.number_option("staleness")?.unwrap_or(0);
                 Some(Freshness::Bounded(Duration::from_millis(staleness)))
             }
             _ => None,
         };
         if let Some(freshness) = freshness {
-            let within_ms = words.number_option("within")?.unwrap_or(10_000);
+            let within_ms = args.number_option("within")?.unwrap_or(10_000);
             return self.fresh_read(node, key, freshness, within_ms);
         }
         let level = match level {
@@ -248,12 +253,12 @@ impl World {
         let process = machine.process();
         match machine.read(now, std::slice::from_ref(&key), level)? {
             Ok(answer) => {
-                let found = trace::object(&key, answer.objects[0].as_ref());
-                self.say_outside(format!("n{node} answers: {found}, token {}", answer.token));
+                let object = trace::object(&key, answer.objects[0].as_ref());
+                self.log_outside(format!("n{node} answers: {object}, token {}", answer.token));
                 let read = self.invariants.on_read(process, SHARD, answer.token);
                 self.check(read);
-                let row = machine_row(self.machine(node)?);
-                if row.is_some_and(|row| row.in_sync.is_some()) {
+                let assignment = assignment_of(self.machine(node)?);
+                if assignment.is_some_and(|row| row.in_sync.is_some()) {
                     let objects = [(key.clone(), answer.objects[0].clone())];
                     let newest = level == ReadLevel::Primary;
                     let read = self.invariants.on_committed_read(
@@ -270,13 +275,13 @@ impl World {
                 }
             }
             Err(failure) => {
-                self.say_outside(format!("n{node} refuses: {}", trace::failed(&failure)))
+                self.log_outside(format!("n{node} refuses: {}", trace::failed(&failure)))
             }
         }
         Ok(())
     }
 
-    /// A read of level session or bounded: it may wait.
+    /// Submits a read of level session or bounded, which may have to wait.
     fn fresh_read(
         &mut self,
         node: NodeId,
@@ -286,7 +291,7 @@ impl World {
     ) -> Parsed<()> {
         let reads = self.callers.iter().filter(|call| call.read.is_some());
         let name = format!("read {}", reads.count() + 1);
-        self.say(format!("n{node} is asked {name}"));
+        self.log(format!("n{node} is asked {name}"));
         let caller = self.call(name, None);
         self.callers[caller.0 as usize].read = Some(PendingRead {
             key: key.clone(),
@@ -305,7 +310,7 @@ impl World {
         )
     }
 
-    fn read_answered(
+    fn on_read_response(
         &mut self,
         node: NodeId,
         caller: Caller,
@@ -314,29 +319,29 @@ impl World {
     ) -> Parsed<()> {
         let call = &self.callers[caller.0 as usize];
         let name = call.name.clone();
-        let asked = call.read.as_ref().ok_or("an answer to no read")?;
-        let (key, freshness) = (asked.key.clone(), asked.freshness.clone());
+        let read = call.read.as_ref().ok_or("an answer to no read")?;
+        let (key, freshness) = (read.key.clone(), read.freshness.clone());
         let answer = match answer {
             Ok(answer) => answer,
             Err(failure) => {
                 let why = trace::failed(&failure);
-                self.say_outside(format!("  n{node} refuses {name}: {why}"));
+                self.log_outside(format!("  n{node} refuses {name}: {why}"));
                 return Ok(());
             }
         };
-        let found = trace::object(&key, answer.objects[0].as_ref());
+        let object = trace::object(&key, answer.objects[0].as_ref());
         let token = answer.token;
         let age = match answer.age {
             Some(age) => format!("{} ms old at most", age.as_millis()),
             None => "of unknown age".to_string(),
         };
-        self.say_outside(format!(
-            "  n{node} answers {name}: {found}, token {token}, {age}"
+        self.log_outside(format!(
+            "  n{node} answers {name}: {object}, token {token}, {age}"
         ));
         if as_primary {
             self.check_served(node)?;
         }
-        let (upto_us, saw) = match &freshness {
+        let (upto_us, tokens_seen) = match &freshness {
             Freshness::Bounded(staleness) => {
                 (Some(self.now.0.saturating_sub(staleness.0)), &[][..])
             }
@@ -344,24 +349,24 @@ impl World {
         };
         let process = self.machine(node)?.process();
         let keys = [key];
-        let sound = self
+        let checked = self
             .invariants
             .on_fresh_read(process, SHARD, &keys, &answer, upto_us);
-        self.check(sound);
-        let session = self.invariants.on_session_read(SHARD, saw, token);
+        self.check(checked);
+        let session = self.invariants.on_session_read(SHARD, tokens_seen, token);
         self.check(session);
         Ok(())
     }
 
-    /// The primary compares a page of objects with its copies.
-    fn scrub(&mut self, words: &mut Words) -> Parsed<()> {
-        let node = words.next_node()?;
-        let after = words
+    /// Lets the primary compare a page of objects with the other replicas.
+    fn scrub(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        let after = args
             .option("after")
             .map(|key| Bytes::copy_from_slice(key.as_bytes()));
-        let within_ms = words.number_option("within")?.unwrap_or(1_000);
-        let bytes_max = words.number_option("bytes")?.unwrap_or(65_536);
-        self.say(format!("n{node} is to compare objects"));
+        let within_ms = args.number_option("within")?.unwrap_or(1_000);
+        let bytes_max = args.number_option("bytes")?.unwrap_or(65_536);
+        self.log(format!("n{node} is to compare objects"));
         let caller = self.call("the scrub".to_string(), None);
         let deadline = self.now + Duration::from_millis(within_ms);
         self.step(
@@ -375,17 +380,17 @@ impl World {
         )
     }
 
-    /// Behind the back of the copy.
-    fn damage(&mut self, words: &mut Words, how: Damage) -> Parsed<()> {
-        let node = words.next_node()?;
-        let key = match words.option("subscriber") {
+    /// Corrupts the store without the replica's knowledge.
+    fn damage(&mut self, args: &mut Args, how: Damage) -> Parsed<()> {
+        let node = args.next_node()?;
+        let key = match args.option("subscriber") {
             Some(name) => super::subscribers::key_of(name)?,
-            None => Bytes::copy_from_slice(words.next("a key")?.as_bytes()),
+            None => Bytes::copy_from_slice(args.next("a key")?.as_bytes()),
         };
         let machine = self.machine_mut(node)?;
         let generation = machine.generation()?;
-        let generation = generation + words.number_option("staged")?.unwrap_or(0);
-        let part = match pair(&String::from_utf8_lossy(&key)) {
+        let generation = generation + args.number_option("staged")?.unwrap_or(0);
+        let part = match position(&String::from_utf8_lossy(&key)) {
             Ok(record) => Part::Record(generation, record.version),
             Err(_) => Part::Object(generation, key.clone()),
         };
@@ -412,33 +417,33 @@ impl World {
         for node in nodes {
             let (before, now) = (self.trace.len(), self.now);
             let replica = self.machine(node)?.replica.as_ref();
-            let rests = replica.is_some_and(|it| it.next_tick().is_none_or(|at| at > now));
-            self.say(format!("n{node} ticks"));
+            let is_idle = replica.is_some_and(|it| it.next_tick().is_none_or(|at| at > now));
+            self.log(format!("n{node} ticks"));
             self.step(node, Input::Tick)?;
             if self.trace.len() == before + 1 {
                 self.trace.pop();
-            } else if rests {
-                // A node would not have given it.
+            } else if is_idle {
+                // A real node would not have sent this tick.
                 return Err(format!("n{node} needed a tick that it did not want"));
             }
         }
         Ok(())
     }
 
-    // ---- one step, and what comes of it
+    // ---- one step and its effects
 
     pub(super) fn step(&mut self, node: NodeId, input: Input) -> Parsed<()> {
         let now = self.now;
         let before = self.commit_point(node)?;
-        let (serving, holds) = self.acts(node)?;
-        self.acted = serving.map(|epoch| (epoch, holds));
+        let (serving, has_lease) = self.serving_state(node)?;
+        self.role_before = serving.map(|epoch| (epoch, has_lease));
         let effects = self.machine_mut(node)?.step(now, input)?;
         self.check_commit(node, before)?;
         for effect in effects {
             self.carry_out(node, effect)?;
         }
-        self.acted = None;
-        if let (Some(epoch), _) = self.acts(node)? {
+        self.role_before = None;
+        if let (Some(epoch), _) = self.serving_state(node)? {
             let serves = self
                 .invariants
                 .on_serving(self.machine(node)?.process(), SHARD, epoch);
@@ -447,10 +452,10 @@ impl World {
         Ok(())
     }
 
-    /// The epoch in which the copy acts as primary of an in_sync shard, and up to where it committed.
+    /// Returns the epoch in which the replica acts as primary of an `in_sync` shard, and its commit point.
     fn commit_point(&self, node: NodeId) -> Parsed<(Option<Epoch>, Option<LogPosition>)> {
         let replica = self.machine(node)?.replica.as_ref();
-        Ok(replica.map_or((None, None), |it| (it.claim(), it.committed())))
+        Ok(replica.map_or((None, None), |it| (it.primary_epoch(), it.committed())))
     }
 
     fn check_commit(
@@ -460,9 +465,9 @@ impl World {
     ) -> Parsed<()> {
         let after = self.commit_point(node)?;
         let machine = self.machine(node)?;
-        let row = machine.replica.as_ref().and_then(|it| it.assignment());
-        let set = row.and_then(|row| row.in_sync.clone());
-        if let (Some(epoch), Some(pair), Some(set)) = (before.0.or(after.0), after.1, set)
+        let assignment = machine.replica.as_ref().and_then(|it| it.assignment());
+        let set = assignment.and_then(|assignment| assignment.in_sync.clone());
+        if let (Some(epoch), Some(position), Some(set)) = (before.0.or(after.0), after.1, set)
             && before.1 != after.1
             && before.1.is_some()
         {
@@ -470,7 +475,7 @@ impl World {
             let commit = Commit {
                 copy,
                 epoch,
-                pair,
+                position,
                 set,
             };
             let checked = self.invariants.on_committed(SHARD, &commit);
@@ -484,8 +489,8 @@ impl World {
             Effect::Persist(batch) => {
                 let mut lines = trace::batch(&batch).into_iter();
                 let head = lines.next().unwrap_or_default();
-                self.say(format!("  n{node} {head}"));
-                lines.for_each(|line| self.say(format!("  {line}")));
+                self.log(format!("  n{node} {head}"));
+                lines.for_each(|line| self.log(format!("  {line}")));
                 let machine = self.machines.get_mut(&node).ok_or_else(|| unknown(node))?;
                 let formed = self.invariants.on_formed(machine.copy(), &batch);
                 machine.unsynced.push_back(batch.clone());
@@ -496,11 +501,14 @@ impl World {
                 self.check(formed);
             }
             Effect::Send { to, message } => {
-                self.say(format!("  n{node} -> n{to}: {}", trace::message(&message)));
+                self.log(format!("  n{node} -> n{to}: {}", trace::message(&message)));
                 if let Message::Submit(submit) = &message {
-                    let pairs: Vec<_> = submit.orphans.iter().map(|o| o.record.pair).collect();
+                    let positions: Vec<_> =
+                        submit.orphans.iter().map(|o| o.record.position).collect();
                     let copy = self.machine(node)?.copy();
-                    let submitted = self.invariants.on_submit(copy, SHARD, submit.epoch, &pairs);
+                    let submitted =
+                        self.invariants
+                            .on_submit(copy, SHARD, submit.epoch, &positions);
                     self.check(submitted);
                 }
                 self.network
@@ -512,7 +520,7 @@ impl World {
                 let call = &self.callers[caller.0 as usize];
                 let (name, request) = (call.name.clone(), call.request.clone());
                 let verb = if answer.is_ok() { "answers" } else { "refuses" };
-                self.say_outside(format!(
+                self.log_outside(format!(
                     "  n{node} {verb} {name}: {}",
                     trace::answer(&answer)
                 ));
@@ -534,52 +542,63 @@ impl World {
             }
             Effect::Sealed { answer, .. } => {
                 self.sealed.push((node, answer));
-                self.say_outside(format!(
+                self.log_outside(format!(
                     "  n{node} tells the managers: {}",
                     trace::sealed(&answer)
                 ));
             }
-            Effect::Ask(ask) => {
-                self.asked.push((node, ask));
-                self.say_outside(format!("  n{node} asks the managers {}", trace::ask(&ask)));
+            Effect::Request(request) => {
+                self.requests.push((node, request));
+                self.log_outside(format!(
+                    "  n{node} asks the managers {}",
+                    trace::assignment_request(&request)
+                ));
             }
-            Effect::Unask(ask) => {
-                let what = trace::ask(&ask);
-                self.say_outside(format!("  n{node} no longer asks the managers {what}"));
+            Effect::Withdraw(request) => {
+                let what = trace::assignment_request(&request);
+                self.log_outside(format!("  n{node} no longer asks the managers {what}"));
             }
-            Effect::Dropped { pair, request } => {
+            Effect::Dropped {
+                pair: position,
+                request,
+            } => {
                 let id = trace::request_id(request);
-                self.say(format!("  n{node} drops {pair} ({id}), never acknowledged"));
+                self.log(format!(
+                    "  n{node} drops {position} ({id}), never acknowledged"
+                ));
             }
-            Effect::Differs { pair, what } => {
-                let what = trace::difference(pair, &what);
-                self.say(format!("  n{node} {what}"));
+            Effect::Differs {
+                pair: position,
+                difference: what,
+            } => {
+                let what = trace::difference(position, &what);
+                self.log(format!("  n{node} {what}"));
             }
-            // The record says the same.
+            // The trace of the record already shows this.
             Effect::Reconciled(_) => {}
             Effect::Scrubbed { answer, .. } => {
-                let found = match &answer {
+                let text = match &answer {
                     Ok(page) => trace::scrubbed(page),
                     Err(failure) => trace::failed(failure),
                 };
-                self.say_outside(format!("  n{node} compared: {found}"));
+                self.log_outside(format!("  n{node} compared: {text}"));
             }
             Effect::SubscriberAnswered { caller, answer } => {
                 let name = &self.callers[caller.0 as usize].name;
-                let told = trace::told(&answer);
-                self.say_outside(format!("  n{node} tells {name}: {told}"));
+                let reply = trace::subscriber_reply(&answer);
+                self.log_outside(format!("  n{node} tells {name}: {reply}"));
             }
-            Effect::Broken(error) => self.say_outside(format!("  n{node} IS BROKEN: {error}")),
+            Effect::Broken(error) => self.log_outside(format!("  n{node} IS BROKEN: {error}")),
             Effect::Read {
                 caller,
                 answer,
                 as_primary,
-            } => self.read_answered(node, caller, answer, as_primary)?,
+            } => self.on_read_response(node, caller, answer, as_primary)?,
         }
         Ok(())
     }
 
-    // ---- the invariants look on
+    // ---- invariant checks
 
     pub(super) fn check(&mut self, checked: Checked) {
         if let Err(violation) = checked {
@@ -587,47 +606,52 @@ impl World {
         }
     }
 
-    /// The epoch in which the node serves as primary, and whether it holds a lease.
-    fn acts(&self, node: NodeId) -> Parsed<(Option<Epoch>, bool)> {
+    /// Returns the epoch in which the node serves as primary, and whether it holds a lease.
+    fn serving_state(&self, node: NodeId) -> Parsed<(Option<Epoch>, bool)> {
         let machine = self.machine(node)?;
         let replica = machine.replica.as_ref();
         let serving = replica.and_then(|replica| replica.report().serving);
-        Ok((serving, machine.holds(self.now).is_some()))
+        Ok((serving, machine.leased_epoch(self.now).is_some()))
     }
 
+    /// Checks that a node that responded as primary was serving with a lease. If it has just stepped down, its state
+    /// before the step counts.
     pub(super) fn check_served(&mut self, node: NodeId) -> Parsed<()> {
-        let (serving, holds) = match (self.acts(node)?, self.acted) {
+        let (serving, has_lease) = match (self.serving_state(node)?, self.role_before) {
             ((None, _), Some((epoch, held))) => (Some(epoch), held),
-            (acts, _) => acts,
+            (state, _) => state,
         };
         let process = self.machine(node)?.process();
-        let served = self.invariants.on_served(process, SHARD, serving, holds);
+        let served = self
+            .invariants
+            .on_served(process, SHARD, serving, has_lease);
         self.check(served);
         Ok(())
     }
 
+    /// Checks that at most one process holds a lease, and that each lease from witnesses is valid.
     fn check_holders(&mut self) {
         let holders = self.machines.values().filter_map(|machine| {
-            let epoch = machine.holds(self.now)?;
+            let epoch = machine.leased_epoch(self.now)?;
             Some(Holder {
                 process: machine.process(),
                 epoch,
             })
         });
         let holders: Vec<Holder> = holders.collect();
-        let one = self.invariants.on_holders(SHARD, &holders);
-        self.check(one);
+        let checked = self.invariants.on_holders(SHARD, &holders);
+        self.check(checked);
         let witnessed: Vec<Checked> = self
             .machines
             .values()
             .filter_map(|machine| {
                 let replica = machine.replica.as_ref()?;
-                let demanded = replica.demanded_witnesses();
-                let sound = || {
+                let required = replica.required_witnesses();
+                let check = || {
                     self.invariants
-                        .on_witnessed(SHARD, machine.process(), &demanded)
+                        .on_witnessed(SHARD, machine.process(), &required)
                 };
-                replica.has_witnesses(self.now).then(sound)
+                replica.has_witness_lease(self.now).then(check)
             })
             .collect();
         witnessed
@@ -647,24 +671,27 @@ impl World {
                     .check_copy(machine.copy(), SHARD, &machine.store)
             })
             .collect();
-        let found = show::compare(&machines)?;
-        self.say(format!("{}: {found}", trace::nodes(nodes.iter().copied())));
+        let summary = show::compare(&machines)?;
+        self.log(format!(
+            "{}: {summary}",
+            trace::nodes(nodes.iter().copied())
+        ));
         checked.into_iter().for_each(|checked| self.check(checked));
-        let kept = self.invariants.check_acknowledged(SHARD);
-        self.check(kept);
+        let checked = self.invariants.check_acknowledged(SHARD);
+        self.check(checked);
         Ok(())
     }
 
-    // ---- small things
+    // ---- helpers
 
-    pub(super) fn say(&mut self, text: String) {
+    pub(super) fn log(&mut self, text: String) {
         self.trace.push(Line {
             text,
             outside: false,
         });
     }
 
-    pub(super) fn say_outside(&mut self, text: String) {
+    pub(super) fn log_outside(&mut self, text: String) {
         self.trace.push(Line {
             text,
             outside: true,

@@ -1,5 +1,5 @@
-//! Whether all processes of this machine, or of this container, end when the agent does. Then it has to stop them while the network is
-//! still there: else nothing is handed over.
+//! Detects whether the machine or container shuts down together with the agent. In that case the agent has to stop its
+//! processes while the network is still up, so that they can hand over their roles.
 
 use rustix::process::{Pid, getppid};
 use std::fs;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// systemd answers at once, unless it hangs itself.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// First processes that end with the one that they were started for.
-const STAND_INS: [&str; 5] = [
+/// The timeout for `systemctl`. systemd responds at once unless it hangs.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Container init processes, which exit when their child exits.
+const CONTAINER_INITS: [&str; 5] = [
     "docker-init",
     "tini",
     "tini-static",
@@ -19,37 +19,39 @@ const STAND_INS: [&str; 5] = [
     "dumb-init",
 ];
 
-/// Why they do; `None`: they may go on.
-pub async fn ends_all() -> Option<&'static str> {
-    if is_of_container() {
+/// Returns the reason why all processes end with the agent, or `None` if they may keep running.
+pub async fn shutdown_reason() -> Option<&'static str> {
+    if is_container_main_process() {
         return Some("the container ends with the agent");
     }
-    let is_stopping = timeout(ANSWER_LIMIT, machine_is_stopping());
+    let is_stopping = timeout(SYSTEMCTL_TIMEOUT, machine_is_stopping());
     let is_stopping = is_stopping.await.unwrap_or(false);
     is_stopping.then_some("the machine is being stopped")
 }
 
-/// Started by nobody inside, or by the first process for this one alone.
-fn is_of_container() -> bool {
+/// Returns whether the agent is a container's main process: it has no parent in the container, or its parent is a
+/// container init.
+fn is_container_main_process() -> bool {
     match getppid() {
         None => true,
-        Some(parent) if parent == Pid::INIT => is_stand_in(),
+        Some(parent) if parent == Pid::INIT => has_container_init(),
         Some(_) => false,
     }
 }
 
-fn is_stand_in() -> bool {
+fn has_container_init() -> bool {
     let name = fs::read_to_string("/proc/1/comm").unwrap_or_default();
     let program = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
-    STAND_INS.contains(&name.trim()) || (program("1").is_some() && program("1") == program("self"))
+    CONTAINER_INITS.contains(&name.trim())
+        || (program("1").is_some() && program("1") == program("self"))
 }
 
-/// As systemd says. On a machine without it nobody knows.
+/// Queries systemd. Returns `false` on a machine without it.
 async fn machine_is_stopping() -> bool {
     let mut systemctl = Command::new("systemctl");
-    let asked = systemctl.arg("is-system-running").stdin(Stdio::null());
-    let answer = asked.stderr(Stdio::null()).kill_on_drop(true).output();
-    answer
+    let command = systemctl.arg("is-system-running").stdin(Stdio::null());
+    let output = command.stderr(Stdio::null()).kill_on_drop(true).output();
+    output
         .await
-        .is_ok_and(|answer| answer.stdout.trim_ascii() == b"stopping")
+        .is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }

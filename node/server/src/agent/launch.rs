@@ -1,14 +1,14 @@
-//! The id of one start of a process, by which its end is reported.
+//! The launch id, which identifies one start of a process. The agent reports an exit by this id.
 
 use serde::{Deserialize, Serialize};
 
-/// Drawn for each start of a process: 32 hexadecimal digits.
+/// A launch id: 32 random hexadecimal digits, generated for each start of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Launch(pub String);
 
 impl Launch {
-    pub fn draw() -> Launch {
+    pub fn random() -> Launch {
         Launch(format!("{:032x}", rand::random::<u128>()))
     }
 }

@@ -1,7 +1,8 @@
-//! Where the agent's processes write what they say: to the journal when the agent does, else to files in its data folder.
+//! The destination of the output of the agent's processes: the systemd journal if the agent logs there, otherwise files
+//! in the agent's data directory.
 //!
-//! They outlive the agent, so nothing of its own standard output or error is theirs, or whoever reads that (`| tee`, a
-//! supervisor) would wait for an end that does not come. A file has a bound ([`log_files`]).
+//! The processes outlive the agent, so they must not inherit its standard output or error. A reader of those streams
+//! (`| tee`, a supervisor) would never see the end of file. The size of a log file is limited ([`log_files`]).
 
 use rustix::fs::fstat;
 use std::fs::{self, File};
@@ -9,15 +10,15 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use understudy_ports::log_files;
+use understudy_runtime::log_files;
 
-/// What systemd sets to the device and inode of the stream that it gives to the journal.
+/// The variable that systemd sets to the device and inode of the journal's stream.
 const JOURNAL: &str = "JOURNAL_STREAM";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Logs {
     Journal,
-    /// NAME.log and NAME.log.1 in this folder.
+    /// NAME.log and NAME.log.1 in this directory.
     Files(PathBuf),
 }
 
@@ -30,58 +31,60 @@ impl Logs {
         }
     }
 
-    /// Standard output and standard error of a process. Without a place to write to it runs all the same.
+    /// Opens the standard output and error of a process. If that fails, the process still runs and its output is
+    /// discarded.
     pub fn open(&self, name: &str) -> (Stdio, Stdio) {
         let opened = match self {
             Logs::Journal => io::stderr().as_fd().try_clone_to_owned().map(File::from),
-            Logs::Files(folder) => {
-                // Mostly it is there; where it cannot be made, as on a full disk, the file says why.
-                let _ = fs::create_dir(folder);
+            Logs::Files(dir) => {
+                // The directory usually exists. If it cannot be created, as on a full disk, opening the file reports
+                // the error.
+                let _ = fs::create_dir(dir);
                 let mut options = File::options();
-                options.create(true).append(true).open(file(folder, name))
+                options.create(true).append(true).open(file(dir, name))
             }
         };
-        let both = opened.and_then(|log| Ok((log.try_clone()?, log)));
-        match both {
+        let streams = opened.and_then(|log| Ok((log.try_clone()?, log)));
+        match streams {
             Ok((out, err)) => (out.into(), err.into()),
             Err(error) => {
-                tracing::warn!(name, %error, "its log cannot be opened; what it says is lost");
+                tracing::warn!(name, %error, "agent: cannot open the log of a process; its output is discarded");
                 (Stdio::null(), Stdio::null())
             }
         }
     }
 
-    /// For people.
-    pub fn place(&self, name: &str) -> String {
+    /// Describes the log's location for the operator.
+    pub fn location(&self, name: &str) -> String {
         match self {
             Logs::Journal => "the journal".to_string(),
-            Logs::Files(folder) => file(folder, name).display().to_string(),
+            Logs::Files(dir) => file(dir, name).display().to_string(),
         }
     }
 
-    /// Keeps the files within their bound, for as long as the agent runs.
-    pub async fn keep_small(self) {
-        if let Logs::Files(folder) = self {
-            log_files::keep_small(move || files_in(&folder)).await;
+    /// Keeps the log files within their size limit, for as long as the agent runs.
+    pub async fn rotate(self) {
+        if let Logs::Files(dir) = self {
+            log_files::rotate_periodically(move || files_in(&dir)).await;
         }
     }
 }
 
-fn file(folder: &Path, name: &str) -> PathBuf {
-    folder.join(format!("{name}.log"))
+fn file(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.log"))
 }
 
-/// `named`: device:inode.
+/// Returns whether `stream` is the file that `named` identifies as `device:inode`.
 fn is_stream(stream: impl AsFd, named: &str) -> bool {
     fstat(stream).is_ok_and(|stat| named == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
-/// It is made with the first file.
-fn files_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    if !folder.exists() {
+/// Lists the current log files. The directory does not exist until the first log is opened.
+fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    if !dir.exists() {
         return Ok(Vec::new());
     }
-    let paths = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
+    let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
     let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
     let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
     paths.retain(is_log);
@@ -93,9 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_files_that_are_written_are_looked_at() {
-        let folder = tempfile::tempdir().unwrap();
-        let logs = folder.path().join("logs");
+    fn rotated_files_are_not_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = dir.path().join("logs");
         assert_eq!(files_in(&logs).unwrap(), Vec::<PathBuf>::new());
         fs::create_dir(&logs).unwrap();
         for name in ["n1.log", "n1.log.1"] {
@@ -105,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_very_stream_that_systemd_names_is_the_journal() {
+    fn only_the_stream_that_systemd_names_is_the_journal() {
         let (_reader, writer) = io::pipe().unwrap();
         let stat = fstat(&writer).unwrap();
         assert!(is_stream(

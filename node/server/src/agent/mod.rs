@@ -1,10 +1,10 @@
-//! The agent of a machine: starts its processes, restarts what ends, tells the managers at once of each end, and takes
-//! requests about them over gRPC.
+//! The agent of a machine: starts the machine's processes, restarts them when they exit, reports each exit to the
+//! managers at once, and takes gRPC requests about the processes.
 //!
-//! It outlives its processes and they outlive it, unless the machine or the container ends with it ([`last`]). A process that it
-//! finds after its own restart it takes over only when it identifies it beyond doubt ([`identify`]); about any other it says
-//! nothing. It holds no data and decides nothing about shards: what it reports ends a wait, and what is asked of it is a process's
-//! start or end.
+//! The agent and its processes survive each other's exit, unless the machine or container ends with the agent
+//! (`last`). After a restart the agent adopts a running process only if it identifies the process beyond doubt
+//! (`identify`), and reports nothing about any other. The agent holds no data and decides nothing about shards. An
+//! exit report only spares the managers the wait for that process's lease to expire.
 
 mod backoff;
 mod identify;
@@ -28,34 +28,34 @@ use program::Program;
 use report::Reporter;
 use serde_json::json;
 use server::AgentServer;
-use state::States;
+use state::StateFiles;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor::{Action, Pauses, Supervisor};
+use supervisor::{Action, Supervisor, Timing};
 use tonic::service::RoutesBuilder;
-use understudy_ports::admin::{Admin, Readiness};
-use understudy_ports::channels::Channels;
-use understudy_ports::config::AgentConfig;
-use understudy_ports::connector::Connector;
-use understudy_ports::data_folder::{DataFolder, Role};
-use understudy_ports::identity::{MemberId, OwnId, ServerId};
-use understudy_ports::known_managers::KnownManagers;
-use understudy_ports::listening::{self, ConnectionLimits, Listener};
-use understudy_ports::ports::telling;
-use understudy_ports::process::{RoleError, Stop, advertised};
-use understudy_ports::reflection::add_standard_services;
-use understudy_ports::tls::{self, Tls};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1::agent_process::State;
 use understudy_proto::v1::agent_server::AgentServer as AgentService;
+use understudy_runtime::admin::{Admin, Readiness};
+use understudy_runtime::channels::Channels;
+use understudy_runtime::config::AgentConfig;
+use understudy_runtime::connector::Connector;
+use understudy_runtime::data_dir::{DataDir, Role};
+use understudy_runtime::identity::{MemberId, OwnId, ServerId};
+use understudy_runtime::known_managers::KnownManagers;
+use understudy_runtime::listening::{self, ConnectionLimits, Listener};
+use understudy_runtime::ports::with_fallback;
+use understudy_runtime::process::{RoleError, Stop, advertised};
+use understudy_runtime::reflection::add_standard_services;
+use understudy_runtime::tls::{self, Tls};
 
-/// How long an agent that stops waits for its last reports to be taken.
-const LAST_REPORTS: Duration = Duration::from_secs(1);
+/// The time that a stopping agent waits for the managers to accept its last reports.
+const LAST_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// As people and programs are told it.
-pub fn state_word(state: State) -> &'static str {
+/// Returns the state's name in command output and JSON.
+pub fn state_name(state: State) -> &'static str {
     match state {
         State::Running => "running",
         State::Waiting => "waiting",
@@ -65,42 +65,42 @@ pub fn state_word(state: State) -> &'static str {
     }
 }
 
-/// What an agent is started with.
+/// The resources that an agent is started with.
 #[derive(Debug)]
 pub struct Started {
     pub internal: Listener,
-    /// How the managers are reached.
+    /// The connector for calls to the managers.
     pub connector: Connector,
-    /// With which it shows itself. `None`: in plain text.
+    /// The agent's TLS credentials. `None` means plain text.
     pub tls: Option<Tls>,
     pub bound: SocketAddr,
     pub stop: Stop,
     pub connections_max: ConnectionLimits,
     pub admin: Admin,
-    /// host:port of the managers' public ports, where they are known.
+    /// The managers' public addresses as host:port, if known.
     pub managers: Vec<String>,
 }
 
-/// Runs the agent until it is told to stop. Its processes go on, unless the config says otherwise.
+/// Runs the agent until it is asked to stop. Its processes keep running, unless the config says otherwise.
 ///
-/// Boxed, so that its code is compiled here and not by whoever waits for it.
+/// The future is boxed so that its code is compiled in this crate and not in the caller's.
 pub fn run(config: AgentConfig, started: Started) -> BoxFuture<'static, Result<(), RoleError>> {
-    Box::pin(live(config, started))
+    Box::pin(run_agent(config, started))
 }
 
-async fn live(config: AgentConfig, started: Started) -> Result<(), RoleError> {
-    let folder = DataFolder::open(&config.data_dir, Role::Agent)?;
-    tls::keep_revocations(started.tls.as_ref(), folder.path());
-    let states = States::open(folder.path()).map_err(|error| {
-        RoleError::FolderUnusable(format!(
-            "cannot make {}/processes: {error}",
-            folder.path().display()
+async fn run_agent(config: AgentConfig, started: Started) -> Result<(), RoleError> {
+    let dir = DataDir::open(&config.data_dir, Role::Agent)?;
+    tls::persist_revocations(started.tls.as_ref(), dir.path());
+    let states = StateFiles::open(dir.path()).map_err(|error| {
+        RoleError::DirUnusable(format!(
+            "cannot create {}/processes: {error}",
+            dir.path().display()
         ))
     })?;
-    let logs = Logs::choose(folder.path());
+    let logs = Logs::choose(dir.path());
     let programs = config.processes.iter().map(|(name, command)| {
-        let wrong = |why| RoleError::Config(format!("processes.{name}: {why}"));
-        Program::parse(name, command).map_err(wrong)
+        let invalid = |why| RoleError::Config(format!("processes.{name}: {why}"));
+        Program::parse(name, command).map_err(invalid)
     });
     let programs: Vec<Program> = programs.collect::<Result<_, _>>()?;
     let Started {
@@ -114,21 +114,21 @@ async fn live(config: AgentConfig, started: Started) -> Result<(), RoleError> {
         managers,
     } = started;
     let address = advertised(&config.advertise.internal, bound);
-    let known = KnownManagers::open(&config.managers, folder.path());
+    let known = KnownManagers::open(&config.managers, dir.path());
     let reporter = Reporter::new(Channels::new(connector), known);
     let access = internal.access().clone();
-    access.ask_for_roles(true);
-    // In plain text nobody is asked, and without managers nobody grants anything.
+    access.set_requires_roles(true);
+    // Without TLS no caller is authenticated, and without managers there are no grants.
     let grants = match tls.filter(|_| !managers.is_empty()) {
         None => None,
         Some(tls) => {
             let (access, admin) = (access.clone(), admin.clone());
-            let grants = grants::of_agent(&managers, tls, access, admin, folder.path()).await;
+            let grants = grants::for_agent(&managers, tls, access, admin, dir.path()).await;
             Some(tokio::spawn(grants.map_err(RoleError::Config)?.follow()))
         }
     };
     let following = tokio::spawn(reporter.clone().follow_managers(access));
-    let pauses = Pauses::of(&config);
+    let timing = Timing::from_config(&config);
     warn_of_unlisted(&states, &config);
     let supervisors: BTreeMap<String, Supervisor> = programs
         .into_iter()
@@ -137,7 +137,7 @@ async fn live(config: AgentConfig, started: Started) -> Result<(), RoleError> {
             let supervisor = Supervisor::start(
                 program,
                 states.clone(),
-                pauses.clone(),
+                timing.clone(),
                 reporter.clone(),
                 address.clone(),
                 logs.clone(),
@@ -146,45 +146,45 @@ async fn live(config: AgentConfig, started: Started) -> Result<(), RoleError> {
         })
         .collect();
     let supervisors = Arc::new(supervisors);
-    let looking = tokio::spawn(logs.keep_small());
-    let shown = supervisors.clone();
+    let log_rotation = tokio::spawn(logs.rotate());
+    let listed = supervisors.clone();
     admin.set_status(move || {
-        let all = shown.values().map(Supervisor::status);
-        let all = all.map(|p| json!({ "name": p.name, "state": state_word(p.state()), "pid": p.pid, "starts": p.starts, "last_end": p.last_end }));
+        let all = listed.values().map(Supervisor::status);
+        let all = all.map(|p| json!({ "name": p.name, "state": state_name(p.state()), "pid": p.pid, "starts": p.starts, "last_end": p.last_end }));
         json!({ "role": "agent", "processes": all.collect::<Vec<_>>() })
     });
-    let (servers, ended) = understudy_ports::process::stopper();
-    let here = format!(
+    let (servers, stopped) = understudy_runtime::process::stopper();
+    let description = format!(
         "{address} is the port of an agent, which starts and stops the processes of its machine; `understudy agent` talks to it"
     );
     let serving = tokio::spawn(serve(
         internal,
-        here,
+        description,
         connections_max.internal,
         supervisors.clone(),
         admin.clone(),
-        ended,
+        stopped,
     ));
     admin.set_readiness(Readiness::Ready);
     let notifier = Notifier::from_environment();
     notifier.ready();
     tokio::select! {
         () = stop.wait() => {}
-        () = notifier.keep_watchdog_quiet() => {}
+        () = notifier.feed_watchdog() => {}
     }
     notifier.stopping();
     admin.set_readiness(Readiness::NotReady("stopping".to_string()));
     let why = match config.stop_with_agent {
         true => Some("stop_with_agent is set"),
-        false => last::ends_all().await,
+        false => last::shutdown_reason().await,
     };
     if let Some(why) = why {
-        tracing::info!(why, "all processes are stopped");
+        tracing::info!(why, "agent: stopping all processes");
         stop_all(&supervisors).await;
     }
-    reporter.all_told(LAST_REPORTS).await;
+    reporter.flush(LAST_REPORTS_TIMEOUT).await;
     following.abort();
-    looking.abort();
+    log_rotation.abort();
     if let Some(grants) = grants {
         grants.abort();
     }
@@ -193,8 +193,8 @@ async fn live(config: AgentConfig, started: Started) -> Result<(), RoleError> {
     Ok(())
 }
 
-/// What an earlier config named runs on, and nobody watches it.
-fn warn_of_unlisted(states: &States, config: &AgentConfig) {
+/// Warns of processes from an earlier config that still run without supervision.
+fn warn_of_unlisted(states: &StateFiles, config: &AgentConfig) {
     let names = states.names().into_iter();
     for name in names.filter(|name| !config.processes.contains_key(name)) {
         if let Some(process) = Unidentified::find(&states.read(&name)) {
@@ -202,13 +202,13 @@ fn warn_of_unlisted(states: &States, config: &AgentConfig) {
             tracing::warn!(
                 name,
                 pid,
-                "runs on, though the config does not name it any more; end it, or name it again"
+                "agent: a process still runs, though the config does not name it any more; stop it, or add it to the config again"
             );
         }
     }
 }
 
-/// All at once: each of them hands over what it can.
+/// Stops all processes concurrently. Each one hands over what it can.
 async fn stop_all(supervisors: &BTreeMap<String, Supervisor>) {
     let stopping = supervisors.values().map(|supervisor| {
         let action = Action::Stop {
@@ -216,18 +216,18 @@ async fn stop_all(supervisors: &BTreeMap<String, Supervisor>) {
             grace: None,
             remember: false,
         };
-        supervisor.ask(action)
+        supervisor.execute(action)
     });
-    for ended in futures::future::join_all(stopping).await {
-        if let Err(failure) = ended {
-            tracing::warn!(%failure, "a process was not stopped");
+    for result in futures::future::join_all(stopping).await {
+        if let Err(failure) = result {
+            tracing::warn!(%failure, "agent: failed to stop a process");
         }
     }
 }
 
 async fn serve(
     listener: Listener,
-    here: String,
+    description: String,
     connections_max: usize,
     supervisors: Arc<BTreeMap<String, Supervisor>>,
     admin: Admin,
@@ -239,8 +239,8 @@ async fn serve(
         AgentService::new(AgentServer::new(supervisors))
             .max_decoding_message_size(PUBLIC_MESSAGE_BYTES_MAX),
     );
-    let routes = telling(routes.routes(), here);
-    let listener = listener.identified(OwnId::new(|| ServerId::new(None, MemberId::Agent)));
-    let served = listening::serve(listening::server(), routes, listener, connections_max, stop);
-    served.await.map_err(|error| error.to_string())
+    let routes = with_fallback(routes.routes(), description);
+    let listener = listener.with_own_id(OwnId::new(|| ServerId::new(None, MemberId::Agent)));
+    let serving = listening::serve(listening::server(), routes, listener, connections_max, stop);
+    serving.await.map_err(|error| error.to_string())
 }

@@ -1,7 +1,8 @@
-//! A process of the config: its command line, and how it is started.
+//! A process from the agent's config: its command line, and how it is started.
 //!
-//! A child finds its launch id in its environment and its process id at its standard input. It gets none of the agent's own
-//! settings, and a process group of its own, so that what ends the agent does not end it.
+//! A child finds its *launch id* (a random id of this start) in its environment, and its own pid on its standard input.
+//! The child inherits none of the agent's settings, and gets its own process group, so that a signal that ends the
+//! agent does not end the child.
 
 use super::launch::Launch;
 use super::logs::Logs;
@@ -9,29 +10,29 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Stdio;
 use tokio::process::{Child, Command};
-use understudy_ports::config::split_words;
+use understudy_runtime::config::split_words;
 
-/// The word that stands for the agent's own executable, so that what it starts is of the same version.
-const OURSELVES: &str = "understudy";
+/// The command name that means the agent's own executable, so that the children have the agent's version.
+const OWN_EXECUTABLE: &str = "understudy";
 
-/// What is started under a name.
+/// A named command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
     pub name: String,
-    /// As the config has it.
+    /// The command line as written in the config.
     pub command: String,
     executable: PathBuf,
     arguments: Vec<String>,
 }
 
 impl Program {
-    /// The error says what is wrong with the command line.
+    /// Parses the command line. The error says what is wrong with it.
     pub fn parse(name: &str, command: &str) -> Result<Program, String> {
         let mut words = split_words(command)?.into_iter();
         let first = words.next().ok_or("is empty")?;
         let executable = match first.as_str() {
-            OURSELVES => std::env::current_exe()
-                .map_err(|error| format!("this program cannot find itself: {error}"))?,
+            OWN_EXECUTABLE => std::env::current_exe()
+                .map_err(|error| format!("cannot find the agent's own executable: {error}"))?,
             other => PathBuf::from(other),
         };
         Ok(Program {
@@ -42,21 +43,21 @@ impl Program {
         })
     }
 
-    /// Starts it. `address`: where the managers reach this agent.
+    /// Starts the process. `address` is the address at which the managers reach this agent.
     pub fn spawn(&self, launch: &Launch, address: &str, logs: &Logs) -> std::io::Result<Child> {
         let mut command = Command::new(&self.executable);
         let (out, err) = logs.open(&self.name);
-        let (told, mut telling) = std::io::pipe()?;
+        let (stdin_reader, mut stdin_writer) = std::io::pipe()?;
         command
             .args(&self.arguments)
-            .stdin(Stdio::from(told))
+            .stdin(Stdio::from(stdin_reader))
             .stdout(out)
             .stderr(err)
-            // It is to live on when the agent ends, and Ctrl-C on a terminal is for the agent.
+            // The child must outlive the agent, and Ctrl-C on a terminal is meant for the agent only.
             .process_group(0)
             .kill_on_drop(false);
         for (name, _) in std::env::vars_os() {
-            if is_ours(&name.to_string_lossy()) {
+            if is_agent_variable(&name.to_string_lossy()) {
                 command.env_remove(name);
             }
         }
@@ -65,18 +66,20 @@ impl Program {
             .env("UNDERSTUDY_AGENT_PID", std::process::id().to_string())
             .env("UNDERSTUDY_AGENT_ADDRESS", address);
         let child = command.spawn()?;
-        // What a script starts inherits its environment: only the process with this id is the one whose end is seen. The end of
-        // one that does not read it is not reported.
-        let _ = writeln!(telling, "{}", child.id().unwrap_or(0));
+        // A process that a wrapper script starts inherits the environment too, but the agent only sees the exit of this
+        // pid. So the child checks the pid against its own. The exit of a child that does not read the pid is not
+        // reported.
+        let _ = writeln!(stdin_writer, "{}", child.id().unwrap_or(0));
         Ok(child)
     }
 }
 
-/// The settings `agent.launch_id`, `agent.pid` and `agent.address` of a node.
+/// The variable for a node's setting `agent.launch_id`. Similar variables set `agent.pid` and `agent.address`.
 pub const LAUNCH_VARIABLE: &str = "UNDERSTUDY_AGENT_LAUNCH_ID";
 
-/// What is set for the agent, by a person or by systemd, and must not change its children.
-fn is_ours(variable: &str) -> bool {
+/// Returns whether the operator or systemd set the variable for the agent alone. Such a variable must not affect the
+/// children.
+fn is_agent_variable(variable: &str) -> bool {
     let systemd = [
         "NOTIFY_SOCKET",
         "WATCHDOG_USEC",
@@ -93,21 +96,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_process_itself_is_told_its_own_id() {
-        let whether = |script: &str| {
+    async fn pid_on_stdin_matches_only_the_direct_child() {
+        let succeeds = |script: &str| {
             let command = format!("sh -c '{script}'");
             let program = Program::parse("n", &command).unwrap();
             let logs = Logs::Files(PathBuf::from("/there/is/no/such/folder"));
-            let mut child = program.spawn(&Launch::draw(), "", &logs).unwrap();
+            let mut child = program.spawn(&Launch::random(), "", &logs).unwrap();
             async move { child.wait().await.unwrap().success() }
         };
-        assert!(whether("read id; test $id = $$").await);
-        assert!(whether("exec sh -c \"read id; test \\$id = \\$\\$\"").await);
-        assert!(!whether("sh -c \"read id; test \\$id = \\$\\$\"; exit $?").await);
+        assert!(succeeds("read id; test $id = $$").await);
+        assert!(succeeds("exec sh -c \"read id; test \\$id = \\$\\$\"").await);
+        assert!(!succeeds("sh -c \"read id; test \\$id = \\$\\$\"; exit $?").await);
     }
 
     #[test]
-    fn the_own_name_means_the_own_executable() {
+    fn understudy_means_the_own_executable() {
         let program = Program::parse("n", "understudy node --config n.toml").unwrap();
         assert_eq!(program.executable, std::env::current_exe().unwrap());
         assert_eq!(program.arguments, ["node", "--config", "n.toml"]);

@@ -1,9 +1,10 @@
-//! Telling the managers that a process ended: at once, to all of them, and again until it is in their tables or does not
-//! matter any more.
+//! Reports the exit of a process to all managers at once, and retries until their tables record it or the report no
+//! longer matters.
 //!
-//! Whichever manager takes it passes it to the one that leads. It names the launch and nothing else, so that a report that comes
-//! late or twice can only be about that one start. Between reports the managers are asked who they are, because they change; and
-//! when none takes a report, the nodes that they told of are asked for others at once.
+//! Any manager that accepts a report forwards it to the leader. A report names only the *launch id*, the random id of
+//! one start of a process, so a late or duplicate report cannot affect a later start. Between reports the agent polls
+//! the managers for the current list of managers. If no manager accepts a report, the agent at once queries the known
+//! nodes for other managers.
 
 use super::launch::Launch;
 use bytes::Bytes;
@@ -16,11 +17,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
-use understudy_ports::access::Access;
-use understudy_ports::channels::Channels;
-use understudy_ports::identity::{Channel, ServerId};
-use understudy_ports::known_managers::KnownManagers;
-use understudy_ports::wire::manager_calls::{ExitReportState, NodeRequest, NodeResponse};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::{NoAnswer, why_no_answer};
@@ -28,92 +24,100 @@ use understudy_proto::v1::heartbeat_client::HeartbeatClient;
 use understudy_proto::v1::{ControlRequest, ManagerList, ManagersVersion};
 use understudy_protocol::control::message::{self, ExitReport};
 use understudy_protocol::tables::LaunchId;
+use understudy_runtime::access::Access;
+use understudy_runtime::channels::Channels;
+use understudy_runtime::identity::{Channel, ServerId};
+use understudy_runtime::known_managers::KnownManagers;
+use understudy_wire::manager_calls::{ExitReportState, NodeRequest, NodeResponse};
 
-const CALL_LIMIT: Duration = Duration::from_secs(1);
-/// So long no manager may take a report before the nodes are asked whether there are others.
-const SILENT: Duration = Duration::from_millis(200);
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MOST: Duration = Duration::from_secs(1);
-/// A process whose launch no manager knows may have been about to register; after so long it was not.
-const UNKNOWN_PATIENCE: Duration = Duration::from_secs(10);
-/// No lease is longer: after so long without a manager the report ends no wait any more.
-const PATIENCE: Duration = Duration::from_secs(600);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// If no manager accepts a report within this time, the nodes are queried for other managers.
+const DISCOVERY_DELAY: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The time for which a launch that no manager knows is reported again, because its registration may still be in
+/// flight.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which a report is abandoned. No lease is longer, so a later report would not shorten any wait.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How often the managers are asked who they are, and whether grants are on. A change of all of them takes longer than this.
-const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// The same until the managers have told of a node, which alone could tell of others in their place.
-const FOLLOW_FIRST: Duration = Duration::from_millis(500);
+/// The interval for polling the list of managers and whether grants are on. Replacing all managers takes longer than
+/// this.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The polling interval until a node is known. Only a node could name new managers if all were replaced.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Clones share the connections.
+/// The sender of exit reports. Clones share the connections.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     channels: Channels,
     managers: KnownManagers,
-    /// Addresses of which it was told that no manager answers there.
-    strangers: Arc<Mutex<BTreeSet<String>>>,
-    /// How many reports no manager has taken yet.
-    untold: watch::Sender<usize>,
+    /// Addresses for which a warning was logged that the server there is not a manager.
+    non_managers: Arc<Mutex<BTreeSet<String>>>,
+    /// The number of reports that no manager has accepted yet.
+    pending: watch::Sender<usize>,
 }
 
-/// Counts one report as untold until it is dropped.
-struct Untold(watch::Sender<usize>);
+/// A guard that counts one report as pending until it is dropped.
+struct PendingReport(watch::Sender<usize>);
 
-impl Untold {
-    fn new(count: &watch::Sender<usize>) -> Untold {
+impl PendingReport {
+    fn new(count: &watch::Sender<usize>) -> PendingReport {
         count.send_modify(|count| *count += 1);
-        Untold(count.clone())
+        PendingReport(count.clone())
     }
 }
 
-impl Drop for Untold {
+impl Drop for PendingReport {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
 impl Reporter {
-    /// Without managers nothing is told: then the agent only starts processes.
+    /// Creates a reporter. Without managers it reports nothing, and the agent only starts processes.
     pub fn new(channels: Channels, managers: KnownManagers) -> Reporter {
         Reporter {
             channels,
             managers,
-            strangers: Arc::default(),
-            untold: watch::Sender::new(0),
+            non_managers: Arc::default(),
+            pending: watch::Sender::new(0),
         }
     }
 
-    /// Follows the changes of the managers, and whether callers need a role here; for as long as the agent runs.
+    /// Tracks the list of managers and whether callers of this agent need a role, for as long as the agent runs.
     pub async fn follow_managers(self, access: Access) {
         while !self.managers.addresses().is_empty() {
-            let asked = self.managers.addresses();
-            let asked = asked.iter().map(|manager| self.hear_of_managers(manager));
-            let answered = futures::future::join_all(asked).await;
-            let mut answers = answered.iter().flatten().peekable();
+            let addresses = self.managers.addresses();
+            let calls = addresses.iter().map(|manager| self.poll_manager(manager));
+            let results = futures::future::join_all(calls).await;
+            let mut answers = results.iter().flatten().peekable();
             if answers.peek().is_some() {
-                // One that says so may know more than the others.
-                access.ask_for_roles(answers.any(|asks_for_roles| *asks_for_roles));
+                // One manager that requires roles is enough, because it may be ahead of the others.
+                access.set_requires_roles(answers.any(|asks_for_roles| *asks_for_roles));
             } else {
-                // All may have been replaced while this agent was away.
-                self.managers.ask_nodes(&self.channels, None).await;
+                // All managers may have been replaced while this agent was down.
+                self.managers.query_nodes(&self.channels, None).await;
             }
             sleep(match self.managers.knows_nodes() {
-                true => FOLLOW_EVERY,
-                false => FOLLOW_FIRST,
+                true => POLL_INTERVAL,
+                false => FIRST_POLL_INTERVAL,
             })
             .await;
         }
     }
 
-    /// Whether callers need a role. `None`: it did not answer.
-    async fn hear_of_managers(&self, manager: &str) -> Option<bool> {
+    /// Updates the list of managers from one manager. Returns whether callers need a role, or `None` if there is no
+    /// usable response.
+    async fn poll_manager(&self, manager: &str) -> Option<bool> {
         let mut client = self.client(manager).ok()?;
-        // Without a version: nodes come and go without a new one.
+        // Request the list with version zero, because the nodes in it change without a new version.
         let request = ControlRequest {
             cluster_id: self.required_cluster(manager),
             managers: Some(ManagersVersion::default()),
             ..ControlRequest::default()
         };
-        match timeout(CALL_LIMIT, client.managers(request)).await {
+        match timeout(CALL_TIMEOUT, client.managers(request)).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(list) = response.managers {
@@ -125,8 +129,8 @@ impl Reporter {
                 Some(response.asks_for_roles)
             }
             Ok(Err(status)) => {
-                self.tell_of_stranger(manager, &status);
-                // One of an earlier version does not know the question.
+                self.warn_if_not_manager(manager, &status);
+                // A manager of an earlier version does not implement this call.
                 let is_earlier =
                     status.code() == Code::Unimplemented && Failure::from_status(&status).is_none();
                 is_earlier.then_some(false)
@@ -135,31 +139,35 @@ impl Reporter {
         }
     }
 
-    /// The cluster id with which a manager of another cluster refuses the request. Empty for a configured address: an agent belongs to its
-    /// machine, and outlives a cluster that the operator creates again at the same addresses.
+    /// Returns the cluster id to send, so that a manager of another cluster refuses the request. The id is empty for a
+    /// configured address: an agent belongs to its machine, and outlives a cluster that the operator creates again at
+    /// the same addresses.
     fn required_cluster(&self, manager: &str) -> Bytes {
         let cluster = self.managers.cluster_at(manager);
         let cluster = cluster.filter(|_| !self.managers.is_configured(manager));
         cluster.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id.to_bytes()))
     }
 
-    /// Whether the list comes from another cluster than expected, which does not even have a manager at this address.
+    /// Returns whether the list comes from an unexpected cluster that does not even have a manager at this address.
     fn is_misdirected(&self, manager: &str, list: &ManagerList) -> bool {
         let expected = self.managers.cluster_at(manager);
         expected.is_some_and(|cluster| list.cluster_id[..] != cluster.to_bytes())
             && !list.managers.iter().any(|known| known.address == manager)
     }
 
-    /// Once: something else answers where a manager was to be.
-    fn tell_of_stranger(&self, manager: &str, status: &Status) {
+    /// Warns, once per address, if the server at a manager's address is not a manager.
+    fn warn_if_not_manager(&self, manager: &str, status: &Status) {
         let no_answer = NoAnswer::of(manager, status);
         let why = match Failure::from_status(status) {
             Some(failure) if failure.reason == Reason::Unimplemented => failure.message,
             None if no_answer.foreign && status.code() != Code::Unimplemented => no_answer.why,
             _ => return,
         };
-        if self.strangers.lock().insert(manager.to_string()) {
-            tracing::warn!(why, "that is no manager; look at the setting 'managers'");
+        if self.non_managers.lock().insert(manager.to_string()) {
+            tracing::warn!(
+                why,
+                "agent: the server at this address is not a manager; check the setting 'managers'"
+            );
         }
     }
 
@@ -169,102 +177,109 @@ impl Reporter {
         Ok(HeartbeatClient::new(channel).max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
 
-    /// The process of that launch was seen to end.
-    pub fn ended(&self, launch: Launch) {
+    /// Starts reporting that the process of this launch has exited.
+    pub fn report_exit(&self, launch: Launch) {
         if self.managers.addresses().is_empty() {
             return;
         }
         let reporter = self.clone();
-        let untold = Untold::new(&self.untold);
-        tokio::spawn(async move { reporter.tell_until_known(launch, untold).await });
+        let pending = PendingReport::new(&self.pending);
+        tokio::spawn(async move { reporter.report_until_recorded(launch, pending).await });
     }
 
-    /// Returns when a manager took each report, at the latest after so long.
-    pub async fn all_told(&self, limit: Duration) {
-        let mut untold = self.untold.subscribe();
-        let told = timeout(limit, untold.wait_for(|count| *count == 0)).await;
-        if told.is_err() {
-            tracing::warn!("no manager took the last reports in time");
+    /// Waits until a manager has accepted each report, for at most `limit`.
+    pub async fn flush(&self, limit: Duration) {
+        let mut pending = self.pending.subscribe();
+        let flushed = timeout(limit, pending.wait_for(|count| *count == 0)).await;
+        if flushed.is_err() {
+            tracing::warn!("agent: no manager accepted the last exit reports before shutdown");
         }
     }
 
-    async fn tell_until_known(&self, launch: Launch, untold: Untold) {
-        let mut untold = Some(untold);
+    async fn report_until_recorded(&self, launch: Launch, pending: PendingReport) {
+        let mut pending = Some(pending);
         let began = Instant::now();
-        let mut pause = PAUSE_FIRST;
-        let mut seen = false;
-        while began.elapsed() < PATIENCE {
-            let known = self.tell(&launch).await;
-            if known.is_some() {
-                drop(untold.take());
+        let mut pause = RETRY_DELAY_MIN;
+        let mut was_known = false;
+        while began.elapsed() < REPORT_TIMEOUT {
+            let state = self.report_once(&launch).await;
+            if state.is_some() {
+                drop(pending.take());
             }
-            match known {
+            match state {
                 Some(ExitReportState::Ended) => {
                     let ms = began.elapsed().as_millis();
                     return tracing::info!(
                         launch = launch.0,
                         ms,
-                        "the managers know that it ended"
+                        "agent: the managers have recorded the process exit"
                     );
                 }
-                Some(ExitReportState::NotYet) => seen = true,
-                // A later process of the node registered: that ends it too.
-                Some(ExitReportState::Unknown) if seen || began.elapsed() >= UNKNOWN_PATIENCE => {
+                Some(ExitReportState::NotYet) => was_known = true,
+                // If the managers knew the launch earlier, a newer process of the node has registered since. That
+                // already counts as the end of this process.
+                Some(ExitReportState::Unknown)
+                    if was_known || began.elapsed() >= UNKNOWN_TIMEOUT =>
+                {
                     return;
                 }
                 Some(ExitReportState::Unknown) | None => {}
             }
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MOST);
+            pause = (pause * 2).min(RETRY_DELAY_MAX);
         }
-        tracing::warn!(launch = launch.0, "no manager took the report of its end");
+        tracing::warn!(
+            launch = launch.0,
+            "agent: timed out reporting a process exit to the managers"
+        );
     }
 
-    /// When none takes it, all may have been replaced: then those whom the nodes know are told, at the same time as the others may
-    /// still answer.
-    async fn tell(&self, launch: &Launch) -> Option<ExitReportState> {
-        let telling = self.tell_all(launch);
-        tokio::pin!(telling);
-        let first = timeout(SILENT, &mut telling).await;
-        if let Ok(Some(known)) = first {
-            return Some(known);
+    /// Makes one attempt to report. If no manager accepts quickly, all may have been replaced. Then the report also
+    /// goes to the managers that the nodes know, while the first calls stay open.
+    async fn report_once(&self, launch: &Launch) -> Option<ExitReportState> {
+        let sending = self.send_to_all(launch);
+        tokio::pin!(sending);
+        let first = timeout(DISCOVERY_DELAY, &mut sending).await;
+        if let Ok(Some(state)) = first {
+            return Some(state);
         }
         let late = async {
             match first {
                 Ok(_) => None,
-                Err(_) => telling.await,
+                Err(_) => sending.await,
             }
         };
         let others = async {
-            match self.managers.ask_nodes(&self.channels, None).await {
-                true => self.tell_all(launch).await,
+            match self.managers.query_nodes(&self.channels, None).await {
+                true => self.send_to_all(launch).await,
                 false => None,
             }
         };
         tokio::select! {
-            Some(known) = late => Some(known),
-            Some(known) = others => Some(known),
+            Some(state) = late => Some(state),
+            Some(state) = others => Some(state),
             else => None,
         }
     }
 
-    /// The first answer counts: the managers that are down are not waited for.
-    async fn tell_all(&self, launch: &Launch) -> Option<ExitReportState> {
+    /// Sends the report to all managers. Returns on the first response that knows the launch, so that managers that are
+    /// down cause no delay.
+    async fn send_to_all(&self, launch: &Launch) -> Option<ExitReportState> {
         let managers = self.managers.addresses();
-        let asked = managers.iter().map(|m| self.tell_one(m, launch));
-        let mut answers: FuturesUnordered<_> = asked.collect();
-        let mut known = None;
+        let calls = managers.iter().map(|m| self.send_to(m, launch));
+        let mut answers: FuturesUnordered<_> = calls.collect();
+        let mut state = None;
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(ExitReportState::Unknown) => known = known.or(Some(ExitReportState::Unknown)),
+                Ok(ExitReportState::Unknown) => state = state.or(Some(ExitReportState::Unknown)),
                 Ok(other) => return Some(other),
-                Err(why) => tracing::debug!(why, "a manager does not take the report of an exit"),
+                Err(why) => tracing::debug!(why, "agent: a manager did not accept an exit report"),
             }
         }
-        known
+        state
     }
 
-    async fn tell_one(&self, manager: &str, launch: &Launch) -> Result<ExitReportState, String> {
+    async fn send_to(&self, manager: &str, launch: &Launch) -> Result<ExitReportState, String> {
         let mut client = self.client(manager)?;
         let report = ExitReport {
             launch: LaunchId(launch.0.clone()),
@@ -276,15 +291,15 @@ impl Reporter {
             managers: None,
             ..ControlRequest::default()
         };
-        let response = timeout(CALL_LIMIT, client.request(request)).await;
+        let response = timeout(CALL_TIMEOUT, client.request(request)).await;
         let response = response.map_err(|_| format!("{manager}: no answer in time"))?;
         let response = response.map_err(|status| match Failure::from_status(&status) {
             Some(failure) => format!("{manager}: {}", failure.message),
             None => why_no_answer(manager, &status),
         })?;
         match message::decode(&response.into_inner().payload)? {
-            NodeResponse::Exit(known) => Ok(known),
-            other => Err(format!("{manager}: an answer of another kind: {other:?}")),
+            NodeResponse::Exit(state) => Ok(state),
+            other => Err(format!("{manager}: unexpected response type: {other:?}")),
         }
     }
 }

@@ -1,36 +1,37 @@
-//! Writes down what is known of one process, in order and off the threads that serve: a disk that hangs holds only this.
+//! Saves the state of one process, in order and on a blocking thread, so that a hung disk blocks nothing else.
 
-use super::state::{Saved, States};
+use super::state::{SavedState, StateFiles};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// A disk that takes longer is not waited for; it may still come to write it.
-const LIMIT: Duration = Duration::from_secs(5);
+/// The maximum wait for a write. The write may still complete later.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Written = oneshot::Sender<Result<(), String>>;
+type WriteAck = oneshot::Sender<Result<(), String>>;
 
-/// The handle of the task that writes. The task ends after the last write.
+/// The handle of the writer task. The task ends after the last write.
 #[derive(Debug)]
-pub struct Saver(mpsc::UnboundedSender<(Saved, Written)>);
+pub struct Saver(mpsc::UnboundedSender<(SavedState, WriteAck)>);
 
 impl Saver {
-    pub fn start(states: States, name: String) -> Saver {
-        // Starts are bounded by their pauses, and requests by their queue: so few are written that none has to be refused.
+    pub fn start(states: StateFiles, name: String) -> Saver {
+        // The channel can be unbounded: the backoff limits the rate of starts, and the supervisor's queue limits
+        // requests.
         let (sender, inbox) = mpsc::unbounded_channel();
         tokio::spawn(write_all(states, name, inbox));
         Saver(sender)
     }
 
-    /// Answered when it is on the disk.
-    pub async fn save(&self, saved: Saved) -> Result<(), String> {
-        let late = || "the disk does not answer".to_string();
-        let written = timeout(LIMIT, self.note(saved)).await;
-        written.map_err(|_| late())?.map_err(|_| late())?
+    /// Saves the state, and returns when it is on disk.
+    pub async fn save(&self, saved: SavedState) -> Result<(), String> {
+        let timed_out = || "the disk does not answer".to_string();
+        let written = timeout(WRITE_TIMEOUT, self.enqueue(saved)).await;
+        written.map_err(|_| timed_out())?.map_err(|_| timed_out())?
     }
 
-    /// The same for whoever does not wait.
-    pub fn note(&self, saved: Saved) -> oneshot::Receiver<Result<(), String>> {
+    /// Queues the state for saving, without waiting.
+    pub fn enqueue(&self, saved: SavedState) -> oneshot::Receiver<Result<(), String>> {
         let (written, answer) = oneshot::channel();
         // The task lives as long as this handle.
         let _ = self.0.send((saved, written));
@@ -39,13 +40,13 @@ impl Saver {
 }
 
 async fn write_all(
-    states: States,
+    states: StateFiles,
     name: String,
-    mut inbox: mpsc::UnboundedReceiver<(Saved, Written)>,
+    mut inbox: mpsc::UnboundedReceiver<(SavedState, WriteAck)>,
 ) {
     while let Some((mut saved, written)) = inbox.recv().await {
         let mut waiting = vec![written];
-        // Only the newest matters.
+        // Only the newest state needs to be written.
         while let Ok((newer, written)) = inbox.try_recv() {
             saved = newer;
             waiting.push(written);
@@ -57,7 +58,11 @@ async fn write_all(
             Err(error) => Err(error.to_string()),
         };
         if let Err(error) = &result {
-            tracing::error!(name, error, "its state cannot be written");
+            tracing::error!(
+                name,
+                error,
+                "agent: cannot write the state file of a process"
+            );
         }
         for written in waiting {
             let _ = written.send(result.clone());

@@ -1,17 +1,17 @@
-//! The `Agent` service: what processes there are, and requests about them, from managers and from people.
+//! The `Agent` gRPC service: lists, starts, stops and restarts processes for the managers and the operator.
 
 use super::supervisor::{Action, Supervisor};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
-use understudy_ports::access::who;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::NAME_BYTES_MAX;
 use understudy_proto::v1::agent_server::Agent;
 use understudy_proto::v1::{
     ListProcessesRequest, ListProcessesResponse, ProcessRequest, ProcessResponse,
 };
+use understudy_runtime::access::principal_of;
 
 const GRACE_MS_MAX: u64 = 600_000;
 const LAUNCH_BYTES: usize = 32;
@@ -43,7 +43,7 @@ impl AgentServer {
 
     fn find(&self, request: &ProcessRequest) -> Result<&Supervisor, Failure> {
         AgentServer::check(request)?;
-        let found = match (request.name.as_str(), request.launch_id.as_str()) {
+        let supervisor = match (request.name.as_str(), request.launch_id.as_str()) {
             ("", "") => return Err(Failure::field("name", "name or launch_id is needed")),
             ("", launch) => {
                 let mut all = self.supervisors.values();
@@ -51,10 +51,10 @@ impl AgentServer {
             }
             (name, _) => self.supervisors.get(name),
         };
-        found.ok_or_else(|| {
+        supervisor.ok_or_else(|| {
             let names: Vec<&str> = self.supervisors.keys().map(String::as_str).collect();
             let why = match request.name.as_str() {
-                "" => "the last start of no process here has that launch id".to_string(),
+                "" => "no process here has that launch id as its latest".to_string(),
                 name => format!(
                     "there is no process '{name}' here; there are {}",
                     names.join(", ")
@@ -64,20 +64,20 @@ impl AgentServer {
         })
     }
 
-    async fn act(
+    async fn execute(
         &self,
         request: Request<ProcessRequest>,
         verb: &str,
         action: impl FnOnce(&ProcessRequest) -> Action,
     ) -> Result<Response<ProcessResponse>, Status> {
-        let who = who(&request)?;
+        let caller = principal_of(&request)?;
         let request = request.into_inner();
-        who.begins(|| match request.name.as_str() {
+        caller.begin_command(|| match request.name.as_str() {
             "" => format!("{verb} the process of launch {}", request.launch_id),
             name => format!("{verb} {name}"),
         });
         let supervisor = self.find(&request)?;
-        supervisor.ask(action(&request)).await?;
+        supervisor.execute(action(&request)).await?;
         let process = Some(supervisor.status());
         Ok(Response::new(ProcessResponse { process }))
     }
@@ -107,7 +107,7 @@ impl Agent for AgentServer {
         &self,
         request: Request<ProcessRequest>,
     ) -> Result<Response<ProcessResponse>, Status> {
-        self.act(request, "start", |request| Action::Start {
+        self.execute(request, "start", |request| Action::Start {
             launch: launch(request),
         })
         .await
@@ -117,7 +117,7 @@ impl Agent for AgentServer {
         &self,
         request: Request<ProcessRequest>,
     ) -> Result<Response<ProcessResponse>, Status> {
-        self.act(request, "stop", |request| Action::Stop {
+        self.execute(request, "stop", |request| Action::Stop {
             launch: launch(request),
             grace: grace(request),
             remember: true,
@@ -129,7 +129,7 @@ impl Agent for AgentServer {
         &self,
         request: Request<ProcessRequest>,
     ) -> Result<Response<ProcessResponse>, Status> {
-        self.act(request, "restart", |request| Action::Restart {
+        self.execute(request, "restart", |request| Action::Restart {
             launch: launch(request),
             grace: grace(request),
         })

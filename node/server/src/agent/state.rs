@@ -1,12 +1,13 @@
-//! What an agent keeps about each process across its own restart: one small file each in its data folder.
+//! The state that an agent keeps about each process across its own restart: one small file per process in its data
+//! directory.
 //!
 //! ```text
-//! <data>/processes/<name>.json    the last launch, the process id, when the kernel started it, in which boot; whether a
-//!                                 person stopped it
+//! <data>/processes/<name>.json    the last launch id, the pid, the kernel start time, the boot id, and whether the
+//!                                 operator stopped the process
 //! ```
 //!
-//! The launch is written before the process is started and its process id afterwards, so that an agent that is killed in
-//! between finds the process by its launch. A file that cannot be read counts as none.
+//! The launch id is written before the process is started, and the pid afterwards. If the agent is killed in between,
+//! the next agent finds the process by its launch id. An unreadable file counts as absent.
 
 use super::launch::Launch;
 use serde::{Deserialize, Serialize};
@@ -14,50 +15,50 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// One process as it was last known.
+/// The last known state of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Saved {
+pub struct SavedState {
     pub launch: Option<Launch>,
-    /// Unset between the launch's being drawn and the process's being started.
+    /// `None` between generating the launch id and starting the process.
     pub pid: Option<u32>,
-    /// In the kernel's ticks since the boot.
+    /// The start time in kernel ticks since boot.
     pub start_time: Option<u64>,
     pub boot: String,
     /// Milliseconds since 1970.
     pub started_at_ms: u64,
-    /// A person wants it stopped.
+    /// Whether the operator has stopped the process.
     pub stopped: bool,
 }
 
-/// The files.
+/// The directory of state files.
 #[derive(Clone, Debug)]
-pub struct States(PathBuf);
+pub struct StateFiles(PathBuf);
 
-impl States {
-    pub fn open(folder: &Path) -> io::Result<States> {
-        let path = folder.join("processes");
+impl StateFiles {
+    pub fn open(dir: &Path) -> io::Result<StateFiles> {
+        let path = dir.join("processes");
         fs::create_dir_all(&path)?;
-        Ok(States(path))
+        Ok(StateFiles(path))
     }
 
-    pub fn read(&self, name: &str) -> Saved {
+    pub fn read(&self, name: &str) -> SavedState {
         let text = fs::read_to_string(self.path(name));
         let saved = text.ok().and_then(|text| serde_json::from_str(&text).ok());
         saved.unwrap_or_default()
     }
 
-    /// Whole or not at all, and on the disk when it returns.
-    pub fn write(&self, name: &str, saved: &Saved) -> io::Result<()> {
-        let beside = self.0.join(format!("{name}.new"));
-        let mut file = File::create(&beside)?;
+    /// Replaces the file atomically and durably.
+    pub fn write(&self, name: &str, saved: &SavedState) -> io::Result<()> {
+        let temporary = self.0.join(format!("{name}.new"));
+        let mut file = File::create(&temporary)?;
         file.write_all(&serde_json::to_vec(saved)?)?;
         file.sync_all()?;
-        fs::rename(beside, self.path(name))?;
+        fs::rename(temporary, self.path(name))?;
         File::open(&self.0)?.sync_all()
     }
 
-    /// Of all processes that this agent or an earlier one ran.
+    /// Returns the names of all processes that this agent or an earlier one ran.
     pub fn names(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| {
@@ -77,12 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_and_anything_else_is_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let states = States::open(folder.path()).unwrap();
-        assert_eq!(states.read("n1"), Saved::default());
-        let saved = Saved {
-            launch: Some(Launch::draw()),
+    fn state_round_trips_and_an_unreadable_file_counts_as_absent() {
+        let dir = tempfile::tempdir().unwrap();
+        let states = StateFiles::open(dir.path()).unwrap();
+        assert_eq!(states.read("n1"), SavedState::default());
+        let saved = SavedState {
+            launch: Some(Launch::random()),
             pid: Some(7),
             start_time: Some(123),
             boot: "b".to_string(),
@@ -92,7 +93,7 @@ mod tests {
         states.write("n1", &saved).unwrap();
         assert_eq!(states.read("n1"), saved);
         assert_eq!(states.names(), ["n1"]);
-        fs::write(folder.path().join("processes/n1.json"), "{").unwrap();
-        assert_eq!(states.read("n1"), Saved::default());
+        fs::write(dir.path().join("processes/n1.json"), "{").unwrap();
+        assert_eq!(states.read("n1"), SavedState::default());
     }
 }

@@ -1,8 +1,8 @@
-//! One process of the machine through all its starts: a task that waits for its end, for the time to start it again, and for
-//! requests.
+//! Supervises one process across all its starts: a task that waits for the process's exit, for the restart delay, and
+//! for requests.
 //!
-//! The end of a process is reported in the moment that it is seen, before anything else is done: what is written is written
-//! by another task, so that a disk that hangs delays no report. Nothing here ends a process but a request.
+//! An exit is reported as soon as it is seen, before anything else is done. Another task writes the state file, so that
+//! a hung disk delays no report. The supervisor ends a process only on request.
 
 use super::backoff::Backoff;
 use super::identify::{Adopted, Running, Unidentified};
@@ -11,42 +11,42 @@ use super::logs::Logs;
 use super::program::Program;
 use super::report::Reporter;
 use super::saver::Saver;
-use super::state::{Saved, States};
+use super::state::{SavedState, StateFiles};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
-use understudy_ports::clock;
-use understudy_ports::config::AgentConfig;
-use understudy_ports::process::{boot_id, start_time_of};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::AgentProcess;
 use understudy_proto::v1::agent_process::State;
+use understudy_runtime::clock;
+use understudy_runtime::config::AgentConfig;
+use understudy_runtime::process::{boot_id, start_time_of};
 
-/// Requests that wait; beyond it callers are told `OVERLOADED`.
+/// The maximum number of queued requests. Further callers get `OVERLOADED`.
 const ACTIONS_MAX: usize = 16;
-/// After SIGKILL only a disk that hangs keeps a process.
-const KILL_LIMIT: Duration = Duration::from_secs(5);
+/// The wait for an exit after SIGKILL. Only a hung disk keeps a process alive that long.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What may be asked.
+/// A request to the supervisor. `launch` is a launch id, which identifies one start of the process.
 #[derive(Debug)]
 pub enum Action {
     Start {
-        /// Only if that was its last launch.
+        /// If set, the request applies only if this is the process's latest launch.
         launch: Option<String>,
     },
     Stop {
-        /// Only the process of that launch.
+        /// If set, only the process of this launch is stopped.
         launch: Option<String>,
-        /// Between SIGTERM and SIGKILL; `None`: as the config says.
+        /// The time between SIGTERM and SIGKILL. `None` selects the configured value.
         grace: Option<Duration>,
-        /// A person wants it: until a person starts it, also after the agent's restart.
+        /// Whether the process stays stopped until the operator starts it, even across a restart of the agent.
         remember: bool,
     },
     Restart {
-        /// Only the process of that launch.
+        /// If set, only the process of this launch is restarted.
         launch: Option<String>,
         grace: Option<Duration>,
     },
@@ -54,18 +54,18 @@ pub enum Action {
 
 type Answer = oneshot::Sender<Result<(), Failure>>;
 
-/// How long things may take, and how long is paused between two starts.
+/// The restart backoff, and the grace period for stopping.
 #[derive(Clone, Debug)]
-pub struct Pauses {
+pub struct Timing {
     backoff: Backoff,
     grace: Duration,
 }
 
-impl Pauses {
-    pub fn of(config: &AgentConfig) -> Pauses {
+impl Timing {
+    pub fn from_config(config: &AgentConfig) -> Timing {
         let ms = Duration::from_millis;
         let restart = &config.restart;
-        Pauses {
+        Timing {
             backoff: Backoff::new(
                 ms(restart.first_ms),
                 ms(restart.most_ms),
@@ -76,17 +76,17 @@ impl Pauses {
     }
 }
 
-/// The handle of the task. The task ends with the agent.
+/// The handle of the supervisor task. The task ends with the agent.
 #[derive(Debug)]
 pub struct Supervisor {
     actions: mpsc::Sender<(Action, Answer)>,
-    shown: Arc<Mutex<ProcessView>>,
+    view: Arc<Mutex<ProcessView>>,
 }
 
 #[derive(Debug)]
 struct ProcessView {
     process: AgentProcess,
-    /// Whoever knows it can report its end: it is told to nobody who asks.
+    /// The launch id is never included in a response, because any holder of it could report the process as exited.
     launch: Option<Launch>,
     starts_at: Option<Instant>,
 }
@@ -94,15 +94,15 @@ struct ProcessView {
 impl Supervisor {
     pub fn start(
         program: Program,
-        states: States,
-        pauses: Pauses,
+        states: StateFiles,
+        timing: Timing,
         reporter: Reporter,
         address: String,
         logs: Logs,
     ) -> Supervisor {
         let (actions, inbox) = mpsc::channel(ACTIONS_MAX);
         let saved = states.read(&program.name);
-        let shown = Arc::new(Mutex::new(ProcessView {
+        let view = Arc::new(Mutex::new(ProcessView {
             process: AgentProcess {
                 name: program.name.clone(),
                 command: program.command.clone(),
@@ -115,19 +115,19 @@ impl Supervisor {
             saver: Saver::start(states, program.name.clone()),
             program,
             saved,
-            backoff: pauses.backoff,
-            grace: pauses.grace,
+            backoff: timing.backoff,
+            grace: timing.grace,
             reporter,
             address,
             logs,
-            shown: shown.clone(),
+            view: view.clone(),
         };
         tokio::spawn(task.run(inbox));
-        Supervisor { actions, shown }
+        Supervisor { actions, view }
     }
 
-    /// Answered when it is done.
-    pub async fn ask(&self, action: Action) -> Result<(), Failure> {
+    /// Executes the action, and returns when it is complete.
+    pub async fn execute(&self, action: Action) -> Result<(), Failure> {
         let (answer, answered) = oneshot::channel();
         self.actions
             .try_send((action, answer))
@@ -144,20 +144,20 @@ impl Supervisor {
         answered.await.map_err(stopping)?
     }
 
-    /// Whether its last start had that launch id.
+    /// Returns whether the process's latest start had this launch id.
     pub fn is_launch(&self, launch: &str) -> bool {
-        let shown = self.shown.lock();
-        shown.launch.as_ref().is_some_and(|ours| ours.0 == launch)
+        let view = self.view.lock();
+        view.launch.as_ref().is_some_and(|ours| ours.0 == launch)
     }
 
     pub fn status(&self) -> AgentProcess {
-        let shown = self.shown.lock();
-        let left = shown
+        let view = self.view.lock();
+        let left = view
             .starts_at
             .map(|at| at.saturating_duration_since(Instant::now()));
         AgentProcess {
             starts_in_ms: left.map_or(0, |left| left.as_millis() as u64),
-            ..shown.process.clone()
+            ..view.process.clone()
         }
     }
 }
@@ -165,45 +165,47 @@ impl Supervisor {
 struct Task {
     program: Program,
     saver: Saver,
-    saved: Saved,
+    saved: SavedState,
     backoff: Backoff,
     grace: Duration,
     reporter: Reporter,
     address: String,
     logs: Logs,
-    shown: Arc<Mutex<ProcessView>>,
+    view: Arc<Mutex<ProcessView>>,
 }
 
-/// Where the process is.
-enum Now {
-    Runs(Running, Instant),
-    Waits(Instant),
+/// The state of the supervised process.
+enum Phase {
+    /// The process has been running since this time.
+    Running(Running, Instant),
+    /// The process is restarted at this time.
+    Waiting(Instant),
     Stopped,
 }
 
 impl Task {
     async fn run(mut self, mut inbox: mpsc::Receiver<(Action, Answer)>) {
-        let mut now = self.begin().await;
+        let mut phase = self.adopt_or_launch().await;
         loop {
-            now = match now {
-                Now::Runs(mut running, since) => tokio::select! {
-                    end = running.ended() => match running.was_removed() {
-                        false => self.on_end(end, since),
+            phase = match phase {
+                Phase::Running(mut running, since) => tokio::select! {
+                    end = running.wait_for_exit() => match running.was_removed() {
+                        false => self.on_exit(end, since),
                         true => self.on_removal(end),
                     },
-                    asked = inbox.recv() => match asked {
+                    request = inbox.recv() => match request {
                         Some((action, answer)) => self.while_running(running, since, action, answer).await,
                         None => return,
                     },
                 },
-                Now::Waits(until) => tokio::select! {
+                Phase::Waiting(until) => tokio::select! {
                     () = sleep_until(until) => self.launch().await.0,
-                    asked = inbox.recv() => match asked {
+                    request = inbox.recv() => match request {
                         Some((action, answer)) => self.while_not_running(action, answer, Some(until)).await,
                         None => return,
                     },
                 },
-                Now::Stopped => match inbox.recv().await {
+                Phase::Stopped => match inbox.recv().await {
                     Some((action, answer)) => self.while_not_running(action, answer, None).await,
                     None => return,
                 },
@@ -211,123 +213,133 @@ impl Task {
         }
     }
 
-    /// Takes over what an earlier agent started, or starts it.
-    async fn begin(&mut self) -> Now {
+    /// Adopts the process that an earlier agent started, or starts the process.
+    async fn adopt_or_launch(&mut self) -> Phase {
         let name = self.program.name.clone();
         let running = if let Some(process) = Adopted::find(&self.saved) {
-            tracing::info!(name, pid = process.pid, "runs already, and is taken over");
+            tracing::info!(
+                name,
+                pid = process.pid,
+                "agent: adopted a process that is already running"
+            );
             self.saved.pid = Some(process.pid);
             self.saved.start_time = Some(process.start_time);
-            self.note();
+            self.save_in_background();
             Some((process.pid, Running::Adopted(process)))
         } else {
             Unidentified::find(&self.saved).map(|process| {
                 let pid = process.pid;
-                tracing::warn!(name, pid, "seems to run already, and is not started a second time; its end is not reported");
+                tracing::warn!(name, pid, "agent: process seems to run already, and is not started a second time; its exit will not be reported");
                 (pid, Running::Unidentified(process))
             })
         };
         match running {
-            // The agent ended while it stopped it.
+            // The earlier agent exited while it was stopping the process.
             Some((_, running)) if self.saved.stopped => {
-                match self.end(running, Instant::now(), self.grace).await {
+                match self.terminate(running, Instant::now(), self.grace).await {
                     Ok(()) => self.stopped(),
-                    Err((now, _)) => now,
+                    Err((phase, _)) => phase,
                 }
             }
             Some((pid, running)) => {
-                self.show(State::Running, pid);
-                Now::Runs(running, Instant::now())
+                self.publish(State::Running, pid);
+                Phase::Running(running, Instant::now())
             }
             None if self.saved.stopped => self.stopped(),
             None => self.launch().await.0,
         }
     }
 
-    /// The error: it does not run, and is tried again after a pause.
-    async fn launch(&mut self) -> (Now, Result<(), Failure>) {
-        let launch = Launch::draw();
-        self.saved = Saved {
+    /// Starts the process. After an error the start is retried with backoff.
+    async fn launch(&mut self) -> (Phase, Result<(), Failure>) {
+        let launch = Launch::random();
+        self.saved = SavedState {
             launch: Some(launch.clone()),
             boot: boot_id(),
             started_at_ms: clock::unix_ms(),
-            ..Saved::default()
+            ..SavedState::default()
         };
-        // Before the start: otherwise an agent that is killed in between would start it a second time. Without the file only
-        // an agent's restart goes less well.
+        // Save before the start, so that the next agent does not start the process a second time if this one is killed
+        // in between. A failed save is ignored: it only matters when the agent restarts.
         let _ = self.save().await;
         let name = &self.program.name;
         match self.program.spawn(&launch, &self.address, &self.logs) {
             Ok(child) => {
                 let pid = child.id().unwrap_or(0);
-                tracing::info!(name, pid, log = self.logs.place(name), "started");
+                tracing::info!(
+                    name,
+                    pid,
+                    log = self.logs.location(name),
+                    "agent: process started"
+                );
                 self.saved.pid = child.id();
                 self.saved.start_time = start_time_of(pid);
-                self.note();
-                self.shown.lock().process.starts += 1;
-                self.show(State::Running, pid);
-                (Now::Runs(Running::Ours(child), Instant::now()), Ok(()))
+                self.save_in_background();
+                self.view.lock().process.starts += 1;
+                self.publish(State::Running, pid);
+                (Phase::Running(Running::Ours(child), Instant::now()), Ok(()))
             }
             Err(error) => {
-                tracing::error!(name, %error, "cannot be started");
+                tracing::error!(name, %error, "agent: process cannot be started");
                 let why = format!("it cannot be started: {error}");
-                self.shown.lock().process.last_end = why.clone();
+                self.view.lock().process.last_end = why.clone();
                 (
-                    self.wait(Duration::ZERO),
+                    self.schedule_restart(Duration::ZERO),
                     Err(Failure::no(Reason::NotAllowed, why)),
                 )
             }
         }
     }
 
-    /// By itself.
-    fn on_end(&mut self, end: std::io::Result<String>, since: Instant) -> Now {
-        self.tell_end(end);
-        // It was killed at a person's request, and took long to end.
+    /// Handles an exit that no pending request waits for.
+    fn on_exit(&mut self, end: std::io::Result<String>, since: Instant) -> Phase {
+        self.record_exit(end);
+        // `stopped` is set if the operator had the process killed and it took long to exit.
         match self.saved.stopped {
             true => self.stopped(),
-            false => self.wait(since.elapsed()),
+            false => self.schedule_restart(since.elapsed()),
         }
     }
 
-    /// Started again it would say the same. The next agent tries once.
-    fn on_removal(&mut self, end: std::io::Result<String>) -> Now {
-        self.tell_end(end);
+    /// Handles the exit of a process that its cluster removed. A restart would fail in the same way. The next agent
+    /// tries once more.
+    fn on_removal(&mut self, end: std::io::Result<String>) -> Phase {
+        self.record_exit(end);
         let name = &self.program.name;
         tracing::warn!(
             name,
-            "was removed from its cluster, and is not started again"
+            "agent: process was removed from its cluster, and is not started again"
         );
         self.stopped()
     }
 
-    fn tell_end(&mut self, end: std::io::Result<String>) {
+    fn record_exit(&mut self, end: std::io::Result<String>) {
         let is_known = end.is_ok();
-        let end = end.unwrap_or_else(|error| format!("how it ended cannot be told: {error}"));
+        let end = end.unwrap_or_else(|error| format!("its exit status is unknown: {error}"));
         if let Some(launch) = self.saved.launch.clone().filter(|_| is_known) {
-            self.reporter.ended(launch);
+            self.reporter.report_exit(launch);
         }
-        tracing::warn!(name = self.program.name, end, "ended");
-        self.shown.lock().process.last_end = end;
+        tracing::warn!(name = self.program.name, end, "agent: process ended");
+        self.view.lock().process.last_end = end;
     }
 
-    fn wait(&mut self, ran: Duration) -> Now {
-        let pause = self.backoff.after(ran);
+    fn schedule_restart(&mut self, uptime: Duration) -> Phase {
+        let pause = self.backoff.next_delay(uptime);
         let until = Instant::now() + pause;
         let pause_ms = pause.as_millis() as u64;
         tracing::info!(
             name = self.program.name,
             pause_ms,
-            "is started again after a pause"
+            "agent: restarting the process after a pause"
         );
-        self.show(State::Waiting, 0);
-        self.shown.lock().starts_at = Some(until);
-        Now::Waits(until)
+        self.publish(State::Waiting, 0);
+        self.view.lock().starts_at = Some(until);
+        Phase::Waiting(until)
     }
 
-    fn stopped(&mut self) -> Now {
-        self.show(State::Stopped, 0);
-        Now::Stopped
+    fn stopped(&mut self) -> Phase {
+        self.publish(State::Stopped, 0);
+        Phase::Stopped
     }
 
     async fn while_running(
@@ -336,49 +348,51 @@ impl Task {
         since: Instant,
         action: Action,
         answer: Answer,
-    ) -> Now {
-        let done = match action {
+    ) -> Phase {
+        let result = match action {
             Action::Start { launch } | Action::Stop { launch, .. }
-                if self.is_another(launch.as_deref()) =>
+                if self.is_other_launch(launch.as_deref()) =>
             {
                 Err(another_launch())
             }
-            Action::Start { .. } => self.want(false).await,
-            Action::Restart { launch, .. } if self.is_another(launch.as_deref()) => Ok(()),
-            // It was killed, and has not ended yet.
+            Action::Start { .. } => self.set_stopped(false).await,
+            Action::Restart { launch, .. } if self.is_other_launch(launch.as_deref()) => Ok(()),
+            // The process was killed and has not exited yet.
             Action::Restart {
                 launch: Some(_), ..
-            } if self.saved.stopped => Err(by_person()),
+            } if self.saved.stopped => Err(stopped_by_operator()),
             Action::Stop {
                 grace, remember, ..
             } => {
-                // First: an agent that is killed meanwhile would start it again.
+                // Save first, or the next agent would restart the process if this one is killed meanwhile.
                 let saved = match remember {
-                    true => self.want(true).await,
+                    true => self.set_stopped(true).await,
                     false => Ok(()),
                 };
-                let (now, ended) = match self.end(running, since, self.grace_of(grace)).await {
-                    Ok(()) => (self.stopped(), Ok(())),
-                    Err((now, failure)) => (now, Err(failure)),
-                };
-                let _ = answer.send(ended.and(saved));
-                return now;
+                let (phase, result) =
+                    match self.terminate(running, since, self.grace_for(grace)).await {
+                        Ok(()) => (self.stopped(), Ok(())),
+                        Err((phase, failure)) => (phase, Err(failure)),
+                    };
+                let _ = answer.send(result.and(saved));
+                return phase;
             }
             Action::Restart { grace, .. } => {
                 self.saved.stopped = false;
-                let (now, done) = match self.end(running, since, self.grace_of(grace)).await {
-                    Ok(()) => self.launch().await,
-                    Err((now, failure)) => {
-                        self.note();
-                        (now, Err(failure))
-                    }
-                };
-                let _ = answer.send(done);
-                return now;
+                let (phase, result) =
+                    match self.terminate(running, since, self.grace_for(grace)).await {
+                        Ok(()) => self.launch().await,
+                        Err((phase, failure)) => {
+                            self.save_in_background();
+                            (phase, Err(failure))
+                        }
+                    };
+                let _ = answer.send(result);
+                return phase;
             }
         };
-        let _ = answer.send(done);
-        Now::Runs(running, since)
+        let _ = answer.send(result);
+        Phase::Running(running, since)
     }
 
     async fn while_not_running(
@@ -386,111 +400,120 @@ impl Task {
         action: Action,
         answer: Answer,
         until: Option<Instant>,
-    ) -> Now {
-        let as_it_is = match until {
-            Some(until) => Now::Waits(until),
-            None => Now::Stopped,
+    ) -> Phase {
+        let unchanged = match until {
+            Some(until) => Phase::Waiting(until),
+            None => Phase::Stopped,
         };
-        let (now, done) = match action {
+        let (phase, result) = match action {
             Action::Start { launch } | Action::Stop { launch, .. }
-                if self.is_another(launch.as_deref()) =>
+                if self.is_other_launch(launch.as_deref()) =>
             {
-                (as_it_is, Err(another_launch()))
+                (unchanged, Err(another_launch()))
             }
             Action::Stop { remember, .. } => {
                 let saved = match remember {
-                    true => self.want(true).await,
+                    true => self.set_stopped(true).await,
                     false => Ok(()),
                 };
                 (self.stopped(), saved)
             }
-            // From a manager: what a person stopped stays so.
+            // The request is from a manager, which must not restart a process that the operator stopped.
             Action::Restart {
                 launch: Some(_), ..
-            } if until.is_none() => (as_it_is, Err(by_person())),
-            // It is started again when its pause is over: a manager that asks often does not shorten it.
+            } if until.is_none() => (unchanged, Err(stopped_by_operator())),
+            // The process is restarted when the backoff ends. Repeated requests from a manager do not shorten the
+            // backoff.
             Action::Restart {
                 launch: Some(_), ..
-            } => (as_it_is, Ok(())),
-            // What was before does not count any more.
+            } => (unchanged, Ok(())),
+            // An explicit start resets the backoff.
             Action::Start { .. } | Action::Restart { launch: None, .. } => {
-                self.backoff.forget();
+                self.backoff.reset();
                 self.launch().await
             }
         };
-        let _ = answer.send(done);
-        now
+        let _ = answer.send(result);
+        phase
     }
 
-    /// A person wants it stopped, or not any more. The error: that holds only as long as this agent runs.
-    async fn want(&mut self, stopped: bool) -> Result<(), Failure> {
+    /// Saves whether the operator has stopped the process. After an error the flag holds only as long as this agent
+    /// runs.
+    async fn set_stopped(&mut self, stopped: bool) -> Result<(), Failure> {
         if self.saved.stopped == stopped && !stopped {
             return Ok(());
         }
         self.saved.stopped = stopped;
         self.save().await.map_err(|why| {
-            let why = format!("that is done, but cannot be written down, and another agent will not know it: {why}");
+            let why = format!("the request was carried out, but cannot be written down, so a restarted agent will not know of it: {why}");
             Failure::unknown(Reason::Internal, why)
         })
     }
 
-    fn grace_of(&self, asked: Option<Duration>) -> Duration {
-        asked.unwrap_or(self.grace)
+    fn grace_for(&self, requested: Option<Duration>) -> Duration {
+        requested.unwrap_or(self.grace)
     }
 
-    fn is_another(&self, launch: Option<&str>) -> bool {
+    fn is_other_launch(&self, launch: Option<&str>) -> bool {
         let ours = self.saved.launch.as_ref().map(|ours| ours.0.as_str());
         launch.is_some() && launch != ours
     }
 
-    /// SIGTERM, and SIGKILL to whoever does not heed it. The error: not even that ended it.
-    async fn end(
+    /// Sends SIGTERM, and SIGKILL after the grace period. Fails if the process survives both.
+    async fn terminate(
         &mut self,
         mut running: Running,
         since: Instant,
         grace: Duration,
-    ) -> Result<(), (Now, Failure)> {
+    ) -> Result<(), (Phase, Failure)> {
         let name = self.program.name.clone();
-        tracing::info!(name, grace_ms = grace.as_millis() as u64, "is stopped");
+        tracing::info!(
+            name,
+            grace_ms = grace.as_millis() as u64,
+            "agent: stopping the process"
+        );
         let pid = self.saved.pid.unwrap_or(0);
-        self.show(State::Stopping, pid);
+        self.publish(State::Stopping, pid);
         running.signal(Signal::TERM);
-        let mut end = timeout(grace, running.ended()).await;
+        let mut end = timeout(grace, running.wait_for_exit()).await;
         if end.is_err() {
-            tracing::warn!(name, "does not stop, and is killed");
+            tracing::warn!(
+                name,
+                "agent: process did not stop within the grace period; killing it"
+            );
             running.signal(Signal::KILL);
-            end = timeout(KILL_LIMIT, running.ended()).await;
+            end = timeout(KILL_TIMEOUT, running.wait_for_exit()).await;
         }
         match end {
             Ok(end) => {
-                self.tell_end(end);
+                self.record_exit(end);
                 Ok(())
             }
             Err(_) => {
-                self.show(State::Running, pid);
-                let why = "it does not end, though it was killed: a disk may hang";
+                self.publish(State::Running, pid);
+                let why = "the process has not exited after SIGKILL: a disk may hang";
                 let failure = Failure::unknown(Reason::DeadlinePassed, why);
-                Err((Now::Runs(running, since), failure))
+                Err((Phase::Running(running, since), failure))
             }
         }
     }
 
-    fn show(&self, state: State, pid: u32) {
-        let mut shown = self.shown.lock();
-        shown.starts_at = None;
-        shown.process.set_state(state);
-        shown.process.pid = pid;
-        shown.process.started_at_ms = self.saved.started_at_ms;
-        shown.launch = self.saved.launch.clone();
+    fn publish(&self, state: State, pid: u32) {
+        let mut view = self.view.lock();
+        view.starts_at = None;
+        view.process.set_state(state);
+        view.process.pid = pid;
+        view.process.started_at_ms = self.saved.started_at_ms;
+        view.launch = self.saved.launch.clone();
     }
 
     async fn save(&self) -> Result<(), String> {
         self.saver.save(self.saved.clone()).await
     }
 
-    /// Written at some time, and not waited for.
-    fn note(&self) {
-        drop(self.saver.note(self.saved.clone()));
+    /// Saves the state without waiting for the write.
+    fn save_in_background(&self) {
+        drop(self.saver.enqueue(self.saved.clone()));
     }
 }
 
@@ -499,30 +522,30 @@ fn another_launch() -> Failure {
     Failure::no(Reason::NotFound, why)
 }
 
-fn by_person() -> Failure {
-    Failure::no(Reason::NotAllowed, "a person stopped it")
+fn stopped_by_operator() -> Failure {
+    Failure::no(Reason::NotAllowed, "the operator stopped it")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::path::Path;
-    use understudy_ports::channels::Channels;
-    use understudy_ports::connector::Connector;
-    use understudy_ports::known_managers::KnownManagers;
+    use understudy_runtime::channels::Channels;
+    use understudy_runtime::connector::Connector;
+    use understudy_runtime::known_managers::KnownManagers;
 
-    fn supervise(command: &str, states: &States) -> Supervisor {
+    fn supervise(command: &str, states: &StateFiles) -> Supervisor {
         let config = AgentConfig {
             stop_timeout_ms: 400,
             ..AgentConfig::default()
         };
         let program = Program::parse("p", command).unwrap();
-        let nobody = KnownManagers::open(&[], Path::new("none"));
-        let reporter = Reporter::new(Channels::new(Connector::plain()), nobody);
-        let pauses = Pauses::of(&config);
+        let no_managers = KnownManagers::open(&[], Path::new("none"));
+        let reporter = Reporter::new(Channels::new(Connector::plain()), no_managers);
+        let timing = Timing::from_config(&config);
         let (states, address) = (states.clone(), String::new());
-        // They say nothing.
-        Supervisor::start(program, states, pauses, reporter, address, Logs::Journal)
+        // The test processes print nothing.
+        Supervisor::start(program, states, timing, reporter, address, Logs::Journal)
     }
 
     fn stop(remember: bool) -> Action {
@@ -540,17 +563,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_persons_stop_is_on_the_disk_before_the_end_and_stays_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let states = States::open(folder.path()).unwrap();
-        let deaf = folder.path().join("deaf");
+    async fn operator_stop_is_saved_before_the_exit_and_stays_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let states = StateFiles::open(dir.path()).unwrap();
+        let trap_installed = dir.path().join("deaf");
         let program = format!(
             "sh -c 'trap \"\" TERM; : > {}; exec sleep 60'",
-            deaf.display()
+            trap_installed.display()
         );
         let supervisor = supervise(&program, &states);
-        // Asked to stop before that, it would end at once.
-        while !deaf.exists() {
+        // Before the trap is installed, SIGTERM would end the process at once.
+        while !trap_installed.exists() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let other = Action::Stop {
@@ -558,16 +581,16 @@ mod tests {
             grace: None,
             remember: true,
         };
-        let failure = supervisor.ask(other).await.unwrap_err();
+        let failure = supervisor.execute(other).await.unwrap_err();
         assert_eq!(failure.reason, Reason::NotFound);
         let watching = async {
             until(&supervisor, State::Stopping).await;
             assert!(states.read("p").stopped);
         };
-        let (stopped, ()) = tokio::join!(supervisor.ask(stop(true)), watching);
+        let (stopped, ()) = tokio::join!(supervisor.execute(stop(true)), watching);
         stopped.unwrap();
         until(&supervisor, State::Stopped).await;
-        supervisor.ask(stop(false)).await.unwrap();
+        supervisor.execute(stop(false)).await.unwrap();
         assert!(
             states.read("p").stopped,
             "the agent's own stop changes nothing"
@@ -575,9 +598,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_its_cluster_removed_is_not_started_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let states = States::open(folder.path()).unwrap();
+    async fn process_that_its_cluster_removed_is_not_restarted() {
+        let dir = tempfile::tempdir().unwrap();
+        let states = StateFiles::open(dir.path()).unwrap();
         let removed = supervise("sh -c 'exit 4'", &states);
         until(&removed, State::Stopped).await;
         assert_eq!(removed.status().starts, 1);
@@ -586,14 +609,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_started_or_written_down_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let states = States::open(folder.path()).unwrap();
+    async fn failure_to_start_or_save_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let states = StateFiles::open(dir.path()).unwrap();
         let supervisor = supervise("/nowhere/there", &states);
-        let failed = supervisor.ask(Action::Start { launch: None }).await;
+        let failed = supervisor.execute(Action::Start { launch: None }).await;
         assert!(failed.unwrap_err().message.contains("cannot be started"));
-        std::fs::remove_dir_all(folder.path().join("processes")).unwrap();
-        let failed = supervisor.ask(stop(true)).await.unwrap_err();
+        std::fs::remove_dir_all(dir.path().join("processes")).unwrap();
+        let failed = supervisor.execute(stop(true)).await.unwrap_err();
         assert!(failed.message.contains("written down"), "{failed}");
         assert_eq!(supervisor.status().state(), State::Stopped);
     }

@@ -1,7 +1,8 @@
-//! Records in the node's control what arrives on the replication streams of other nodes.
+//! Records incoming traffic on other nodes' replication streams in the node's control state (`NodeControl`).
 //!
-//! tonic hands over complete batches only, and one batch of a released node may take many seconds on a slow link. So this layer sits
-//! below the decoder, where it sees every frame. It never changes or delays a request.
+//! tonic hands over complete batches only, and one batch from a node of an earlier release may take many seconds on a
+//! slow link. So this layer sits below the decoder, where it sees every frame. The layer never changes or delays a
+//! request.
 
 use super::node::Node;
 use bytes::Bytes;
@@ -15,12 +16,13 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tonic::server::NamedService;
-use understudy_ports::clock;
 use understudy_proto::NodeId;
 use understudy_protocol::control::Arrival;
 use understudy_protocol::time::{Duration, Instant};
+use understudy_runtime::clock;
 
-/// The minimum time between two records of one kind, because all data threads share the control's lock. A small part of any lease.
+/// The minimum time between two records of one kind, because all data threads share the control state's lock. The
+/// interval is a small fraction of any lease.
 const RECORD_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The replication service, with a [`StreamMeter`] in the extensions of each request.
@@ -68,14 +70,14 @@ pub(super) struct StreamMeter {
 
 #[derive(Default)]
 struct MeterState {
-    /// Known from the first accepted batch on. The bytes of a refused sender never count.
+    /// The sender, known from the first accepted batch on. The bytes of a refused sender never count.
     sender: Option<NodeId>,
     bytes_recorded: Instant,
     message_recorded: Instant,
 }
 
 impl StreamMeter {
-    /// The node has accepted a batch from that sender. A batch may hold only a part of a large message.
+    /// Records that the node has accepted a batch from `from`. A batch may hold only a part of a large message.
     pub(super) fn on_batch(&self, from: NodeId, arrival: Arrival) {
         self.state.lock().sender = Some(from);
         self.record(arrival);

@@ -1,173 +1,177 @@
-//! Follows the managers' tables and gives every row that changed to its replica.
+//! Follows the managers' *tables* (the cluster metadata), and passes each changed shard assignment to its replica.
 //!
-//! A stream that breaks, or whose manager lacks what the leader has, is begun again at the next manager, after the last revision
-//! that arrived. When none of them answers, or none leads, the other nodes are asked for the managers: all may have been replaced
-//! while this node was away.
+//! If the stream breaks, or its manager is behind the leader, the node resumes at the next manager after the last
+//! revision that arrived. If no manager responds or leads, the node queries the other nodes for the managers, which may
+//! all have been replaced while this node was away.
 //!
-//! Tables from before this process' registration are not taken. An earlier process went by newer ones, and what it deleted or promised
-//! would not fit their rows.
+//! Tables from before this process's registration are ignored. An earlier process acted on newer tables, and its
+//! deletions and promises would not fit the older assignments.
 
 use super::manager_client::TablesUpdate;
 use super::node::Node;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use understudy_ports::clock;
 use understudy_proto::ShardId;
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::tables::{Changed, TableChange, Tables};
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::clock;
 
-/// Before another manager is asked.
-const PAUSE: Duration = Duration::from_millis(50);
-const LIMIT: Duration = Duration::from_secs(2);
-/// How long a manager may send nothing of what a leader had before.
-const BEHIND: Duration = Duration::from_secs(1);
-/// Many times what an election takes.
-const UNLED: Length = Length::from_millis(5_000);
+/// The delay before trying the next manager.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a manager may send nothing while the leader is known to have a newer revision.
+const LAG_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time without a leader after which other managers are searched for. This is many times the duration of an
+/// election.
+const LEADERLESS_AFTER: CoreDuration = CoreDuration::from_millis(5_000);
 
 pub(super) async fn run(node: Arc<Node>) {
-    let mut which = 0;
-    let mut silent = 0;
-    let mut complete = false;
+    let mut manager_index = 0;
+    let mut failures = 0;
+    let mut has_tables = false;
     loop {
-        let after = complete.then(|| node.directory.read().revision);
+        let after = has_tables.then(|| node.directory.read().revision);
         let addresses = node.managers.known().addresses();
-        let address = &addresses[which % addresses.len()];
-        silent += 1;
-        match node.managers.follow(address, after, LIMIT).await {
+        let address = &addresses[manager_index % addresses.len()];
+        failures += 1;
+        match node.managers.follow(address, after, CONNECT_TIMEOUT).await {
             Ok(mut stream) => loop {
-                let wanted = node.leader_revision.revision();
-                let next = match timeout(BEHIND, stream.next()).await {
+                let leader_revision = node.leader_revision.revision();
+                let next = match timeout(LAG_TIMEOUT, stream.next()).await {
                     Ok(next) => next,
-                    Err(_) if stream.has_moved() => continue,
-                    Err(_) if node.directory.read().revision < wanted => {
-                        tracing::debug!(address, %wanted, "a manager is behind the leader");
+                    Err(_) if stream.made_progress() => continue,
+                    Err(_) if node.directory.read().revision < leader_revision => {
+                        tracing::debug!(address, %leader_revision, "tables: the manager is behind the leader; trying the next one");
                         break;
                     }
                     Err(_) => {
-                        // It may be cut off from the others, or none of them any more.
-                        if is_unled(&node) {
-                            node.managers.ask_nodes().await;
+                        // This manager may be partitioned from the others, or removed from the group.
+                        if is_leaderless(&node) {
+                            node.managers.discover_via_nodes().await;
                         }
                         continue;
                     }
                 };
                 match next {
                     Ok(Some(TablesUpdate::Tables(tables))) if !tables.has_registered(node.me) => {
-                        tracing::debug!(address, "a manager is behind this process' registration");
+                        tracing::debug!(
+                            address,
+                            "tables: the manager has not applied this node's registration yet; trying the next one"
+                        );
                         break;
                     }
-                    Ok(Some(followed)) => {
-                        (complete, silent) = (true, 0);
-                        take(&node, followed);
+                    Ok(Some(update)) => {
+                        (has_tables, failures) = (true, 0);
+                        apply_update(&node, update);
                     }
                     Ok(None) => break,
                     Err(failure) => {
-                        tracing::debug!(address, %failure, "the stream of the tables broke");
+                        tracing::debug!(address, %failure, "tables: the stream from the manager broke");
                         break;
                     }
                 }
             },
             Err(failure) => {
-                tracing::debug!(address, %failure, "a manager does not send the tables")
+                tracing::debug!(address, %failure, "tables: cannot open a stream to the manager")
             }
         }
-        which += 1;
-        if silent >= addresses.len() {
-            silent = 0;
-            node.managers.ask_nodes().await;
+        manager_index += 1;
+        if failures >= addresses.len() {
+            failures = 0;
+            node.managers.discover_via_nodes().await;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Whether no manager led for a while, as far as the heartbeats tell.
-fn is_unled(node: &Node) -> bool {
+/// Returns whether no leader has responded to a heartbeat for a while.
+fn is_leaderless(node: &Node) -> bool {
     let control = node.control();
-    let led_at = control.led_at();
-    led_at.is_none_or(|at| clock::now().since(at) > UNLED)
+    let last_response = control.accepted_at();
+    last_response.is_none_or(|at| clock::now().since(at) > LEADERLESS_AFTER)
 }
 
-/// Shards that are deleted, and of which the store has something: their copies, or only what these promised.
+/// Returns the deleted shards of which the store still has a replica, or only a replica's promise.
 fn deleted_shards(node: &Node, tables: &Tables) -> Vec<ShardId> {
     let mut stored = node.database.shards().unwrap_or_else(|error| {
-        tracing::warn!(%error, "it cannot be told which copies are of deleted shards");
+        tracing::warn!(%error, "tables: cannot list the store's shards to find copies of deleted shards");
         Vec::new()
     });
     stored.retain(|shard| tables.shard_is_deleted(*shard));
     stored
 }
 
-fn take(node: &Node, followed: TablesUpdate) {
-    let deleted = match &followed {
+fn apply_update(node: &Node, update: TablesUpdate) {
+    let deleted = match &update {
         TablesUpdate::Tables(tables) => deleted_shards(node, tables),
         TablesUpdate::Changes(..) => Vec::new(),
     };
     let mut directory = node.directory.write();
-    let nodes_change = match &followed {
+    let nodes_changed = match &update {
         TablesUpdate::Tables(_) => true,
         TablesUpdate::Changes(_, changes) => {
-            let of_node = |change: &TableChange| matches!(change.what, Changed::Node(_));
-            changes.iter().any(of_node)
+            let is_node_change = |change: &TableChange| matches!(change.what, Changed::Node(_));
+            changes.iter().any(is_node_change)
         }
     };
-    let namespaces_go = match &followed {
+    let namespace_deleted = match &update {
         TablesUpdate::Tables(_) => true,
         TablesUpdate::Changes(_, changes) => {
-            let is_gone =
+            let is_deletion =
                 |change: &TableChange| matches!(change.what, Changed::NamespaceDeleted(_));
-            changes.iter().any(is_gone)
+            changes.iter().any(is_deletion)
         }
     };
-    let grants_before = directory.access().revision();
-    let changed: Vec<ShardId> = match followed {
+    let old_grants = directory.access().revision();
+    let changed: Vec<ShardId> = match update {
         // A manager that is behind has nothing new.
         TablesUpdate::Tables(tables) if tables.revision() < directory.revision => return,
         TablesUpdate::Tables(tables) => directory.replace(&tables),
         TablesUpdate::Changes(revision, changes) => {
-            let known = directory.revision;
-            let newer = changes.into_iter().filter(|change| change.revision > known);
-            let shards = newer
-                .filter_map(|change| directory.change(change))
-                .collect();
+            let current = directory.revision;
+            let newer = changes
+                .into_iter()
+                .filter(|change| change.revision > current);
+            let shards = newer.filter_map(|change| directory.apply(change)).collect();
             directory.revision = directory.revision.max(revision);
             shards
         }
     };
     let me = node.me.copy();
-    let rows: Vec<_> = changed
+    let assignments: Vec<_> = changed
         .into_iter()
         .chain(deleted)
         .map(|shard| {
-            let row = directory.assignment(shard, me);
-            let deleted = || Assignment::of_nobody(directory.revision);
-            (shard, row.unwrap_or_else(deleted))
+            let assignment = directory.assignment(shard, me);
+            let deleted = || Assignment::for_deleted(directory.revision);
+            (shard, assignment.unwrap_or_else(deleted))
         })
         .collect();
     node.database
         .raise_feature_level(directory.settings().feature_level);
-    let others = nodes_change.then(|| directory.others_to_ask(node.me.node));
+    let others = nodes_changed.then(|| directory.peer_addresses(node.me.node));
     let (revision, grants) = (directory.revision, directory.access().revision());
-    node.managers.saw(directory.version().into());
-    if namespaces_go {
+    node.managers.record_seen(directory.version().into());
+    if namespace_deleted {
         let has_shard = |shard| directory.shard(shard).is_some();
         let usage = &node.counts.usage;
-        usage.keep(|id| directory.has_namespace(id), has_shard);
+        usage.retain(|id| directory.has_namespace(id), has_shard);
     }
-    // Before anybody finds what is new.
+    // Update the grants under the lock, before any request can see the new tables.
     node.access.update(directory.access());
     drop(directory);
     if let Some(others) = others {
         node.managers.known().set_nodes(node.cluster, others);
     }
-    for (shard, row) in rows {
-        node.host.assign(shard, row);
+    for (shard, assignment) in assignments {
+        node.host.assign(shard, assignment);
     }
-    // Last: somebody may wait until the node goes by all of it.
-    let somebody_waits = grants > grants_before;
-    node.control().follow(revision, somebody_waits);
-    if somebody_waits {
-        node.urgent.notify_one();
+    // Report the revision last, because an admin may be waiting until the node has applied all of it.
+    let grants_changed = grants > old_grants;
+    node.control().on_tables_applied(revision, grants_changed);
+    if grants_changed {
+        node.wake_heartbeat.notify_one();
     }
 }

@@ -1,30 +1,31 @@
-//! Whether this node can do its work: its disk, its threads, its leases and its links, and whether a manager leads.
+//! A node's health checks: its disk, threads, leases and links, and whether the managers have a leader.
 //!
-//! It looks all the time, and sets conditions at the admin port. It says nothing of what heals within a failover, nor of what
-//! only one look sees: then this process, or the whole machine, stood still.
+//! The checks run continuously and set conditions on the admin port. A problem is only reported if it lasts longer than
+//! a failover, and if several checks in a row see it. A single failed check usually means that the process or the whole
+//! machine has just stalled.
 
 use super::heartbeat;
 use super::node::Node;
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_ports::admin::{Admin, DISK_FULL};
-use understudy_ports::clock;
 use understudy_proto::failure::Reason;
 use understudy_protocol::control::message::{Claim, Link};
 use understudy_protocol::shard::ReadLevel;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::admin::{Admin, DISK_FULL};
+use understudy_runtime::clock;
 use understudy_store::storage::State;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(200);
-/// How long something has to last at least; with the default settings that is one lease.
-const PATIENCE: Length = Length::from_millis(1_000);
-/// At how many looks in a row it has to be so.
-const LOOKS: u32 = 3;
-/// Shards without the managers' lease that are asked whether their copies give them one.
-const ASKED_MAX: usize = 16;
-/// How long they may take to tell.
-const TELL_LIMIT: Duration = Duration::from_millis(500);
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The minimum duration of a reported problem. With the default settings this is one lease.
+const GRACE_PERIOD: CoreDuration = CoreDuration::from_millis(1_000);
+/// The number of consecutive checks that must see a problem.
+const CHECKS_MIN: u32 = 3;
+/// The maximum number of shards without a managers' lease that are probed for a lease from their replicas.
+const PROBED_SHARDS_MAX: usize = 16;
+/// The timeout of such a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const DISK: &str = "disk";
 const MANAGERS: &str = "managers";
@@ -32,71 +33,71 @@ const LEASES: &str = "leases";
 const REPLICATION: &str = "replication";
 
 pub(super) async fn run(node: Arc<Node>, admin: Admin) {
-    let began = clock::now();
-    let (mut hangs, mut unled) = (Debounce::new(began), Debounce::new(began));
-    let mut unleased = Debounce::new(began);
+    let started_at = clock::now();
+    let (mut disk_stall, mut leaderless) = (Debounce::new(started_at), Debounce::new(started_at));
+    let mut lease_loss = Debounce::new(started_at);
     loop {
-        tokio::time::sleep(LOOK).await;
-        look_at_disk(&node, &admin, began, &mut hangs);
-        look_at_managers(&node, &admin, began, &mut unled);
-        look_at_links(&node, &admin);
-        let without = without_lease(&node).await;
-        let lasts = unleased.lasts(without.is_some(), clock::now(), patience(&node));
-        match without {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        check_disk(&node, &admin, started_at, &mut disk_stall);
+        check_managers(&node, &admin, started_at, &mut leaderless);
+        check_links(&node, &admin);
+        let missing = without_lease(&node).await;
+        let persists = lease_loss.observe(missing.is_some(), clock::now(), grace_period(&node));
+        match missing {
             None => admin.clear(LEASES),
-            Some(without) if lasts => without.tell(&admin),
+            Some(missing) if persists => missing.report(&admin),
             Some(_) => {}
         }
     }
 }
 
-/// Ends when a thread panicked without which this node cannot work; tells why the process has to end.
-pub(super) async fn until_panic(node: &Node) -> &'static str {
+/// Completes when an essential thread has panicked. Returns the reason why the process has to exit.
+pub(super) async fn wait_for_panic(node: &Node) -> &'static str {
     loop {
         if node.host.panicked() {
-            return "a thread of its shards has panicked, as its last messages say: start this node again";
+            return "a data thread has panicked (see the preceding log messages): start this node again";
         }
         if node.writer.panicked() {
-            return "the thread that writes its store has panicked, as its last messages say: start this node again";
+            return "the store's writer thread has panicked (see the preceding log messages): start this node again";
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Tells what lasts from what is only for a moment.
+/// A filter that separates lasting problems from momentary ones.
 struct Debounce {
-    /// When it was last seen not to be there.
-    well_at: Instant,
-    /// Looks that saw it since.
-    looks: u32,
+    /// The last time at which the problem was absent.
+    healthy_at: Instant,
+    /// The number of checks that have seen the problem since then.
+    checks: u32,
 }
 
 impl Debounce {
     fn new(now: Instant) -> Debounce {
         Debounce {
-            well_at: now,
-            looks: 0,
+            healthy_at: now,
+            checks: 0,
         }
     }
 
-    /// Takes in a look. Whether it lasts for so long by now.
-    fn lasts(&mut self, is_there: bool, now: Instant, patience: Length) -> bool {
-        if !is_there {
+    /// Records one check. Returns whether the problem has lasted for `grace` and for `CHECKS_MIN` checks.
+    fn observe(&mut self, is_present: bool, now: Instant, grace: CoreDuration) -> bool {
+        if !is_present {
             *self = Debounce::new(now);
             return false;
         }
-        self.looks += 1;
-        self.looks >= LOOKS && now.since(self.well_at) >= patience
+        self.checks += 1;
+        self.checks >= CHECKS_MIN && now.since(self.healthy_at) >= grace
     }
 }
 
-/// As long as the default lease is for the interval that the managers set.
-fn patience(node: &Node) -> Length {
+/// Returns the length of the default lease for the managers' heartbeat interval, and at least `GRACE_PERIOD`.
+fn grace_period(node: &Node) -> CoreDuration {
     let control = node.control();
-    control.interval().scale(5, 2).max(PATIENCE)
+    control.interval().scale(5, 2).max(GRACE_PERIOD)
 }
 
-fn look_at_disk(node: &Node, admin: &Admin, began: Instant, hangs: &mut Debounce) {
+fn check_disk(node: &Node, admin: &Admin, started_at: Instant, disk_stall: &mut Debounce) {
     let now = clock::now();
     match node.writer.state() {
         State::Failed(failure) if failure.reason == Reason::StorageCorrupt => admin.set_blocking(
@@ -115,39 +116,40 @@ fn look_at_disk(node: &Node, admin: &Admin, began: Instant, hangs: &mut Debounce
         ),
         State::Full => admin.set_blocking(DISK, DISK_FULL),
         State::Writing => {
-            let stands = now.since(began) >= PATIENCE && !heartbeat::progresses(node, now);
-            // It stood for a second before that was seen.
-            if hangs.lasts(stands, now, Length::ZERO) {
+            let stalled =
+                now.since(started_at) >= GRACE_PERIOD && !heartbeat::is_progressing(node, now);
+            // `is_progressing` already allows one second, so no further grace is needed.
+            if disk_stall.observe(stalled, now, CoreDuration::ZERO) {
                 let why =
                     "its disk, or a thread of its shards, has not answered for more than a second";
                 admin.set_blocking(DISK, why);
-            } else if !stands {
+            } else if !stalled {
                 admin.clear(DISK);
             }
         }
     }
 }
 
-fn look_at_managers(node: &Node, admin: &Admin, began: Instant, unled: &mut Debounce) {
-    let led_at = {
+fn check_managers(node: &Node, admin: &Admin, started_at: Instant, leaderless: &mut Debounce) {
+    let last_response = {
         let control = node.control();
-        control.led_at().unwrap_or(began)
+        control.accepted_at().unwrap_or(started_at)
     };
     let now = clock::now();
-    let silent = now.since(led_at) >= patience(node);
-    if unled.lasts(silent, now, Length::ZERO) {
+    let silent = now.since(last_response) >= grace_period(node);
+    if leaderless.observe(silent, now, CoreDuration::ZERO) {
         admin.set_warning(
             MANAGERS,
-            "no leading manager answers: a majority of them is missing, or this node is cut off; known clients go on while the copies \
-             see each other, new ones and failovers wait",
+            "no leading manager answers: a majority of them is missing, or this node is cut off; known clients are served while the copies \
+             reach each other; new clients and failovers wait",
         );
     } else if !silent {
         admin.clear(MANAGERS);
     }
 }
 
-/// The leader finds broken links, because that takes the observations of both ends.
-fn look_at_links(node: &Node, admin: &Admin) {
+/// Publishes the broken links. The leader detects them, because that needs the observations of both ends.
+fn check_links(node: &Node, admin: &Admin) {
     let links = node.control().broken_links().to_vec();
     if links.is_empty() {
         admin.clear(REPLICATION);
@@ -167,14 +169,14 @@ fn look_at_links(node: &Node, admin: &Admin) {
     admin.set_warning(REPLICATION, why);
 }
 
-/// What this process is the primary of and cannot serve.
+/// The finding that this process lacks a lease for shards of which it is the primary.
 struct WithoutLease {
-    /// Whether that is everything that it is primary of.
+    /// Whether that affects all its primaries.
     all: bool,
 }
 
 impl WithoutLease {
-    fn tell(&self, admin: &Admin) {
+    fn report(&self, admin: &Admin) {
         match self.all {
             true => admin.set_blocking(
                 LEASES,
@@ -182,35 +184,39 @@ impl WithoutLease {
             ),
             false => admin.set_warning(
                 LEASES,
-                "it has no lease for some of the shards of which it is the primary: no manager leads, and copies of them are away",
+                "it has no lease for some of the shards of which it is the primary: no manager leads, and other copies of these shards do not answer",
             ),
         }
     }
 }
 
-/// The managers' lease covers all claims, as a rule; where it does not, a shard may have one from its copies.
+/// Finds primaries without a lease. The managers' lease normally covers all of them. Where it does not, a shard may
+/// have a lease from its replicas.
 async fn without_lease(node: &Node) -> Option<WithoutLease> {
-    let (claims, open): (usize, Vec<Claim>) = {
+    let (claims, unleased): (usize, Vec<Claim>) = {
         let control = node.control();
         let now = clock::now();
-        let open = |claim: &Claim| !control.holds(claim.shard, claim.epoch, now);
+        let lacks_lease = |claim: &Claim| !control.holds(claim.shard, claim.epoch, now);
         let leases = control.leases();
         (
             leases.claims().count(),
-            leases.claims().filter(open).collect(),
+            leases.claims().filter(lacks_lease).collect(),
         )
     };
-    let asking = open.iter().take(ASKED_MAX).map(|claim| async move {
-        let view = node.host.view(claim.shard, ReadLevel::Primary);
-        match tokio::time::timeout(TELL_LIMIT, view).await {
-            Ok(answer) => answer.is_err_and(|failure| failure.reason == Reason::NoLease),
-            Err(_) => true,
-        }
-    });
-    let asked = futures::future::join_all(asking).await;
-    let without = asked.iter().filter(|without| **without).count();
-    let all = without == asked.len() && open.len() == claims;
-    (without > 0).then_some(WithoutLease { all })
+    let probes = unleased
+        .iter()
+        .take(PROBED_SHARDS_MAX)
+        .map(|claim| async move {
+            let view = node.host.view(claim.shard, ReadLevel::Primary);
+            match tokio::time::timeout(PROBE_TIMEOUT, view).await {
+                Ok(answer) => answer.is_err_and(|failure| failure.reason == Reason::NoLease),
+                Err(_) => true,
+            }
+        });
+    let results = futures::future::join_all(probes).await;
+    let lacking = results.iter().filter(|lacking| **lacking).count();
+    let all = lacking == results.len() && unleased.len() == claims;
+    (lacking > 0).then_some(WithoutLease { all })
 }
 
 #[cfg(test)]
@@ -218,14 +224,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_look_sees_after_a_pause_of_the_process_is_not_told() {
-        let at = |ms| Instant::ZERO + Length::from_millis(ms);
+    fn problem_seen_once_after_a_process_stall_is_not_reported() {
+        let at = |ms| Instant::ZERO + CoreDuration::from_millis(ms);
         let mut trouble = Debounce::new(at(0));
-        assert!(!trouble.lasts(true, at(9_000), PATIENCE), "it was frozen");
-        assert!(!trouble.lasts(false, at(9_200), PATIENCE));
-        let told = |trouble: &mut Debounce, ms| trouble.lasts(true, at(ms), PATIENCE);
-        let looks = [9_400, 9_600, 9_800, 10_000, 10_200];
-        let told = looks.map(|ms| told(&mut trouble, ms));
-        assert_eq!(told, [false, false, false, false, true]);
+        assert!(
+            !trouble.observe(true, at(9_000), GRACE_PERIOD),
+            "it was frozen"
+        );
+        assert!(!trouble.observe(false, at(9_200), GRACE_PERIOD));
+        let reported = |trouble: &mut Debounce, ms| trouble.observe(true, at(ms), GRACE_PERIOD);
+        let checks = [9_400, 9_600, 9_800, 10_000, 10_200];
+        let reported = checks.map(|ms| reported(&mut trouble, ms));
+        assert_eq!(reported, [false, false, false, false, true]);
     }
 }

@@ -1,47 +1,52 @@
-//! The node's heartbeats: sends each when it is due, to the manager that is asked next, and takes the answers.
+//! The node's heartbeats to the managers, whose responses renew its leases. Sends each heartbeat when it is due, and
+//! handles the responses.
 //!
-//! A node beats only while it makes progress: its disk accepted a synced write and its data threads turned within a second. So
-//! a hung disk costs the leases, like a dead node. That its store takes no writes any more is reported all the same.
+//! A node sends heartbeats only while it makes progress: within the last second its disk has completed a synced write,
+//! and its data threads have run their loops. So a node with a hung disk loses its leases, like a dead node. A store
+//! that refuses writes is still reported. A *probe* is a synced write that only tests the disk.
 
 use super::node::Node;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use understudy_ports::clock;
 use understudy_proto::NodeId;
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::control::message::HeartbeatAnswer;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::clock;
 
-/// Between two looks when a heartbeat is due and cannot go: the disk is slow, or too many are under way.
-const LOOK: Length = Length::from_millis(5);
-/// A probe is written at least so often, however rare the heartbeats are: pulses need to know that the disk works, too.
-const PROBE_EVERY_MAX: Length = Length::from_millis(250);
-/// How long a call may take; the answer to a later one counts more.
-const LIMIT: Duration = Duration::from_secs(2);
-/// Calls under way at once.
+/// The polling interval while a heartbeat is due but cannot be sent, because the disk is slow or too many calls are in
+/// flight.
+const POLL_INTERVAL: CoreDuration = CoreDuration::from_millis(5);
+/// The maximum interval between probes, however rare the heartbeats are. Replication heartbeats (pulses) also need to
+/// know that the disk works.
+const PROBE_INTERVAL_MAX: CoreDuration = CoreDuration::from_millis(250);
+/// The timeout of a call. By then the response to a later heartbeat is more useful.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of calls in flight.
 const CALLS_MAX: usize = 16;
-/// Within which time disk and threads must have moved. Not the heartbeat interval, of which 50 ms are allowed: a disk whose
-/// cache is being flushed takes longer than that for a synced write, and must not cost the node its leases.
-const PROGRESS: Duration = Duration::from_millis(1_000);
-/// A probe and a turn of a thread that rests are never that far apart. When nothing moved for longer, disk and threads are looked at
-/// closely, so that pulses go again as soon as they do.
-const SLOW: Length = Length::from_millis(500);
+/// The time within which the disk and the threads must have made progress. This is not the heartbeat interval, which
+/// may be as short as 50 ms: a synced write takes longer than that while the disk flushes its cache, and must not cost
+/// the node its leases.
+const PROGRESS_WINDOW: Duration = Duration::from_millis(1_000);
+/// A time that exceeds the normal gap between probes, or between iterations of an idle thread. After this long without
+/// progress the node polls quickly, so that pulses resume as soon as progress does.
+const SLOW_AFTER: CoreDuration = CoreDuration::from_millis(500);
 
-/// Beats until the process must end; tells why.
+/// Sends heartbeats until the process has to exit, and returns the reason.
 pub(super) async fn run(node: Arc<Node>) -> String {
     let (answers, mut inbox) = mpsc::channel::<(NodeId, HeartbeatAnswer)>(CALLS_MAX * 2);
     let calls = Arc::new(tokio::sync::Semaphore::new(CALLS_MAX));
-    let mut probed = Instant::ZERO;
+    let mut probed_at = Instant::ZERO;
     loop {
-        let next = beat(&node, &calls, &answers, &mut probed);
+        let next = send_due(&node, &calls, &answers, &mut probed_at);
         let pause = Duration::from_micros(next.since(clock::now()).0);
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = node.urgent.notified() => {}
+            () = node.wake_heartbeat.notified() => {}
             Some((from, answer)) = inbox.recv() => {
-                if let Some(why) = take(&node, from, answer) {
+                if let Some(why) = on_response(&node, from, answer) {
                     return why;
                 }
             }
@@ -49,124 +54,128 @@ pub(super) async fn run(node: Arc<Node>) -> String {
     }
 }
 
-/// Does what is due, and tells when to look again.
-fn beat(
+/// Sends the probe and the heartbeat if they are due. Returns the time of the next call.
+fn send_due(
     node: &Arc<Node>,
     calls: &Arc<tokio::sync::Semaphore>,
     answers: &mpsc::Sender<(NodeId, HeartbeatAnswer)>,
-    probed: &mut Instant,
+    probed_at: &mut Instant,
 ) -> Instant {
     let now = clock::now();
-    let mut control = lock(node);
-    // Whether a manager answers or not: beacons need the progress as well.
-    let probe_every = control.interval().min(PROBE_EVERY_MAX);
-    // With a heartbeat a little early, so that both share their wake-ups from then on.
-    let early = match now >= control.due() {
-        true => probe_every.scale(1, 4),
-        false => Length::ZERO,
+    let mut control = lock_control(node);
+    // Probe even if no manager responds, because lease requests (beacons) need the progress too.
+    let probe_interval = control.interval().min(PROBE_INTERVAL_MAX);
+    // If a heartbeat is due, probe a little early. The probe and the heartbeat then share one wake-up from now on.
+    let early = match now >= control.next_due() {
+        true => probe_interval.scale(1, 4),
+        false => CoreDuration::ZERO,
     };
-    if now + early >= *probed + probe_every {
+    if now + early >= *probed_at + probe_interval {
         node.writer.probe();
-        *probed = now;
+        *probed_at = now;
     }
-    let mut next_probe = *probed + probe_every;
-    if let Some(moved) = moved(node) {
-        control.progresses_until(moved + Length(PROGRESS.as_micros() as u64));
-        if now.since(moved) > SLOW {
-            next_probe = next_probe.min(now + LOOK);
+    let mut next_probe = *probed_at + probe_interval;
+    if let Some(progressed_at) = last_progress(node) {
+        control.on_progress(progressed_at + CoreDuration(PROGRESS_WINDOW.as_micros() as u64));
+        if now.since(progressed_at) > SLOW_AFTER {
+            next_probe = next_probe.min(now + POLL_INTERVAL);
         }
     }
-    if now < control.due() {
-        return next_probe.min(control.due());
+    if now < control.next_due() {
+        return next_probe.min(control.next_due());
     }
     let Ok(permit) = calls.clone().try_acquire_owned() else {
-        return now + LOOK;
+        return now + POLL_INTERVAL;
     };
-    let Some((to, request)) = control.next_heartbeat(now, clock::unix_ms(), progresses(node, now))
+    let Some((to, request)) =
+        control.next_heartbeat(now, clock::unix_ms(), is_progressing(node, now))
     else {
-        return now + LOOK;
+        return now + POLL_INTERVAL;
     };
-    let next = next_probe.min(control.due());
+    let next = next_probe.min(control.next_due());
     drop(control);
     let (node, answers) = (node.clone(), answers.clone());
     tokio::spawn(async move {
         let _permit = permit;
-        match node.managers.beat(to, &request, LIMIT).await {
+        match node.managers.heartbeat(to, &request, CALL_TIMEOUT).await {
             Ok(answer) => drop(answers.send((to, answer)).await),
-            Err(failure) => tracing::trace!(%to, %failure, "a heartbeat was not answered"),
+            Err(failure) => {
+                tracing::trace!(%to, %failure, "heartbeat: no response from the manager")
+            }
         }
     });
     next
 }
 
-/// With the newest managers: an answer may name a leader that came with it.
-fn lock(node: &Node) -> MutexGuard<'_, NodeControl> {
+/// Locks the control state and updates its list of managers, because a response may name a leader from a new list.
+fn lock_control(node: &Node) -> MutexGuard<'_, NodeControl> {
     let mut control = node.control();
-    if let Some(managers) = node.managers.news() {
-        tracing::info!(?managers, "the managers changed");
+    if let Some(managers) = node.managers.changed_ids() {
+        tracing::info!(?managers, "heartbeat: the list of managers changed");
         control.set_managers(managers);
     }
     control
 }
 
-/// Whether disk and threads moved lately.
-pub(super) fn progresses(node: &Node, now: Instant) -> bool {
-    moved(node).is_some_and(|at| now.since(at).0 <= PROGRESS.as_micros() as u64)
+/// Returns whether the disk and the threads have made progress within `PROGRESS_WINDOW`.
+pub(super) fn is_progressing(node: &Node, now: Instant) -> bool {
+    last_progress(node).is_some_and(|at| now.since(at).0 <= PROGRESS_WINDOW.as_micros() as u64)
 }
 
-/// When disk and threads had both moved. Before the first synced write the node is only starting.
-fn moved(node: &Node) -> Option<Instant> {
+/// Returns the time up to which both the disk and the threads made progress. `None` before the first synced write,
+/// while the node is starting.
+fn last_progress(node: &Node) -> Option<Instant> {
     let synced = node.writer.progress().last_synced()?;
-    Some(synced.min(node.host.last_turn()))
+    Some(synced.min(node.host.last_progress()))
 }
 
-/// Takes an answer; `Some`: why the process has to end.
-fn take(node: &Node, from: NodeId, answer: HeartbeatAnswer) -> Option<String> {
-    let mut control = lock(node);
-    let answered = control.on_answer(clock::now(), from, answer);
-    let sent = control.led_at();
+/// Handles a heartbeat response. Returns the reason if the process has to exit.
+fn on_response(node: &Node, from: NodeId, answer: HeartbeatAnswer) -> Option<String> {
+    let mut control = lock_control(node);
+    let outcome = control.on_answer(clock::now(), from, answer);
+    let sent_at = control.accepted_at();
     drop(control);
-    if let (Some(sent), Some(revision)) = (sent, answered.tables_revision) {
-        node.leader_revision.update(sent, revision);
+    if let (Some(sent_at), Some(revision)) = (sent_at, outcome.tables_revision) {
+        node.leader_revision.update(sent_at, revision);
         let directory = node.directory.read();
-        let follows = directory.revision >= revision;
-        let floor_ms = answered.registration_floor_ms;
-        let forgets = follows && directory.may_forget_sessions(floor_ms);
+        let is_up_to_date = directory.revision >= revision;
+        let floor_ms = outcome.registration_floor_ms;
+        let may_forget = is_up_to_date && directory.may_forget_sessions(floor_ms);
         drop(directory);
-        if follows {
-            node.access.confirm(sent);
+        if is_up_to_date {
+            node.access.confirm(sent_at);
         }
-        if forgets {
+        if may_forget {
             node.directory.write().forget_sessions(floor_ms);
         }
     }
-    if let Some(lost) = answered.store_lost {
-        tell_of_lost_store(node, lost);
+    if let Some(lost) = outcome.store_lost {
+        log_store_lost(node, lost);
     }
-    for (shard, revision) in answered.deletable {
+    for (shard, revision) in outcome.deletable {
         node.host.delete(shard, revision);
     }
-    if answered.superseded {
+    if outcome.superseded {
         let why = "a later process, or another store, is registered for this node, or the cluster uses what this version does not \
-                   know; a new start tells which";
+                   know; restart the node to see which";
         return Some(why.to_string());
     }
-    if answered.register {
+    if outcome.register {
         return Some("the managers no longer know this node: it was removed".to_string());
     }
     None
 }
 
-/// A person may have erred, and hears of it here.
-fn tell_of_lost_store(node: &Node, lost: bool) {
+/// Logs when the store is declared lost or taken back, so that the operator notices a mistake.
+fn log_store_lost(node: &Node, lost: bool) {
     if node.store_lost.swap(lost, Relaxed) == lost {
         return;
     }
     let (id, store) = (node.me.node, node.me.store);
     if lost {
         tracing::warn!(
-            "a person declared the store of this node lost: it gets no copies, and its next start is refused. If that was a mistake: \
-             'understudy cluster declare-lost {id} {store} --undo'. Otherwise stop this process, and start it with an empty data folder"
+            "the operator declared the store of this node lost: it gets no copies, and its next start is refused. If that was a mistake: \
+             'understudy cluster declare-lost {id} {store} --undo'. Otherwise stop this process, and start it with an empty data directory"
         );
     } else {
         tracing::info!("the store of this node was taken back: it gets copies again");

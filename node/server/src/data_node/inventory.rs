@@ -1,7 +1,8 @@
-//! What this node can tell new managers after the old ones were lost: its copies, and the newest tables that it knows.
+//! The node's inventory, from which new managers are rebuilt after all old ones were lost: its replicas, and the newest
+//! *tables* (cluster metadata) that it knows.
 //!
-//! The tables are kept in the file `TABLES` of the data folder, so that a node that was restarted since knows them, too. The
-//! file is a help and nothing more: a missing or damaged one is as if the node had never followed any.
+//! The tables are saved in the file `TABLES` of the data directory, so that the node still knows them after a restart.
+//! The file is optional: if it is missing or corrupt, the node acts as if it had never followed any tables.
 
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
@@ -16,32 +17,33 @@ use understudy_protocol::control::message;
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::store::{Generation, StoreError, Stored};
 use understudy_protocol::tables::Registration;
-use understudy_protocol::tables::recovery::{HeldCopy, Inventory, KnownTables, Led};
+use understudy_protocol::tables::recovery::{CachedTables, HeldCopy, Inventory, LeaderMark};
 use understudy_store::storage::Database;
 
 const FILE: &str = "TABLES";
-/// Between two looks whether the tables changed; longer where writing them takes long.
-const SAVE_EVERY: Duration = Duration::from_secs(1);
-const SHARE_OF_TIME: u32 = 20;
+/// The minimum interval between checks whether the tables changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a save is at least this many times as long as the save took.
+const PAUSE_FACTOR: u32 = 20;
 
-/// One store and who it is of.
+/// A store and the identity of its node, from which an inventory is built.
 #[derive(Clone, Debug)]
-pub struct Holder {
+pub struct InventorySource {
     pub cluster: Option<ClusterId>,
     pub node: Option<NodeId>,
     pub store: StoreId,
     pub database: Arc<Database>,
-    /// `None`, like the process: the folder of a stopped node.
+    /// `None`, like `process`, for the data directory of a stopped node.
     pub registration: Option<Registration>,
     pub process: Option<ProcessId>,
-    /// What the process follows.
+    /// The tables that the running process follows.
     pub directory: Option<Arc<RwLock<Directory>>>,
-    /// What an earlier one followed.
-    pub remembered: Option<KnownTables>,
+    /// The tables that an earlier process saved.
+    pub saved_tables: Option<CachedTables>,
 }
 
-impl Holder {
-    /// Reads the ends of all logs.
+impl InventorySource {
+    /// Builds the inventory, which reads the tail of every replica's log.
     pub fn inventory(&self) -> Result<Inventory, StoreError> {
         let mut copies = Vec::new();
         let mut newest_client_ms = 0;
@@ -51,12 +53,13 @@ impl Holder {
             let generation = saved.meta.live.generation;
             let newest = self.database.newest_client(shard, generation)?;
             newest_client_ms = newest_client_ms.max(newest.map_or(0, |client| client.unix_ms()));
-            forgot = forgot.max(forgot_by(&self.database, shard, generation)?);
+            forgot = forgot.max(sessions_revision(&self.database, shard, generation)?);
             copies.push(HeldCopy::of(shard, &saved));
         }
-        // After the copies: nothing that they show came from newer tables than those that are told.
-        let followed = self.directory.as_ref();
-        let followed = followed.and_then(|directory| directory.read().known());
+        // Read the tables after the replicas, so that the replicas show nothing from tables newer than the reported
+        // ones.
+        let live_tables = self.directory.as_ref();
+        let live_tables = live_tables.and_then(|directory| directory.read().export());
         Ok(Inventory {
             cluster: self.cluster,
             node: self.node,
@@ -66,30 +69,31 @@ impl Holder {
             copies,
             newest_client_ms,
             forgot_by: forgot,
-            follows: followed.is_some(),
-            tables: followed.or_else(|| self.remembered.clone()),
+            follows: live_tables.is_some(),
+            tables: live_tables.or_else(|| self.saved_tables.clone()),
             feature_level: self.database.feature_level(),
         })
     }
 }
 
-/// The newest tables by which the copy found that a session had ended, and forgot its requests.
-pub(super) fn forgot_by(
+/// Returns the newest revision of the tables from which the replica learned that a session had ended, and so dropped
+/// the session's dedup entries.
+pub(super) fn sessions_revision(
     database: &Database,
     shard: ShardId,
     generation: Generation,
 ) -> Result<Revision, StoreError> {
     match database.dedup(shard, generation, shard_state_id()) {
-        Ok(Some(state)) => Ok(ShardState::of(&state).sessions),
-        // A copy that cannot read it runs no new request.
+        Ok(Some(state)) => Ok(ShardState::from_entry(&state).sessions),
+        // A replica that cannot read this state runs no new request.
         Ok(None) | Err(StoreError::Corrupt(_)) => Ok(Revision::ZERO),
         Err(error) => Err(error),
     }
 }
 
-/// What an earlier process of the folder followed last.
-pub fn remembered(folder: &Path) -> Option<KnownTables> {
-    let bytes = fs::read(folder.join(FILE)).ok()?;
+/// Reads the tables that an earlier process saved in the directory.
+pub fn load_tables(dir: &Path) -> Option<CachedTables> {
+    let bytes = fs::read(dir.join(FILE)).ok()?;
     let (crc, tables) = bytes.split_first_chunk::<4>()?;
     if crc32c::crc32c(tables) != u32::from_be_bytes(*crc) {
         return None;
@@ -97,49 +101,49 @@ pub fn remembered(folder: &Path) -> Option<KnownTables> {
     message::decode(tables).ok()
 }
 
-fn remember(folder: &Path, tables: &KnownTables) -> io::Result<()> {
+fn save_tables(dir: &Path, tables: &CachedTables) -> io::Result<()> {
     let tables = message::encode(tables);
-    let beside = folder.join("TABLES.new");
-    let mut file = File::create(&beside)?;
+    let temporary = dir.join("TABLES.new");
+    let mut file = File::create(&temporary)?;
     file.write_all(&crc32c::crc32c(&tables).to_be_bytes())?;
     file.write_all(&tables)?;
     file.sync_data()?;
-    fs::rename(beside, folder.join(FILE))
+    fs::rename(temporary, dir.join(FILE))
 }
 
-/// Keeps the file as new as the tables that the node follows.
-pub(super) async fn keep(
+/// Keeps the file up to date with the tables that the node follows.
+pub(super) async fn keep_tables_saved(
     managers: Arc<ManagerClient>,
     directory: Arc<RwLock<Directory>>,
-    folder: PathBuf,
+    dir: PathBuf,
 ) {
-    let mut kept = (Revision::ZERO, Led::default());
-    let mut pause = SAVE_EVERY;
-    let mut told = false;
+    let mut last_saved = (Revision::ZERO, LeaderMark::default());
+    let mut pause = SAVE_INTERVAL;
+    let mut warned = false;
     loop {
         tokio::time::sleep(pause).await;
-        let led = managers.seen().led;
-        if (directory.read().revision, led) == kept {
+        let led = managers.seen().leader;
+        if (directory.read().revision, led) == last_saved {
             continue;
         }
-        let (directory, folder) = (directory.clone(), folder.clone());
+        let (directory, dir) = (directory.clone(), dir.clone());
         let began = Instant::now();
         let saving = tokio::task::spawn_blocking(move || {
-            let Some(known) = directory.read().known() else {
+            let Some(cached) = directory.read().export() else {
                 return Ok((Revision::ZERO, led));
             };
-            let tables = KnownTables { led, ..known };
-            remember(&folder, &tables).map(|()| (tables.revision, led))
+            let tables = CachedTables { led, ..cached };
+            save_tables(&dir, &tables).map(|()| (tables.revision, led))
         });
         match saving.await {
-            Ok(Ok(saved)) => kept = saved,
-            Ok(Err(error)) if !told => {
-                told = true;
-                tracing::warn!(%error, "the tables that this node follows are not kept in its folder");
+            Ok(Ok(saved)) => last_saved = saved,
+            Ok(Err(error)) if !warned => {
+                warned = true;
+                tracing::warn!(%error, "tables: cannot save the managers' tables in the data directory");
             }
             _ => {}
         }
-        pause = SAVE_EVERY.max(began.elapsed() * SHARE_OF_TIME);
+        pause = SAVE_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
     }
 }
 
@@ -148,20 +152,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tables_come_back_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(remembered(folder.path()), None);
-        let tables = KnownTables {
+    fn saved_tables_load_intact_or_not_at_all() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(load_tables(dir.path()), None);
+        let tables = CachedTables {
             revision: Revision(7),
             managers: vec![1, 2],
-            ..KnownTables::default()
+            ..CachedTables::default()
         };
-        remember(folder.path(), &tables).unwrap();
-        assert_eq!(remembered(folder.path()), Some(tables));
-        let path = folder.path().join(FILE);
+        save_tables(dir.path(), &tables).unwrap();
+        assert_eq!(load_tables(dir.path()), Some(tables));
+        let path = dir.path().join(FILE);
         let mut bytes = fs::read(&path).unwrap();
         bytes[9] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert_eq!(remembered(folder.path()), None);
+        assert_eq!(load_tables(dir.path()), None);
     }
 }

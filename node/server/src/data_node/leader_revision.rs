@@ -1,10 +1,10 @@
-//! How far the leading manager's tables are, as its answers to heartbeats tell.
+//! The revision of the leader's tables, as its heartbeat responses report it.
 
 use tokio::sync::watch;
 use understudy_proto::Revision;
 use understudy_protocol::time::Instant;
 
-/// When a heartbeat was sent, and how far the leader's tables were when it answered.
+/// The time at which a heartbeat was sent, and the leader's revision in the response.
 #[derive(Debug)]
 pub struct LeaderRevision(watch::Sender<(Instant, Revision)>);
 
@@ -19,15 +19,15 @@ impl LeaderRevision {
         self.0.send_replace((sent, revision));
     }
 
-    /// How far they were when a leader last answered.
+    /// Returns the revision in the leader's latest response.
     pub(super) fn revision(&self) -> Revision {
         self.0.borrow().1
     }
 
-    /// As it was at some moment after that one. `None`: this node stops.
+    /// Waits for a revision that the leader had at some time after `moment`. Returns `None` if this node stops.
     pub(super) async fn after(&self, moment: Instant) -> Option<Revision> {
         let mut leader = self.0.subscribe();
-        let answered = leader.wait_for(|(sent, _)| *sent >= moment).await;
-        answered.ok().map(|answered| answered.1)
+        let latest = leader.wait_for(|(sent, _)| *sent >= moment).await;
+        latest.ok().map(|latest| latest.1)
     }
 }

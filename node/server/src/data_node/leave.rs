@@ -1,38 +1,41 @@
-//! Carries out how this node stops. What is decided is decided in `protocol::control::leaving`.
+//! Carries out a node's graceful shutdown: the node hands its primaries over, stops writing, and waits until the other
+//! replicas have its last records. The decisions are made in `protocol::control::leaving`.
 
 use super::node::Node;
 use std::time::Duration;
 use tokio::time::timeout;
-use understudy_ports::clock;
-use understudy_protocol::control::leaving::{Leaving, Seen, Stage, Step};
+use understudy_protocol::control::leaving::{Leaving, Observation, Stage, Step};
 use understudy_protocol::control::message::Condition;
 use understudy_protocol::tables::NodeState;
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::clock;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(10);
-/// How long the threads may take to tell how far the copies are, before they are asked again.
-const TELL_LIMIT: Duration = Duration::from_millis(500);
+/// The interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The timeout for the data threads' report of replication progress. After it the query is repeated.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns when this node may end; it acts as primary no more then. `limit`: whatever is missing.
+/// Returns when the node may exit, and no longer acts as a primary. After `limit` it returns even if the handover is
+/// incomplete.
 pub(super) async fn leave(node: &Node, limit: Duration) {
     node.control().set_condition(Condition::Stopping);
-    node.urgent.notify_one();
-    let has_copies = timeout(TELL_LIMIT, node.host.reports()).await;
+    node.wake_heartbeat.notify_one();
+    let has_copies = timeout(REPORT_TIMEOUT, node.host.reports()).await;
     let has_copies = has_copies.map_or(true, |reports| !reports.is_empty());
-    let limit = Length(limit.as_micros() as u64);
+    let limit = CoreDuration(limit.as_micros() as u64);
     let mut leaving = Leaving::new(clock::now(), limit, has_copies);
+    // The number of local primaries with records that another replica still lacks.
     let mut lacking = 0;
     loop {
-        let step = look(node, &mut leaving, lacking);
-        node.peers.tell(&node.others(), leaving.stage());
+        let step = next_step(node, &mut leaving, lacking);
+        node.peers.announce_stage(&node.others(), leaving.stage());
         match step {
             Step::End => return,
-            Step::WriteNoMore => {}
-            Step::Wait => tokio::time::sleep(LOOK).await,
+            Step::StopWriting => {}
+            Step::Wait => tokio::time::sleep(POLL_INTERVAL).await,
         }
         if node.control().is_retired() {
-            let ahead = timeout(TELL_LIMIT, node.host.ahead_of_copies()).await;
+            let ahead = timeout(REPORT_TIMEOUT, node.host.ahead_of_copies()).await;
             lacking = ahead.unwrap_or(1);
         }
     }
@@ -59,34 +62,34 @@ pub(super) async fn flush_store(node: &Node, limit: Duration) {
     tracing::info!(%why, "the store was not flushed; the next start replays its journal");
 }
 
-fn look(node: &Node, leaving: &mut Leaving, lacking: usize) -> Step {
-    let serving = serving(node);
-    let writing = node.others_that_stop.writing();
-    // Nothing may be claimed between the look and the end.
+fn next_step(node: &Node, leaving: &mut Leaving, lacking: usize) -> Step {
+    let serving = count_serving(node);
+    let writing = node.stopping_peers.writing();
+    // Hold the lock, so that no primary is claimed between the check and the exit.
     let mut control = node.control();
-    let step = leaving.next(&Seen {
+    let step = leaving.next(&Observation {
         now: clock::now(),
         primaries: control.leases().claims().count(),
         lacking,
         serving,
         writing,
     });
-    if step == Step::WriteNoMore {
+    if step == Step::StopWriting {
         control.retire();
     }
     if step == Step::End || leaving.stage() == Stage::Written {
-        control.fall_silent();
+        control.stop_heartbeats();
     }
     step
 }
 
-/// Other nodes that are up, as far as the tables tell, and go on.
-fn serving(node: &Node) -> usize {
+/// Counts the other nodes that are up according to the tables, and are not stopping.
+fn count_serving(node: &Node) -> usize {
     let directory = node.directory.read();
     let others = directory.nodes().filter(|other| {
         other.id != node.me.node
             && other.state == NodeState::Up
-            && !node.others_that_stop.is_stopping(other.id)
+            && !node.stopping_peers.is_stopping(other.id)
     });
     others.count()
 }

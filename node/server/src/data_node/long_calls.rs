@@ -1,5 +1,5 @@
-//! Calls that may take long, such as scans and all that comes as JSON: they run on the process' other threads, so that nobody's write
-//! waits for them. Only their bytes pass the data thread that has the connection.
+//! Runs calls that may be slow, such as scans and all JSON requests, on the process's other threads, so that they delay
+//! no write. Only their bytes pass through the data thread that owns the connection.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};
@@ -14,23 +14,23 @@ use std::task::{Context, Poll};
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 
-/// What a data thread answers itself: it is quick, and there is much of it.
+/// The methods that a data thread serves itself, because they are quick and frequent.
 const QUICK: [&str; 3] = ["Execute", "ExecuteStream", "Read"];
 const OBJECTS: &str = "/understudy.v1.Objects/";
 
-/// For all routes of a port. `others`: where the long calls run.
+/// Middleware for all routes of a port. Slow calls run on `runtime`.
 pub(super) async fn run_elsewhere(
-    State(others): State<Handle>,
+    State(runtime): State<Handle>,
     request: Request,
     next: Next,
 ) -> Response {
     if is_quick(request.uri().path()) {
         return next.run(request).await;
     }
-    let mut running = Running(others.spawn(begun(next, request)));
+    let mut running = AbortOnDrop(runtime.spawn(run_and_prefetch(next, request)));
     match (&mut running.0).await {
         Ok(answer) => answer,
-        Err(ended) => give_up(ended).await,
+        Err(error) => on_join_error(error).await,
     }
 }
 
@@ -39,47 +39,48 @@ fn is_quick(path: &str) -> bool {
     method.is_some_and(|method| QUICK.contains(&method))
 }
 
-/// Ends when its caller is gone, as a call does that runs where its connection is.
-struct Running(JoinHandle<Response>);
+/// A task that is aborted when its caller disconnects, like a call that runs on the connection's own thread.
+struct AbortOnDrop(JoinHandle<Response>);
 
-impl Drop for Running {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-async fn give_up(ended: JoinError) -> Response {
-    match ended.try_into_panic() {
+async fn on_join_error(error: JoinError) -> Response {
+    match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        // The process ends, and this thread in a moment.
+        // The process is exiting, and this thread will stop in a moment.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// The answer, with what it begins with in bytes already: a message is encoded when its body is first asked.
-async fn begun(next: Next, request: Request) -> Response {
+/// Runs the call and polls the body's first frame. A message is encoded on the first poll, which must not happen on the
+/// data thread.
+async fn run_and_prefetch(next: Next, request: Request) -> Response {
     let (parts, mut rest) = next.run(request).await.into_parts();
     let first = poll_fn(|context| Pin::new(&mut rest).poll_frame(context));
     let body = match first.now_or_never() {
         None => rest,
         Some(None) => Body::empty(),
-        Some(first) => Body::new(Begun { first, rest }),
+        Some(first) => Body::new(PrefetchedBody { first, rest }),
     };
     Response::from_parts(parts, body)
 }
 
-type Piece = Option<Result<Frame<Bytes>, axum::Error>>;
+type NextFrame = Option<Result<Frame<Bytes>, axum::Error>>;
 
-struct Begun {
-    first: Piece,
+struct PrefetchedBody {
+    first: NextFrame,
     rest: Body,
 }
 
-impl HttpBody for Begun {
+impl HttpBody for PrefetchedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Piece> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<NextFrame> {
         match self.first.take() {
             None => Pin::new(&mut self.rest).poll_frame(context),
             first => Poll::Ready(first),
@@ -96,7 +97,7 @@ impl HttpBody for Begun {
         let first = first
             .and_then(Frame::data_ref)
             .map_or(0, |data| data.len() as u64);
-        // The lower bound may not pass the upper one at any moment.
+        // Raise the upper bound first, because the lower bound must never exceed it.
         if let Some(upper) = hint.upper() {
             hint.set_upper(upper + first);
         }
@@ -121,20 +122,20 @@ mod tests {
     }
 
     #[test]
-    fn only_quick_calls_run_where_their_connection_is() {
+    fn only_quick_calls_run_on_the_connection_thread() {
         let others = tokio::runtime::Runtime::new().expect("threads");
         let here = tokio::runtime::Builder::new_current_thread().build();
-        let told = || async { format!("{:?}", current().id()) };
+        let thread_id = || async { format!("{:?}", current().id()) };
         let pieces = || async {
             let pieces = futures::stream::iter([Ok::<_, std::io::Error>("one, "), Ok("two")]);
-            // It has nothing at first.
+            // The body has no frame on the first poll.
             let late = futures::stream::once(tokio::task::yield_now())
                 .flat_map(|()| futures::stream::empty());
             Response::new(Body::from_stream(late.chain(pieces)))
         };
         let mut router = Router::new()
-            .route("/understudy.v1.Objects/Execute", get(told))
-            .route("/understudy.v1.Objects/Scan", get(told))
+            .route("/understudy.v1.Objects/Execute", get(thread_id))
+            .route("/understudy.v1.Objects/Scan", get(thread_id))
             .route("/pieces", get(pieces))
             .layer(middleware::from_fn_with_state(
                 others.handle().clone(),

@@ -1,7 +1,9 @@
-//! A node's calls to the managers: register, beat, ask, follow the tables.
+//! A node's client for the managers: registration, heartbeats, requests, and the stream of the *tables* (the cluster
+//! metadata).
 //!
-//! Any manager takes a registration or a request and passes it on; only the leader answers heartbeats. Nothing here
-//! repeats a call by itself but the registration at the start. Each answer may bring a newer list of the managers.
+//! Any manager accepts a registration or a request and forwards it to the leader. Only the leader responds to
+//! heartbeats. A registration or request tries each known manager once, and any further retry is up to the caller. Each
+//! response may carry a newer list of managers.
 
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
@@ -12,14 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
-use understudy_ports::channels::Channels;
-use understudy_ports::identity::{Channel, MemberId, ServerId};
-use understudy_ports::known_managers::KnownManagers;
-use understudy_ports::progress::Progress;
-use understudy_ports::wire::manager_calls::{
-    FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest, RegisterResponse,
-    from_seen_tables, to_seen_tables,
-};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 use understudy_proto::no_answer::why_no_answer;
@@ -31,26 +25,35 @@ use understudy_protocol::control::message::{
 };
 use understudy_protocol::tables::recovery::SeenTables;
 use understudy_protocol::tables::{TableChange, Tables};
+use understudy_runtime::channels::Channels;
+use understudy_runtime::identity::{Channel, MemberId, ServerId};
+use understudy_runtime::known_managers::KnownManagers;
+use understudy_runtime::progress::Progress;
+use understudy_wire::manager_calls::{
+    FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest, RegisterResponse,
+    from_seen_tables, to_seen_tables,
+};
 
-/// So long a manager may say nothing before the next one is asked too.
-const SILENT: Duration = Duration::from_millis(200);
+/// If a manager does not respond within this time, the request is also sent to the next one.
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 type Client = HeartbeatClient<Channel>;
 
-/// The managers that the node knows.
+/// The client for the managers that the node knows.
 pub struct ManagerClient {
     channels: Channels,
     cluster: RwLock<Option<ClusterId>>,
     known: KnownManagers,
-    /// The edition of what the heartbeats were last told.
-    told: AtomicU64,
-    /// Where a leader last answered a heartbeat.
-    led: RwLock<String>,
-    /// The newest tables of which this process or an earlier one of the folder heard: managers with older ones are told.
+    /// The generation of the list of managers that `changed_ids` last returned.
+    reported_edition: AtomicU64,
+    /// The address at which a leader last responded to a heartbeat.
+    leader_address: RwLock<String>,
+    /// The newest tables that this process, or an earlier one in the same data directory, has heard of. Requests carry
+    /// this, so that managers with older tables notice.
     seen: RwLock<SeenTables>,
 }
 
-/// What the stream of the tables brings.
+/// An item of the stream of the tables: a snapshot, or changes.
 pub enum TablesUpdate {
     Tables(Box<Tables>),
     Changes(Revision, Vec<TableChange>),
@@ -59,11 +62,13 @@ pub enum TablesUpdate {
 /// The stream of the tables from one manager.
 pub struct TableStream {
     stream: Streaming<ControlResponse>,
+    /// The parts of a snapshot that have arrived so far.
     parts: BytesMut,
     known: KnownManagers,
     cluster: Option<ClusterId>,
     address: String,
     progress: Progress,
+    /// The number of received bytes at the last call of `made_progress`.
     seen_bytes: Option<u64>,
 }
 
@@ -73,13 +78,13 @@ impl ManagerClient {
             channels,
             cluster: RwLock::new(None),
             known,
-            told: AtomicU64::new(0),
-            led: RwLock::default(),
+            reported_edition: AtomicU64::new(0),
+            leader_address: RwLock::default(),
             seen: RwLock::default(),
         }
     }
 
-    pub fn saw(&self, tables: SeenTables) {
+    pub fn record_seen(&self, tables: SeenTables) {
         self.seen.write().add(tables);
     }
 
@@ -91,35 +96,35 @@ impl ManagerClient {
         &self.known
     }
 
-    /// All managers, for the heartbeats.
+    /// Returns the ids of all managers, for the heartbeats.
     pub fn ids(&self) -> Vec<NodeId> {
         let cluster = *self.cluster.read();
-        let known = cluster.map(|cluster| self.known.of(cluster));
+        let known = cluster.map(|cluster| self.known.managers_of(cluster));
         known.unwrap_or_default().into_keys().map(NodeId).collect()
     }
 
-    /// The same when there are others, or at other addresses, since this was asked last.
-    pub fn news(&self) -> Option<Vec<NodeId>> {
-        let edition = self.known.edition();
-        let changed = self.told.swap(edition, SeqCst) != edition;
+    /// Returns the ids if the managers or their addresses have changed since the last call.
+    pub fn changed_ids(&self) -> Option<Vec<NodeId>> {
+        let edition = self.known.generation();
+        let changed = self.reported_edition.swap(edition, SeqCst) != edition;
         changed.then(|| self.ids()).filter(|ids| !ids.is_empty())
     }
 
-    /// When no manager answers: whether another node knows others.
-    pub async fn ask_nodes(&self) -> bool {
+    /// Queries the other nodes for managers, for when no known manager responds. Returns whether that found others.
+    pub async fn discover_via_nodes(&self) -> bool {
         let cluster = *self.cluster.read();
-        self.known.ask_nodes(&self.channels, cluster).await
+        self.known.query_nodes(&self.channels, cluster).await
     }
 
-    /// Takes the managers that came with an answer.
-    fn take_managers(&self, response: &mut ControlResponse) {
+    /// Updates the list of managers from a response.
+    fn update_managers(&self, response: &mut ControlResponse) {
         if let Some(list) = response.managers.take() {
             self.known.update(list, *self.cluster.read());
         }
     }
 
-    /// Only heartbeats name a `member`. Any manager of the cluster may serve the other requests, whose responses correct an outdated list of
-    /// the managers.
+    /// Returns a channel to a manager. Only heartbeats require a particular `member`. Any manager of the cluster may
+    /// serve the other requests, whose responses correct an outdated list of managers.
     fn channel(&self, address: &str, member: Option<MemberId>) -> Result<Channel, Failure> {
         let cluster = *self.cluster.read();
         let channel = self.channels.get(address, ServerId { cluster, member });
@@ -145,8 +150,8 @@ impl ManagerClient {
         }
     }
 
-    /// Asks one manager after the other; the first answer holds. `cluster`: what the data folder says. An address where something
-    /// else answers is told, also when another one takes the registration.
+    /// Tries the managers in order, and returns the first decision. `cluster` is the id in the data directory.
+    /// Addresses that fail are logged even if another manager accepts the registration.
     pub async fn register(
         &self,
         cluster: Option<ClusterId>,
@@ -154,68 +159,73 @@ impl ManagerClient {
         limit: Duration,
     ) -> Result<RegisterResponse, Failure> {
         *self.cluster.write() = cluster;
-        let mut foreign = None;
-        let mut whys = Vec::new();
-        let (named, heard): (Vec<String>, Vec<String>) = self
+        let mut wrong_cluster = None;
+        let mut errors = Vec::new();
+        let (configured, learned): (Vec<String>, Vec<String>) = self
             .known
             .addresses()
             .into_iter()
             .partition(|address| self.known.is_configured(address));
-        for address in named.into_iter().chain(heard) {
-            // Whoever names the managers of another cluster is told so, though the folder knows better.
+        for address in configured.into_iter().chain(learned) {
+            // If the configured managers belong to another cluster, report that, even though the data directory knows
+            // other addresses.
             if !self.known.is_configured(&address)
-                && let Some(foreign) = foreign
+                && let Some(wrong_cluster) = wrong_cluster
             {
-                return Err(foreign);
+                return Err(wrong_cluster);
             }
             let mut client = self.client(&address, None)?;
-            let was = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
+            let expected_id = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
             let call = client.register(ControlRequest {
-                manager: was.unwrap_or_default(),
+                manager: expected_id.unwrap_or_default(),
                 ..self.request(message::encode(request))
             });
-            match timed(&address, limit, call).await {
+            match with_timeout(&address, limit, call).await {
                 Ok(response) => {
                     let mut answer = response.into_inner();
                     let response: RegisterResponse = decode(&answer)?;
                     *self.cluster.write() = Some(response.cluster);
-                    // An older manager sends no list of its own.
+                    // An older manager sends no versioned list.
                     let list = answer
                         .managers
                         .get_or_insert_with(|| without_version(&response));
                     self.known
                         .update(std::mem::take(list), Some(response.cluster));
-                    if !whys.is_empty() {
-                        tracing::warn!(why = whys.join("; "), "some managers were not reached");
+                    if !errors.is_empty() {
+                        tracing::warn!(
+                            why = errors.join("; "),
+                            "registration: some managers were not reached"
+                        );
                     }
                     return Ok(response);
                 }
-                // Another one has its address now, or it has lost its folder. The node's cluster may still be there.
-                Err(failure) if was.is_some() && is_of_another_cluster(&failure) => {
+                // Another manager has this address now, or the manager has lost its data directory. The node's cluster
+                // may still exist.
+                Err(failure) if expected_id.is_some() && is_other_cluster(&failure) => {
                     let why = failure.message;
-                    whys.push(format!(
+                    errors.push(format!(
                         "{address}, where a manager of this node's cluster was: {why}"
                     ));
                 }
-                Err(failure) if is_of_another_cluster(&failure) => {
+                Err(failure) if is_other_cluster(&failure) => {
                     let message = format!("{address}: {}", failure.message);
-                    whys.push(message.clone());
+                    errors.push(message.clone());
                     if self.known.is_configured(&address) {
-                        foreign = Some(Failure { message, ..failure });
+                        wrong_cluster = Some(Failure { message, ..failure });
                     }
                 }
                 Err(failure) if is_refusal(failure.reason) => return Err(failure),
-                Err(failure) => whys.push(failure.message),
+                Err(failure) => errors.push(failure.message),
             }
         }
-        let why = match whys.is_empty() {
+        let why = match errors.is_empty() {
             true => "no manager is configured".to_string(),
-            false => whys.join("; "),
+            false => errors.join("; "),
         };
-        Err(foreign.unwrap_or_else(|| Failure::no(Reason::NoManager, why)))
+        Err(wrong_cluster.unwrap_or_else(|| Failure::no(Reason::NoManager, why)))
     }
 
-    pub async fn beat(
+    pub async fn heartbeat(
         &self,
         to: NodeId,
         request: &HeartbeatRequest,
@@ -226,56 +236,56 @@ impl ManagerClient {
         let address =
             address.ok_or_else(|| Failure::no(Reason::NoManager, "that manager is not known"))?;
         let mut client = self.client(&address, Some(MemberId::Manager(to.0)))?;
-        let was = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
+        let expected_id = cluster.and_then(|cluster| self.known.manager_at(cluster, &address));
         let request = ControlRequest {
-            manager: was.unwrap_or_default(),
+            manager: expected_id.unwrap_or_default(),
             ..self.request(message::encode(request))
         };
-        let response = timed(&address, limit, client.beat(request)).await?;
+        let response = with_timeout(&address, limit, client.beat(request)).await?;
         let mut response = response.into_inner();
-        self.take_managers(&mut response);
+        self.update_managers(&mut response);
         if let Some(tables) = response.tables {
-            self.saw(to_seen_tables(tables));
+            self.record_seen(to_seen_tables(tables));
         }
         let answer: HeartbeatAnswer = decode(&response)?;
-        let leads = matches!(answer.outcome, HeartbeatOutcome::Taken(_));
-        if leads && *self.led.read() != address {
-            *self.led.write() = address;
+        let is_leader = matches!(answer.outcome, HeartbeatOutcome::Taken(_));
+        if is_leader && *self.leader_address.read() != address {
+            *self.leader_address.write() = address;
         }
         Ok(answer)
     }
 
-    /// Asks the manager that led last, then the others: the next one when one cannot say, or says nothing for a while. Whoever
-    /// runs the request runs it once, by its id.
-    pub async fn ask(
+    /// Sends a request to the last known leader, and to each next manager when the previous one cannot decide or is
+    /// slow. The request id ensures that the request runs only once.
+    pub async fn call(
         &self,
         request: &NodeRequest,
         limit: Duration,
     ) -> Result<NodeResponse, Failure> {
-        let mut last = Failure::no(Reason::NoManager, "no manager is configured");
-        let mut next = self.leader_first().into_iter();
-        let mut asked = FuturesUnordered::new();
+        let mut last_failure = Failure::no(Reason::NoManager, "no manager is configured");
+        let mut addresses = self.leader_first().into_iter();
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            if let Some(address) = next.next() {
-                asked.push(self.ask_one(address, request, limit));
+            if let Some(address) = addresses.next() {
+                in_flight.push(self.call_one(address, request, limit));
             }
-            let answer = match next.len() {
-                0 => asked.next().await,
-                _ => match timeout(SILENT, asked.next()).await {
+            let answer = match addresses.len() {
+                0 => in_flight.next().await,
+                _ => match timeout(HEDGE_DELAY, in_flight.next()).await {
                     Ok(answer) => answer,
                     Err(_) => continue,
                 },
             };
             match answer {
                 Some(Ok(answer)) => return Ok(answer),
-                Some(Err(failure)) if !is_elsewhere(failure.reason) => return Err(failure),
-                Some(Err(failure)) => last = failure,
-                None => return Err(last),
+                Some(Err(failure)) if !should_try_next(failure.reason) => return Err(failure),
+                Some(Err(failure)) => last_failure = failure,
+                None => return Err(last_failure),
             }
         }
     }
 
-    async fn ask_one(
+    async fn call_one(
         &self,
         address: String,
         request: &NodeRequest,
@@ -283,21 +293,21 @@ impl ManagerClient {
     ) -> Result<NodeResponse, Failure> {
         let mut client = self.client(&address, None)?;
         let call = client.request(self.request(message::encode(request)));
-        let mut response = timed(&address, limit, call).await?.into_inner();
-        self.take_managers(&mut response);
+        let mut response = with_timeout(&address, limit, call).await?.into_inner();
+        self.update_managers(&mut response);
         decode(&response)
     }
 
     fn leader_first(&self) -> Vec<String> {
         let mut addresses = self.known.addresses();
-        let leader = self.led.read();
-        if let Some(place) = addresses.iter().position(|a| *a == *leader) {
-            addresses[..=place].rotate_right(1);
+        let leader = self.leader_address.read();
+        if let Some(index) = addresses.iter().position(|a| *a == *leader) {
+            addresses[..=index].rotate_right(1);
         }
         addresses
     }
 
-    /// Begins to follow the tables at that manager.
+    /// Opens a stream of the tables from the manager at `address`.
     pub async fn follow(
         &self,
         address: &str,
@@ -308,7 +318,7 @@ impl ManagerClient {
         let mut client = HeartbeatClient::new(progress.watch(self.channel(address, None)?))
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
         let request = self.request(message::encode(&FollowRequest { after }));
-        let stream = timed(address, limit, client.follow(request))
+        let stream = with_timeout(address, limit, client.follow(request))
             .await?
             .into_inner();
         Ok(TableStream {
@@ -337,13 +347,13 @@ fn without_version(response: &RegisterResponse) -> ManagerList {
 }
 
 impl TableStream {
-    /// Whether any bytes have arrived since this was asked last. On a slow link a single message can take long.
-    pub fn has_moved(&mut self) -> bool {
+    /// Returns whether any bytes have arrived since the last call. On a slow link a single message can take long.
+    pub fn made_progress(&mut self) -> bool {
         let bytes = self.progress.bytes();
         self.seen_bytes.replace(bytes) != Some(bytes)
     }
 
-    /// What comes next; `None`: the manager ended the stream. Nothing is lost when nobody waits for it any more.
+    /// Returns the next update, or `None` if the manager ended the stream. The future is cancel safe.
     pub async fn next(&mut self) -> Result<Option<TablesUpdate>, Failure> {
         loop {
             let Some(mut response) = self
@@ -368,7 +378,7 @@ impl TableStream {
                         let tables = Tables::decode(&bytes).map_err(|why| {
                             Failure::no(
                                 Reason::Internal,
-                                format!("the tables do not decode: {why}"),
+                                format!("cannot decode the managers' tables: {why}"),
                             )
                         })?;
                         return Ok(Some(TablesUpdate::Tables(Box::new(tables))));
@@ -379,12 +389,13 @@ impl TableStream {
     }
 }
 
-/// In the words of a manager's check.
-pub(super) fn is_of_another_cluster(failure: &Failure) -> bool {
+/// Returns whether a manager refused the call as being from another cluster. This matches the text of the manager's
+/// error.
+pub(super) fn is_other_cluster(failure: &Failure) -> bool {
     failure.reason == Reason::NotAllowed && failure.message.contains("another cluster")
 }
 
-/// The managers agreed that the node may not register so.
+/// Returns whether the managers have decided to refuse the registration.
 fn is_refusal(reason: Reason) -> bool {
     matches!(
         reason,
@@ -396,8 +407,8 @@ fn is_refusal(reason: Reason) -> bool {
     )
 }
 
-/// Another manager may know better.
-fn is_elsewhere(reason: Reason) -> bool {
+/// Returns whether another manager may succeed.
+fn should_try_next(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::NoManager
@@ -408,7 +419,7 @@ fn is_elsewhere(reason: Reason) -> bool {
     )
 }
 
-async fn timed<T>(
+async fn with_timeout<T>(
     address: &str,
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
@@ -423,13 +434,13 @@ async fn timed<T>(
     }
 }
 
-/// A status without our details says only that the manager could not be asked.
+/// Converts a status to a failure. A status without our details only means that the manager was not reached.
 fn failure_of(address: &str, status: &Status) -> Failure {
     let Some(failure) = Failure::from_status(status) else {
         return Failure::unknown(Reason::NoManager, why_no_answer(address, status));
     };
     match failure.reason {
-        // Of a process of another kind, which says what it is.
+        // The server has another role, and the message says which.
         Reason::Unimplemented => Failure::unknown(Reason::NoManager, failure.message),
         _ => failure,
     }
@@ -439,7 +450,7 @@ fn decode<T: Serialize + DeserializeOwned>(response: &ControlResponse) -> Result
     message::decode(&response.payload).map_err(|why| {
         Failure::unknown(
             Reason::Internal,
-            format!("a manager's answer does not decode: {why}"),
+            format!("cannot decode a manager's response: {why}"),
         )
     })
 }

@@ -1,7 +1,9 @@
-//! A data node: opens and checks its store, registers with the managers, follows their tables, and serves clients and peers.
+//! A data node: opens and checks its store, registers with the managers, follows their *tables* (the cluster metadata),
+//! and serves clients and peers.
 //!
-//! `run` is the life of the process in order. The tasks beside it: `heartbeat` keeps the leases, `follow_tables` follows the
-//! tables, the [data threads](crate::data_threads) do the work. What they and the `services` share is the [`node::Node`].
+//! `run` goes through the life cycle of the process in order. Beside it, `heartbeat` renews the leases, `follow_tables`
+//! applies changes of the tables, and the [data threads](crate::data_threads) run the shards. These tasks and the
+//! `services` share the `node::Node`.
 
 mod arrivals;
 mod damage;
@@ -16,7 +18,6 @@ mod leave;
 mod long_calls;
 mod manager_client;
 mod node;
-mod others_that_stop;
 mod registration;
 mod scouts;
 mod scrub;
@@ -25,6 +26,7 @@ mod sessions;
 mod stall;
 pub mod start_check;
 mod status;
+mod stopping_peers;
 mod store_reads;
 
 use crate::data_threads::{DataThread, data_threads};
@@ -35,17 +37,16 @@ use axum::middleware::from_fn_with_state;
 use etcd::EtcdServer;
 use etcd::leases::Leases;
 use futures::future::LocalBoxFuture;
-use inventory::Holder;
+use inventory::InventorySource;
 use leader_revision::LeaderRevision;
 use manager_client::ManagerClient;
 use node::Node;
-use others_that_stop::OthersThatStop;
 use parking_lot::RwLock;
 use registration::{register, registration};
 use scouts::Scouts;
 use services::backup::BackupServer;
 use services::distribution::DistributionServer;
-use services::inventory::{InventoryServer, UntilRegistered};
+use services::inventory::{InventoryServer, TemporaryServer};
 use services::naming::RoutesServer;
 use services::objects::{ObjectsServer, SCAN_PARTS_MAX};
 use services::replica::{ReplicaServer, ReplicationServer};
@@ -57,28 +58,13 @@ use start_check::StartCheck;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use stopping_peers::StoppingPeers;
 use store_reads::StoreReads;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::transport::Server;
-use understudy_ports::admin::Readiness;
-use understudy_ports::channels::Channels;
-use understudy_ports::clock;
-use understudy_ports::config::NodeConfig;
-use understudy_ports::data_folder::{DataFolder, Role};
-use understudy_ports::identity::{OwnId, ServerId};
-use understudy_ports::known_managers::KnownManagers;
-use understudy_ports::listening;
-use understudy_ports::machine::Machine;
-use understudy_ports::ports::Ports;
-use understudy_ports::process::{Process, RoleError, stopper};
-use understudy_ports::reflection::add_standard_services;
-use understudy_ports::room_to_start::{Start, to_be_started_again};
-use understudy_ports::tls;
-use understudy_ports::traces::{self, Tracer};
-use understudy_ports::wire::manager_calls::RegisterResponse;
 use understudy_proto::Revision;
 use understudy_proto::limits::{
     DELTA_RECORDS_MIN, DELTA_SCANS_MAX, INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX,
@@ -97,139 +83,158 @@ use understudy_proto::v1::usage_server::UsageServer as UsageService;
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::tables::Registration;
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::admin::Readiness;
+use understudy_runtime::channels::Channels;
+use understudy_runtime::clock;
+use understudy_runtime::config::NodeConfig;
+use understudy_runtime::data_dir::{DataDir, Role};
+use understudy_runtime::free_space::{StorageOpener, restartable_if_transient};
+use understudy_runtime::identity::{OwnId, ServerId};
+use understudy_runtime::known_managers::KnownManagers;
+use understudy_runtime::listening;
+use understudy_runtime::machine::Machine;
+use understudy_runtime::ports::Ports;
+use understudy_runtime::process::{Process, RoleError, stopper};
+use understudy_runtime::reflection::add_standard_services;
+use understudy_runtime::tls;
+use understudy_runtime::traces::{self, Tracer};
 use understudy_store::storage::{Options, Writer};
+use understudy_wire::manager_calls::RegisterResponse;
 
-/// What a store writes when it opens: lists of its files, and a new log. That fits on a full disk, but not on one without any room.
-const ROOM_TO_START: u64 = 2 * 1024 * 1024;
-/// How long a node that has stopped waits for who gets its traces.
-const LAST_SPANS: Duration = Duration::from_millis(300);
-/// Above the silence after which a node counts as down: 2.5 times the longest heartbeat interval, 60 s.
-const REPLACED_PATIENCE: Duration = Duration::from_secs(300);
+/// The free disk space needed to open a store, which writes its file lists and a new log. A disk that the store treats
+/// as full still has this much in its reserve.
+const FREE_BYTES_TO_START: u64 = 2 * 1024 * 1024;
+/// The time that a stopped node waits for the trace collector to accept its last spans.
+const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+/// The time for which registration is retried after this node's store was replaced. Until the managers consider the
+/// previous process down, that process still holds the node's name. This timeout exceeds the longest such delay: 2.5
+/// times the longest heartbeat interval of 60 s.
+const REPLACED_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs a data node until it is told to stop, and has stopped.
+/// Runs a data node until it has shut down.
 ///
-/// Boxed, so that its code is compiled here and not by whoever waits for it.
+/// The future is boxed so that its code is compiled in this crate and not in the caller's.
 pub fn run(config: NodeConfig, process: Process) -> LocalBoxFuture<'static, Result<(), RoleError>> {
-    Box::pin(live(config, process))
+    Box::pin(run_node(config, process))
 }
 
-async fn live(config: NodeConfig, process: Process) -> Result<(), RoleError> {
+async fn run_node(config: NodeConfig, process: Process) -> Result<(), RoleError> {
     let age_max = Duration::from_millis(config.grants.max_age_ms);
-    process.transport.wait_for_tables(age_max);
-    let start_of_store = Start {
+    process.transport.expect_tables(age_max);
+    let startup = StorageOpener {
         data: &config.data_dir,
-        needs: ROOM_TO_START,
+        bytes_needed: FREE_BYTES_TO_START,
         stage: "compares its copies with their logs",
         admin: &process.admin,
         stop: &process.stop,
     };
-    let prepared = start_of_store.when_there_is_room(async || {
-        let folder = DataFolder::open(&config.data_dir, Role::Node)?;
-        prepare_store(folder, &config).await
+    let prepared = startup.open_when_space(async || {
+        let dir = DataDir::open(&config.data_dir, Role::Node)?;
+        prepare_store(dir, &config).await
     });
-    let Some((mut folder, ready)) = prepared.await? else {
+    let Some((mut dir, ready)) = prepared.await? else {
         return Ok(());
     };
-    tls::keep_revocations(process.transport.tls(), folder.path());
-    let store = folder.identity().store.ok_or_else(|| {
-        RoleError::FolderUnusable("CLUSTER names no store; name another folder".to_string())
+    tls::persist_revocations(process.transport.tls(), dir.path());
+    let store = dir.identity().store.ok_or_else(|| {
+        RoleError::DirUnusable("CLUSTER names no store; use another data directory".to_string())
     })?;
     process.admin.set_readiness(Readiness::NotReady(
         "registers with the managers".to_string(),
     ));
     let connector = process.transport.connector().with_timeouts(&config.network);
     let channels = Channels::new(connector).in_runtime(Handle::current());
-    let known = KnownManagers::open(&config.managers, folder.path());
+    let known = KnownManagers::open(&config.managers, dir.path());
     let managers = Arc::new(ManagerClient::new(channels.clone(), known));
-    let start_check::Ready {
+    let start_check::CheckedStore {
         database,
-        start: found,
+        start: checked,
     } = ready;
     let registration = Registration {
-        forgot_by: Some(found.forgot_by),
-        node: folder.identity().id.map(Into::into),
+        forgot_by: Some(checked.forgot_by),
+        node: dir.identity().id.map(Into::into),
         ..registration(&config, &process, store, database.damage().is_some())
     };
-    let known = folder.identity().cluster;
-    let holder = Holder {
-        cluster: known,
-        node: folder.identity().id.map(Into::into),
+    let cluster = dir.identity().cluster;
+    let source = InventorySource {
+        cluster,
+        node: dir.identity().id.map(Into::into),
         store,
         database: Arc::new(database),
         registration: Some(registration.clone()),
         process: None,
         directory: None,
-        remembered: inventory::remembered(folder.path()),
+        saved_tables: inventory::load_tables(dir.path()),
     };
-    if let Some(remembered) = &holder.remembered {
-        managers.saw(remembered.seen());
+    if let Some(remembered) = &source.saved_tables {
+        managers.record_seen(remembered.seen());
     }
     let (port, connections_max) = (&process.internal, process.connections_max.internal);
-    let waiting = UntilRegistered::start(port, connections_max, holder.clone());
-    // With a store that was replaced, now or by a start that got no further.
-    let patience = match folder.identity().id {
-        Some(_) => REPLACED_PATIENCE,
+    let early_server = TemporaryServer::start(port, connections_max, source.clone());
+    // A node that already has an id may have a replaced store, from this start or from an earlier one that did not
+    // register.
+    let timeout = match dir.identity().id {
+        Some(_) => REPLACED_TIMEOUT,
         None => Duration::ZERO,
     };
     let registered = register(
         &managers,
-        known,
+        cluster,
         registration,
-        patience,
+        timeout,
         !config.name.is_empty(),
         &process,
     )
     .await;
-    waiting.end().await;
+    early_server.end().await;
     let Some((registered, registration)) = registered? else {
         return Ok(());
     };
-    let holder = Holder {
+    let source = InventorySource {
         registration: Some(registration),
-        ..holder
+        ..source
     };
-    folder
-        .belongs_to(registered.cluster, registered.process.node.0)
-        .map_err(to_be_started_again)?;
-    tracing::info!(process = %registered.process, cluster = %registered.cluster, "registered");
+    dir.bind_to(registered.cluster, registered.process.node.0)
+        .map_err(restartable_if_transient)?;
+    tracing::info!(process = %registered.process, cluster = %registered.cluster, "node: registered with the managers");
     let node = Arc::new(start(
         &config,
         &process,
-        (holder, found),
+        (source, checked),
         managers,
         channels,
         &registered,
     )?);
     let (managers, directory) = (node.managers.clone(), node.directory.clone());
-    let keeping = inventory::keep(managers, directory, folder.path().to_path_buf());
-    let keeping = tokio::spawn(keeping);
-    let served = serve(config, process, node).await;
-    keeping.abort();
-    match served? {
-        End::Told => Ok(()),
-        End::StoreIsSpare => {
-            folder.discard_store().map_err(to_be_started_again)?;
+    let persisting = inventory::keep_tables_saved(managers, directory, dir.path().to_path_buf());
+    let persisting = tokio::spawn(persisting);
+    let result = serve(config, process, node).await;
+    persisting.abort();
+    match result? {
+        Shutdown::Requested => Ok(()),
+        Shutdown::StoreNotNeeded => {
+            dir.discard_store().map_err(restartable_if_transient)?;
             Err(RoleError::Failed(
-                "other nodes have all that the damaged store holds, and the next start begins with an empty one: start this node again"
+                "other nodes have all the data of the damaged store, and the next start begins with an empty one: start this node again"
                     .to_string(),
             ))
         }
     }
 }
 
-/// Why a node that served ended cleanly.
-enum End {
-    Told,
-    /// Its store is damaged, and nothing in it is needed.
-    StoreIsSpare,
+/// The reason for a node's clean shutdown.
+enum Shutdown {
+    Requested,
+    /// The store is damaged, and none of its data is needed.
+    StoreNotNeeded,
 }
 
-/// Off the threads that serve: it reads the ends of all logs.
+/// Opens and checks the store on a blocking thread, because the check reads the tails of all logs.
 async fn prepare_store(
-    mut folder: DataFolder,
+    mut dir: DataDir,
     config: &NodeConfig,
-) -> Result<(DataFolder, start_check::Ready), RoleError> {
+) -> Result<(DataDir, start_check::CheckedStore), RoleError> {
     let machine = Machine::current();
     let options = Options {
         cache_bytes: config.storage.cache_bytes as usize,
@@ -241,33 +246,35 @@ async fn prepare_store(
         block_bytes: machine.block_bytes,
     };
     let preparing = tokio::task::spawn_blocking(move || {
-        let ready = start_check::prepare(&mut folder, &options)?;
-        Ok((folder, ready))
+        let ready = start_check::prepare(&mut dir, &options)?;
+        Ok((dir, ready))
     });
     preparing.await.map_err(|error| {
-        RoleError::Failed(format!("the check of the store ended unfinished: {error}"))
+        RoleError::Failed(format!(
+            "the startup check of the store did not complete: {error}"
+        ))
     })?
 }
 
 fn start(
     config: &NodeConfig,
     process: &Process,
-    (holder, found): (Holder, StartCheck),
+    (source, checked): (InventorySource, StartCheck),
     managers: Arc<ManagerClient>,
     channels: Channels,
     registered: &RegisterResponse,
 ) -> Result<Node, RoleError> {
     let me = registered.process;
-    let interval = Length::from_millis(config.heartbeat_interval_ms);
-    let ids = managers.news().unwrap_or_else(|| managers.ids());
+    let interval = CoreDuration::from_millis(config.heartbeat_interval_ms);
+    let ids = managers.changed_ids().unwrap_or_else(|| managers.ids());
     let mut control = NodeControl::new(me, ids, interval).with_link_reports();
-    control.set_condition(condition(&holder.database));
+    control.set_condition(condition(&source.database));
     let control = Arc::new(Mutex::new(control));
     let urgent = Arc::new(Notify::new());
     let directory = Arc::new(RwLock::new(Directory::new(config.site.clone())));
     let threads = Machine::current().data_threads(config.shard_threads);
     let data_threads = data_threads(threads)
-        .map_err(|error| RoleError::Failed(format!("the data threads cannot be made: {error}")))?;
+        .map_err(|error| RoleError::Failed(format!("cannot start the data threads: {error}")))?;
     let peers = Arc::new(Peers::new(
         me,
         registered.cluster,
@@ -275,7 +282,7 @@ fn start(
         Channels::new(process.transport.connector().with_timeouts(&config.network)),
         data_threads.iter().map(DataThread::handle).collect(),
     ));
-    let database = holder.database.clone();
+    let database = source.database.clone();
     let writer = Writer::start(database.clone(), Arc::new(clock::now));
     let counts = Arc::new(Counts::default());
     let environment = Environment {
@@ -284,7 +291,7 @@ fn start(
         settings: Settings {
             interval,
             log_bytes: config.retention.log_bytes,
-            log_age: Length::from_millis(config.retention.log_age_ms),
+            log_age: CoreDuration::from_millis(config.retention.log_age_ms),
             delta_records_min: DELTA_RECORDS_MIN,
             delta_scans_max: (DELTA_SCANS_MAX / threads).max(1),
             buffers_records: true,
@@ -292,40 +299,42 @@ fn start(
         },
         database: database.clone(),
         control: control.clone(),
-        urgent: urgent.clone(),
+        wake_heartbeat: urgent.clone(),
         peers: peers.clone(),
         counts: counts.clone(),
         pace: Arc::new(NodePace::new(
             config.full_copy_bytes_per_second,
             peers.clone(),
         )),
-        broken: Arc::new(|shard, error| tracing::error!(%shard, %error, "a copy cannot go on")),
-        damaged: Arc::new(found.damaged.clone()),
+        on_broken: Arc::new(
+            |shard, error| tracing::error!(%shard, %error, "shard: a copy has failed"),
+        ),
+        damaged: Arc::new(checked.damaged.clone()),
     };
-    let tracer = tracer(config, process, holder.registration.as_ref())?;
+    let tracer = tracer(config, process, source.registration.as_ref())?;
     let host = ShardHost::start(data_threads, environment, &writer)
-        .map_err(|error| RoleError::FolderUnusable(error.to_string()))?;
+        .map_err(|error| RoleError::DirUnusable(error.to_string()))?;
     Ok(Node {
         me,
         cluster: registered.cluster,
         sessions: Sessions::new(managers.clone(), directory.clone(), control.clone()),
-        holder: Holder {
+        inventory_source: InventorySource {
             cluster: Some(registered.cluster),
             node: Some(me.node),
             process: Some(me),
             directory: Some(directory.clone()),
-            ..holder
+            ..source
         },
         directory,
         leader_revision: LeaderRevision::default(),
         store_lost: AtomicBool::new(false),
         control,
         access: process.transport.access().clone(),
-        urgent,
+        wake_heartbeat: urgent,
         database,
         writer,
         log_bytes: config.retention.log_bytes,
-        start: found,
+        start: checked,
         host,
         counts,
         tracer,
@@ -335,15 +344,15 @@ fn start(
         stall: StallDetector::new(1 + threads, clock::now()),
         scouts: Scouts::default(),
         stop: process.stop.clone(),
-        others_that_stop: OthersThatStop::default(),
+        stopping_peers: StoppingPeers::default(),
         scan_parts: Semaphore::new(SCAN_PARTS_MAX),
         store_reads: StoreReads::new(),
         restore: tokio::sync::RwLock::new(0),
-        leases: Leases::default(),
+        etcd_leases: Leases::default(),
     })
 }
 
-/// Makes no spans unless the settings name who gets them.
+/// Creates the tracer, which records no spans unless the settings name a collector.
 fn tracer(
     config: &NodeConfig,
     process: &Process,
@@ -352,27 +361,31 @@ fn tracer(
     let counts = traces::Counts::default();
     process.admin.register(|registry| counts.register(registry));
     let name = registration.map_or("", |registration| registration.name.as_str());
-    let about = [
+    let attributes = [
         ("service.name", "understudy-node"),
         ("service.instance.id", name),
         ("service.version", env!("CARGO_PKG_VERSION")),
     ];
     let settings = &config.tracing;
-    let tracer = Tracer::new(&settings.otlp, settings.one_in, &about, counts);
+    let tracer = Tracer::new(&settings.otlp, settings.one_in, &attributes, counts);
     tracer.map_err(|why| RoleError::Config(format!("tracing.otlp: {why}")))
 }
 
-/// Ends the data threads with all connections, whose tasks know the node, so that nobody does any more.
-struct LastThreads(Arc<Node>);
+/// A guard that stops the data threads, and with them all connection tasks, so that no references to the node remain.
+struct DataThreadsGuard(Arc<Node>);
 
-impl Drop for LastThreads {
+impl Drop for DataThreadsGuard {
     fn drop(&mut self) {
         self.0.host.stop();
     }
 }
 
-async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<End, RoleError> {
-    let last_threads = LastThreads(node.clone());
+async fn serve(
+    config: NodeConfig,
+    process: Process,
+    node: Arc<Node>,
+) -> Result<Shutdown, RoleError> {
+    let threads_guard = DataThreadsGuard(node.clone());
     let process_has_tls = process.transport.tls().is_some();
     let Process {
         public,
@@ -383,19 +396,19 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
         bound,
         ..
     } = process;
-    let registration = node.holder.registration.as_ref();
+    let registration = node.inventory_source.registration.as_ref();
     let name = registration.map_or("", |registration| registration.name.as_str());
-    let ports = Ports::of(
+    let ports = Ports::new(
         format!("node {name}"),
         bound,
         &config.advertise.inside,
         &config.advertise.internal,
     );
     let own = ServerId::node(node.cluster, node.me.node);
-    let [public, internal] = [public, internal].map(|it| it.identified(OwnId::new(move || own)));
+    let [public, internal] = [public, internal].map(|it| it.with_own_id(OwnId::new(move || own)));
     status::register(&admin, &node);
-    // The servers go on until it may end.
-    let (servers, ended) = stopper();
+    // The servers keep running until the node has handed over its primaries.
+    let (servers, stopped) = stopper();
     let data_threads = node.host.runtimes();
     let internal = tokio::spawn(listening::serve_on(
         data_threads.clone(),
@@ -403,15 +416,15 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
         ports.internal(internal_routes(&node)),
         internal,
         connections_max.internal,
-        ended.clone(),
+        stopped.clone(),
     ));
-    let mut watching = tokio::spawn(follow_tables::run(node.clone()));
-    let beating = tokio::spawn(heartbeat::run(node.clone()));
+    let mut table_follower = tokio::spawn(follow_tables::run(node.clone()));
+    let heartbeats = tokio::spawn(heartbeat::run(node.clone()));
     let scrubbing = tokio::spawn(scrub::run(node.clone(), config.scrub.clone()));
-    let mut watching_itself = tokio::spawn(health::run(node.clone(), admin.clone()));
+    let mut health_checks = tokio::spawn(health::run(node.clone(), admin.clone()));
     let tracer = node.tracer.clone();
     let tracing = tokio::spawn(async move { tracer.run().await });
-    let stalls = beat(&node, &data_threads);
+    let stalls = spawn_stall_tickers(&node, &data_threads);
     let mut routes = RoutesBuilder::default();
     add_standard_services(&mut routes, &admin)
         .await
@@ -420,17 +433,17 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
     let etcd_server = EtcdServer::new(node.clone(), process_has_tls);
     etcd_server.add_to(&mut routes);
     let etcd_over_http = etcd::gateway::router(etcd_server.clone());
-    let ending_leases = tokio::spawn(etcd::ending::run(etcd_server));
+    let lease_expiry = tokio::spawn(etcd::expiry::run(etcd_server));
     let over_http = http::Services::new(
         ObjectsServer::new(node.clone()),
         RequestLogServer::new(node.clone()),
     );
     let routes = routes.routes().into_axum_router();
-    let others = Handle::current();
+    let main_runtime = Handle::current();
     let routes = routes
         .merge(over_http.router())
         .merge(etcd_over_http)
-        .layer(from_fn_with_state(others, long_calls::run_elsewhere));
+        .layer(from_fn_with_state(main_runtime, long_calls::run_elsewhere));
     let routes = ports.public(
         Routes::from(routes),
         "for the data, also over HTTP as its /openapi.json says; managers answer for the cluster",
@@ -439,83 +452,83 @@ async fn serve(config: NodeConfig, process: Process, node: Arc<Node>) -> Result<
         data_threads,
         listening::server_with(&config.network),
         routes,
-        public.and_http1(),
+        public.with_http1(),
         connections_max.public,
-        ended,
+        stopped,
     ));
     let ready = async {
-        // Until it has the tables it refuses everything.
+        // The node refuses all requests until it has the tables.
         while node.directory.read().revision == Revision::ZERO {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         admin.set_readiness(Readiness::Ready);
         std::future::pending::<()>().await;
     };
-    let spare = tokio::select! {
+    let discard_store = tokio::select! {
         () = stop.wait() => false,
-        () = damage::until_spare(&node, &admin, &config.data_dir) => true,
+        () = damage::wait_until_unneeded(&node, &admin, &config.data_dir) => true,
         () = ready => false,
-        why = damage::until_found(&node) => return Err(RoleError::Failed(why)),
-        why = health::until_panic(&node) => return Err(RoleError::Failed(why.to_string())),
-        ended = beating => {
-            return Err(RoleError::Failed(match ended {
+        why = damage::wait_for_damage(&node) => return Err(RoleError::Failed(why)),
+        why = health::wait_for_panic(&node) => return Err(RoleError::Failed(why.to_string())),
+        result = heartbeats => {
+            return Err(RoleError::Failed(match result {
                 Ok(why) => why,
-                Err(error) => format!("the heartbeats ended: {error}"),
+                Err(error) => format!("the heartbeat task ended: {error}"),
             }));
         }
-        // Without them it would go by old tables, or tell what is no longer so.
-        ended = &mut watching => {
-            return Err(RoleError::Failed(format!("the tables are followed no more: {ended:?}")));
+        // Without these tasks the node would act on stale tables, or report a stale state.
+        result = &mut table_follower => {
+            return Err(RoleError::Failed(format!("the task that follows the managers' tables ended: {result:?}")));
         }
-        ended = &mut watching_itself => {
-            return Err(RoleError::Failed(format!("the node looks at itself no more: {ended:?}")));
+        result = &mut health_checks => {
+            return Err(RoleError::Failed(format!("the health check task ended: {result:?}")));
         }
     };
     admin.set_readiness(Readiness::NotReady("stopping".to_string()));
     let stop_began = tokio::time::Instant::now();
-    // The rest is for what is on its way.
+    // The rest of the timeout is for requests in flight.
     let limit = Duration::from_millis(config.shutdown_timeout_ms).mul_f32(0.8);
     leave::leave(&node, limit).await;
-    let end = match spare {
-        false => Ok(End::Told),
-        // It acts for nobody any more; but the store may have become needed meanwhile.
-        true => match damage::needed(&node, &config.data_dir).await {
-            None => Ok(End::StoreIsSpare),
+    let shutdown = match discard_store {
+        false => Ok(Shutdown::Requested),
+        // The node no longer serves any shard, but the store may have become needed meanwhile.
+        true => match damage::still_needed(&node, &config.data_dir).await {
+            None => Ok(Shutdown::StoreNotNeeded),
             Some(why) => Err(RoleError::Failed(format!(
                 "the damaged store is needed again: {why}; start this node again"
             ))),
         },
     };
     servers.stop();
-    watching.abort();
+    table_follower.abort();
     scrubbing.abort();
-    ending_leases.abort();
-    watching_itself.abort();
+    lease_expiry.abort();
+    health_checks.abort();
     drop(stalls);
-    // Streams of peers and followers do not end by themselves.
+    // Streams of peers and log followers never end by themselves.
     let _ = tokio::time::timeout(Duration::from_millis(500), async {
         (public.await, internal.await)
     })
     .await;
     tracing.abort();
-    // The last spans, if the receiver takes them at once.
-    let _ = node.tracer.flush(LAST_SPANS).await;
-    drop(last_threads);
+    // Send the last spans, if the collector accepts them at once.
+    let _ = node.tracer.flush(TRACE_FLUSH_TIMEOUT).await;
+    drop(threads_guard);
     // The process must still end before its timeout, or the stop would count as failed.
     let flush_limit = Duration::from_millis(config.shutdown_timeout_ms).mul_f32(0.9);
     leave::flush_store(&node, flush_limit.saturating_sub(stop_began.elapsed())).await;
-    end
+    shutdown
 }
 
-/// Notes of each thread that reads requests that it runs, here and there.
-fn beat(node: &Arc<Node>, data_threads: &[Handle]) -> JoinSet<()> {
-    let mut beats = JoinSet::new();
-    let here = Handle::current();
-    for (thread, runtime) in [&here].into_iter().chain(data_threads).enumerate() {
+/// Starts a ticker for stall detection on each runtime that reads requests: this one and each data thread.
+fn spawn_stall_tickers(node: &Arc<Node>, data_threads: &[Handle]) -> JoinSet<()> {
+    let mut tickers = JoinSet::new();
+    let main_runtime = Handle::current();
+    for (thread, runtime) in [&main_runtime].into_iter().chain(data_threads).enumerate() {
         let node = node.clone();
-        beats.spawn_on(async move { node.stall.run(thread).await }, runtime);
+        tickers.spawn_on(async move { node.stall.run(thread).await }, runtime);
     }
-    beats
+    tickers
 }
 
 fn add_public(routes: &mut RoutesBuilder, node: &Arc<Node>) {
@@ -564,7 +577,7 @@ fn internal_routes(node: &Arc<Node>) -> Routes {
         .add_service(InventoryService::new(inventory))
 }
 
-/// For other nodes, whose streams are always read.
+/// Builds the server for other nodes. Its flow-control windows can be large, because their streams are always read.
 fn internal_server(config: &NodeConfig) -> Server {
     listening::server_with(&config.network)
         .initial_stream_window_size(4 * 1024 * 1024)

@@ -1,18 +1,20 @@
-//! What the services and tasks of one data node share, and what they all ask of it: namespaces, primaries, other nodes, its store.
+//! The state that a data node's services and tasks share, and their common operations: looking up namespaces and
+//! primaries, calling other nodes, and reading the store.
 //!
-//! A namespace that this node does not know may have been created a moment ago: then its tables are behind, and a call waits for
-//! them. Each heartbeat that a leader answers tells how far its tables were. Once this node has what there was after the call came, a
-//! name that is still not known does not exist.
+//! A namespace that this node does not know may have been created a moment ago, so a call waits for the node's *tables*
+//! (the managers' metadata) to catch up. The node learns the manager leader's current revision of the tables from a
+//! heartbeat response after the call arrived, and waits until its own tables reach that revision. A name that is still
+//! unknown then does not exist.
 
 use super::etcd::leases::Leases;
-use super::inventory::Holder;
+use super::inventory::InventorySource;
 use super::leader_revision::LeaderRevision;
 use super::manager_client::ManagerClient;
-use super::others_that_stop::OthersThatStop;
 use super::scouts::Scouts;
 use super::sessions::Sessions;
 use super::stall::StallDetector;
 use super::start_check::StartCheck;
+use super::stopping_peers::StoppingPeers;
 use super::store_reads::StoreReads;
 use crate::directory::Directory;
 use crate::peers::Peers;
@@ -25,13 +27,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
-use understudy_ports::access::Access;
-use understudy_ports::channels::{Apart, Channels};
-use understudy_ports::clock;
-use understudy_ports::connector::LARGE_REQUEST_BYTES;
-use understudy_ports::identity::{Channel, ServerId};
-use understudy_ports::stop::Stop;
-use understudy_ports::traces::Tracer;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::limits::{
     INTERNAL_MESSAGE_BYTES_MAX, NAME_BYTES_MAX, REQUEST_LOG_RESPONSE_BYTES_MAX,
@@ -43,36 +38,46 @@ use understudy_proto::v1::request_log_client::RequestLogClient;
 use understudy_proto::{ClusterId, NodeId, ProcessId, ShardId};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::features::{self, Feature};
-use understudy_protocol::shard::forwarding::after_repeat;
+use understudy_protocol::shard::forwarding::after_retry;
 use understudy_protocol::store::{StoreError, Stored};
 use understudy_protocol::tables::{Namespace, NodeState};
+use understudy_runtime::access::Access;
+use understudy_runtime::channels::{Channels, DedicatedChannels};
+use understudy_runtime::clock;
+use understudy_runtime::connector::LARGE_REQUEST_BYTES;
+use understudy_runtime::identity::{Channel, ServerId};
+use understudy_runtime::stop::Stop;
+use understudy_runtime::traces::Tracer;
 use understudy_store::storage::{Database, Writer};
 
-/// The longest wait for a namespace: half of what clients give to an attempt. Without a leader nothing is created meanwhile.
-const NAMESPACE_LIMIT: Duration = Duration::from_millis(500);
-/// How often the node's own tables are looked at meanwhile.
-const NAMESPACE_LOOK: Duration = Duration::from_millis(5);
-/// How long other nodes may take to tell what they hold.
-pub(super) const OTHERS_LIMIT: Duration = Duration::from_secs(2);
+/// The maximum wait for a namespace: half of a client's timeout for one attempt. If no leader responds in that time, no
+/// namespace can have been created either.
+const NAMESPACE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The interval for polling the node's tables during that wait.
+const NAMESPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The timeout for queries about the data that other nodes hold.
+pub(super) const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the services and tasks of one node share.
+/// The state that the services and tasks of one node share.
 pub struct Node {
     pub me: ProcessId,
     pub cluster: ClusterId,
+    /// The node's in-memory view of the tables, for looking up namespaces, shards and nodes. Not the data directory.
     pub directory: Arc<RwLock<Directory>>,
     pub leader_revision: LeaderRevision,
-    /// A person declared its store lost, as the leading manager last said.
+    /// Whether the operator has declared this store lost, according to the leader's last response.
     pub store_lost: AtomicBool,
+    /// The node's state towards the managers: its lease, and the news for its next heartbeat.
     pub control: Arc<Mutex<NodeControl>>,
-    /// What the ports know of who may do what.
+    /// The access control of the node's ports.
     pub access: Access,
-    /// As in [`Environment::urgent`](crate::shard::Environment::urgent).
-    pub urgent: Arc<Notify>,
+    /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.
+    pub wake_heartbeat: Arc<Notify>,
     pub database: Arc<Database>,
     pub writer: Writer,
-    /// How much log is kept of a shard whose namespace does not say it.
+    /// The log size that is retained for a shard whose namespace sets none.
     pub log_bytes: u64,
-    /// What the check of the store at start found.
+    /// The result of the check of the store that runs when the node starts.
     pub start: StartCheck,
     pub host: ShardHost,
     pub counts: Arc<Counts>,
@@ -82,21 +87,22 @@ pub struct Node {
     pub sessions: Sessions,
     pub peers: Arc<Peers>,
     pub stall: StallDetector,
-    /// Who waits for which keys in the logs here.
+    /// One shared log reader (a *scout*) per shard, which wakes the watches whose key prefix a new record matches.
     pub scouts: Scouts,
     pub stop: Stop,
-    pub others_that_stop: OthersThatStop,
-    /// For the parts of pages that are read at the same time.
+    pub stopping_peers: StoppingPeers,
+    /// Limits concurrent reads for scans over several shards. A *part* is one shard's share of a page of results.
     pub scan_parts: Semaphore,
-    /// For reads of the store beside the threads that serve.
+    /// Runs store reads off the threads that serve requests.
     pub store_reads: StoreReads,
-    /// For new managers, should the present ones be lost.
-    pub holder: Holder,
-    /// The restore that may write here; 0: none. Whoever writes for it holds the lock until that is durable, so that nothing of an
-    /// earlier one comes after what prepares the next.
+    /// Provides the node's *inventory*: its replicas and the newest tables that it knows. If all managers are lost, new
+    /// ones are rebuilt from the nodes' inventories.
+    pub inventory_source: InventorySource,
+    /// The id of the restore that may write to this store, or 0. A writer holds the lock until its write is durable, so
+    /// that no write of an earlier restore lands after the next one was prepared.
     pub restore: tokio::sync::RwLock<u64>,
-    /// Of etcd's clients, while the primary of their namespace is here.
-    pub leases: Leases,
+    /// The leases of etcd clients, while the primary of their namespace is on this node.
+    pub etcd_leases: Leases,
 }
 
 impl std::fmt::Debug for Node {
@@ -113,46 +119,46 @@ impl Node {
             if directory.revision.0 == 0 {
                 return Failure::no(
                     Reason::Starting,
-                    "this node does not have the tables yet; ask again",
+                    "this node does not have the tables yet; retry",
                 );
             }
-            let shown: String = name.chars().take(80).collect();
+            let shortened: String = name.chars().take(80).collect();
             Failure::no(
                 Reason::NamespaceUnknown,
-                format!("there is no namespace '{shown}'; create it first"),
+                format!("there is no namespace '{shortened}'; create it first"),
             )
         })
     }
 
-    /// Whether a namespace of that name may be one that this node has not heard of yet.
+    /// Returns whether the name is valid and unknown here, so that it may be a new namespace.
     pub fn lacks_namespace(&self, name: &str) -> bool {
         let possible = (1..=NAME_BYTES_MAX).contains(&name.len());
         possible && self.directory.read().namespace(name).is_none()
     }
 
-    /// Returns at once when the namespace is known, else when it is, or certainly is none, or after a while.
-    pub async fn look_for_namespace(&self, name: &str) {
+    /// Waits until the namespace is known or certainly does not exist, for at most `NAMESPACE_TIMEOUT`.
+    pub async fn wait_for_namespace(&self, name: &str) {
         if self.lacks_namespace(name) {
-            // After it the call says what there is.
-            let _ = timeout(NAMESPACE_LIMIT, self.catch_up_for(name)).await;
+            // After a timeout the caller continues with the tables that the node has.
+            let _ = timeout(NAMESPACE_TIMEOUT, self.catch_up_for(name)).await;
         }
     }
 
-    /// The namespace, also when it was created just now.
-    pub async fn new_namespace(&self, name: &str) -> Result<Arc<Namespace>, Failure> {
-        self.look_for_namespace(name).await;
+    /// Returns the namespace, even if it was created just now.
+    pub async fn resolve_namespace(&self, name: &str) -> Result<Arc<Namespace>, Failure> {
+        self.wait_for_namespace(name).await;
         self.namespace(name)
     }
 
-    /// Whether updates there may need the consent of subscribers.
+    /// Checks that writes to the namespace can require the consent of subscribers.
     pub(super) fn check_consent(&self, namespace: &Namespace) -> Result<(), Failure> {
         let name = &namespace.name;
         let why = if !namespace.is_distribution() {
             format!(
-                "subscribers consent only in an in_sync namespace with one shard, and '{name}' is none"
+                "subscribers consent only in an in_sync namespace with one shard, and '{name}' is not one"
             )
         } else if !self.database.may_use(Feature::Consent) {
-            "a member of the cluster may have an older version, which does not know of consent; if none has, ask again in a moment"
+            "a member of the cluster may have an older version, which does not know of consent; if none has, retry in a moment"
                 .to_string()
         } else {
             return Ok(());
@@ -160,12 +166,12 @@ impl Node {
         Err(Failure::no(Reason::NotAllowed, why))
     }
 
-    /// Whether every primary can work requests out.
+    /// Checks that every primary can evaluate function calls. These are operations inside a write, not RPCs.
     pub(super) fn check_calls(&self) -> Result<(), Failure> {
         if self.database.may_use(features::CALLS) {
             return Ok(());
         }
-        let why = "a member of the cluster may have an older version, which cannot work out requests; else the cluster has just begun: ask again";
+        let why = "a member of the cluster may have an older version, which cannot evaluate function calls; otherwise the cluster has just started: retry";
         Err(Failure::no(Reason::Starting, why))
     }
 
@@ -174,14 +180,14 @@ impl Node {
             return;
         };
         while self.lacks_namespace(name) && self.directory.read().revision < revision {
-            sleep(NAMESPACE_LOOK).await;
+            sleep(NAMESPACE_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Primaries and other nodes.
 impl Node {
-    /// The primary of a shard when it is another node.
+    /// Returns the shard's primary if it is another node.
     pub(super) fn other_primary(&self, shard: ShardId) -> Option<NodeId> {
         self.directory
             .read()
@@ -189,17 +195,18 @@ impl Node {
             .filter(|primary| *primary != self.me.node)
     }
 
-    /// Who may do what this node refused: the primary, when that is another node and nothing ran here. The copy here may be behind,
-    /// or on a disk that failed.
-    pub(super) fn elsewhere(&self, shard: ShardId, refused: &Failure) -> Option<NodeId> {
-        let advice = refused.reason.advice();
+    /// Returns the node to which a refused request can be forwarded: the primary, if that is another node and nothing
+    /// ran here. The local replica may be behind, or on a failed disk.
+    pub(super) fn forward_target(&self, shard: ShardId, failure: &Failure) -> Option<NodeId> {
+        // `Follow` advises a retry at the server that the failure names, and `TryElsewhere` at any other server.
+        let advice = failure.reason.advice();
         let may_help = matches!(advice, Advice::Follow | Advice::TryElsewhere);
-        let ran_nowhere = refused.applied == Applied::No;
+        let ran_nowhere = failure.applied == Applied::No;
         self.other_primary(shard)
-            .filter(|_| may_help && ran_nowhere && refused.reason != Reason::DeadlinePassed)
+            .filter(|_| may_help && ran_nowhere && failure.reason != Reason::DeadlinePassed)
     }
 
-    /// Names the primary and its address, where they are known.
+    /// Adds the primary and its address to a `NotPrimary` failure, if they are known.
     pub(super) fn with_primary(&self, shard: ShardId, failure: Failure) -> Failure {
         if failure.reason != Reason::NotPrimary {
             return failure;
@@ -212,7 +219,7 @@ impl Node {
             .with("shard", shard.to_string())
             .with("epoch", entry.epoch.to_string());
         let Some(primary) = entry.primary.filter(|primary| primary.node != self.me.node) else {
-            // The row names this node, or nobody: it will take over in a moment, or another will.
+            // The shard's row names this node or no node. This node or another will take over in a moment.
             return Failure {
                 reason: Reason::NoPrimary,
                 ..failure
@@ -225,7 +232,7 @@ impl Node {
         }
     }
 
-    /// Names the address of a node that was not reached, or did not answer.
+    /// Adds the address to the failure of a node that was not reached or did not respond.
     pub(super) fn with_address(&self, node: NodeId, failure: Failure) -> Failure {
         let no_answer = matches!(
             failure.reason,
@@ -248,9 +255,13 @@ impl Node {
         channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
     }
 
-    /// For what a reader is given for as long as he likes.
-    pub(super) fn channel_apart(&self, apart: &Apart, to: NodeId) -> Result<Channel, Failure> {
-        let channel = apart.get(&self.address_of(to)?, ServerId::node(self.cluster, to));
+    /// Returns a separate channel, for a stream that a reader may keep open indefinitely.
+    pub(super) fn own_channel(
+        &self,
+        dedicated: &DedicatedChannels,
+        to: NodeId,
+    ) -> Result<Channel, Failure> {
+        let channel = dedicated.get(&self.address_of(to)?, ServerId::node(self.cluster, to));
         channel.map_err(|why| Failure::no(Reason::PeerUnreachable, why))
     }
 
@@ -271,7 +282,7 @@ impl Node {
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX))
     }
 
-    /// For a forwarded request of that size.
+    /// Returns a client for forwarding a request of this size. Large requests use the connection for transfers.
     pub(super) fn objects_client_for(
         &self,
         to: NodeId,
@@ -305,7 +316,7 @@ impl Node {
         Ok(distribution_client(self.channel_to(to)?))
     }
 
-    /// The other nodes that may hold copies or orphans.
+    /// Returns the other nodes, which may hold replicas or orphans.
     pub(super) fn others(&self) -> Vec<NodeId> {
         let directory = self.directory.read();
         let others = directory
@@ -321,7 +332,7 @@ impl Node {
         self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads off the threads that serve: a disk may hang.
+    /// Reads the store off the threads that serve requests, because a disk may hang.
     pub(super) async fn read_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Database) -> Result<T, StoreError> + Send + 'static,
@@ -332,32 +343,32 @@ impl Node {
     }
 }
 
-/// Pieces that are read and that nobody took yet.
-const PIECES_WAITING: usize = 2;
-/// How long a reader may take for one piece: what is read from is held as long.
-const PIECE_LIMIT: Duration = Duration::from_secs(60);
+/// The number of pieces that are read ahead of the consumer. A *piece* is one item of a `stream_store` stream.
+const PIECE_BUFFER: usize = 2;
+/// The time that a consumer may take for one piece. The data being read stays pinned for that long.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Node {
-    /// Reads off the threads that serve, and gives each piece when it is taken. What broke off ends without a word: a whole one has
-    /// an end of its own.
+    /// Reads the store on a blocking thread, and streams the pieces at the consumer's pace. An aborted stream ends
+    /// without an error, so a complete stream needs its own end marker.
     pub(super) fn stream_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Database, &mut dyn FnMut(T) -> bool) -> Result<(), StoreError>
         + Send
         + 'static,
     ) -> mpsc::Receiver<Result<T, Failure>> {
-        let (pieces, taken) = mpsc::channel(PIECES_WAITING);
+        let (pieces, receiver) = mpsc::channel(PIECE_BUFFER);
         let (database, runtime) = (self.database.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
-            let give = |piece| {
-                let giving = async { timeout(PIECE_LIMIT, pieces.send(piece)).await };
-                matches!(runtime.block_on(giving), Ok(Ok(())))
+            let send = |piece| {
+                let sending = async { timeout(PIECE_TIMEOUT, pieces.send(piece)).await };
+                matches!(runtime.block_on(sending), Ok(Ok(())))
             };
-            if let Err(error) = read(&database, &mut |piece| give(Ok(piece))) {
-                give(Err(store_failure(&error)));
+            if let Err(error) = read(&database, &mut |piece| send(Ok(piece))) {
+                send(Err(store_failure(&error)));
             }
         });
-        taken
+        receiver
     }
 }
 
@@ -371,76 +382,80 @@ pub(super) fn request_log_client(channel: Channel) -> RequestLogClient<Channel> 
     RequestLogClient::new(channel).max_decoding_message_size(REQUEST_LOG_RESPONSE_BYTES_MAX)
 }
 
-/// The answer of the node that a call was passed on to. Whatever is not its own word is *unknown*, unless no connection was made.
+/// Awaits the response to a forwarded call. An error that the other node did not send itself has an unknown outcome,
+/// unless no connection was made.
 pub(super) async fn forwarded<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Failure> {
-    answered(limit, call).await.map_err(Unanswered::failure)
+    await_response(limit, call)
+        .await
+        .map_err(ForwardError::failure)
 }
 
-/// The same for a call that may run twice. Where its connection broke, it is made once more over a new one: certificates that count no
-/// more end connections while calls are on their way.
-pub(super) async fn forwarded_again<T, F>(
+/// Like `forwarded`, for a call that is safe to run twice. If the connection breaks, the call is retried once on a new
+/// one, because certificates that become invalid close connections with calls in flight.
+pub(super) async fn forwarded_with_retry<T, F>(
     limit: Duration,
     mut call: impl FnMut() -> F,
 ) -> Result<T, Failure>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    let until = Instant::now() + limit;
-    let broke = match answered(limit, call()).await {
-        Err(Unanswered::Broke(why)) => why,
-        answer => return answer.map_err(Unanswered::failure),
+    let deadline = Instant::now() + limit;
+    let broke = match await_response(limit, call()).await {
+        Err(ForwardError::Broke(why)) => why,
+        answer => return answer.map_err(ForwardError::failure),
     };
-    let left = until.saturating_duration_since(Instant::now());
+    let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
-        return Err(Unanswered::Broke(broke).failure());
+        return Err(ForwardError::Broke(broke).failure());
     }
-    let again = answered(left, call()).await;
-    again.map_err(|unanswered| after_repeat(unanswered.failure()))
+    let retry = await_response(left, call()).await;
+    retry.map_err(|error| after_retry(error.failure()))
 }
 
-/// Why a call that was passed on has no answer.
-enum Unanswered {
+/// The reason why a forwarded call failed.
+enum ForwardError {
     Refused(Failure),
     NeverConnected(String),
+    /// The connection broke after the request may have been sent.
     Broke(String),
-    TooLate,
+    TimedOut,
 }
 
-impl Unanswered {
+impl ForwardError {
     fn failure(self) -> Failure {
         let not_reached = |why| format!("the primary was not reached: {why}");
         match self {
-            Unanswered::Refused(failure) => failure,
-            Unanswered::NeverConnected(why) => {
+            ForwardError::Refused(failure) => failure,
+            ForwardError::NeverConnected(why) => {
                 Failure::no(Reason::PeerUnreachable, not_reached(why))
             }
-            Unanswered::Broke(why) => Failure::unknown(Reason::PeerUnreachable, not_reached(why)),
-            Unanswered::TooLate => {
+            ForwardError::Broke(why) => Failure::unknown(Reason::PeerUnreachable, not_reached(why)),
+            ForwardError::TimedOut => {
                 Failure::unknown(Reason::DeadlinePassed, "the primary did not answer in time")
             }
         }
     }
 }
 
-async fn answered<T>(
+async fn await_response<T>(
     limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Unanswered> {
+) -> Result<T, ForwardError> {
     match timeout(limit, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(match Failure::from_status(&status) {
-            Some(failure) => Unanswered::Refused(failure),
-            None if never_connected(&status) => Unanswered::NeverConnected(cause(&status)),
-            None => Unanswered::Broke(cause(&status)),
+            Some(failure) => ForwardError::Refused(failure),
+            None if never_connected(&status) => ForwardError::NeverConnected(cause(&status)),
+            None => ForwardError::Broke(cause(&status)),
         }),
-        Err(_) => Err(Unanswered::TooLate),
+        Err(_) => Err(ForwardError::TimedOut),
     }
 }
 
-/// Nothing ran.
+/// Returns the failure for a request that did not run because the node is stopping.
 pub(super) fn stopping() -> Failure {
     Failure::no(Reason::Stopping, "this node is stopping")
 }
@@ -461,16 +476,16 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    /// A call that ends so, the first time first.
+    /// Forwards a call whose attempts have these results, in order. Also returns the number of unused results.
     async fn calls(answers: Vec<Result<u8, Status>>) -> (Result<u8, Failure>, usize) {
         let left = RefCell::new(answers.into_iter());
         let call = || async { left.borrow_mut().next().unwrap().map(Response::new) };
-        let answer = forwarded_again(LIMIT, call).await;
+        let answer = forwarded_with_retry(LIMIT, call).await;
         (answer, left.into_inner().count())
     }
 
     #[tokio::test]
-    async fn a_call_whose_connection_breaks_is_made_once_more() {
+    async fn call_is_retried_once_if_its_connection_breaks() {
         let broken = || Err(Status::unavailable("transport error"));
         assert_eq!(calls(vec![broken(), Ok(7)]).await, (Ok(7), 0));
         let (answer, left) = calls(vec![broken(), broken(), Ok(7)]).await;
@@ -480,27 +495,28 @@ mod tests {
         assert_eq!(failure.applied, Applied::Unknown);
         assert!(failure.message.ends_with("transport error"), "{failure}");
 
-        // Refused now, it may nevertheless have run before.
+        // The retry is refused, but the first attempt may have run.
         let refused = Failure::no(Reason::NotPrimary, "x");
         let (answer, _) = calls(vec![broken(), Err(refused.clone().into())]).await;
         assert_eq!(answer.unwrap_err().applied, Applied::Unknown);
         let (answer, left) = calls(vec![Err(refused.into()), Ok(7)]).await;
         assert_eq!((answer.unwrap_err().applied, left), (Applied::No, 1));
 
-        // The outcome of the first run may be kept no more: nobody may take that for a reason to use another id.
+        // The first attempt's outcome may have been forgotten. The client must not take that as a reason to retry under
+        // another id.
         for reason in [Reason::RequestExpired, Reason::ClientIdRefused] {
             let refused = || Err(Failure::no(reason, "x").into());
             let (answer, _) = calls(vec![broken(), refused()]).await;
             let failure = answer.unwrap_err();
-            let told = (failure.reason, failure.applied);
-            assert_eq!(told, (Reason::PeerUnreachable, Applied::Unknown));
+            let actual = (failure.reason, failure.applied);
+            assert_eq!(actual, (Reason::PeerUnreachable, Applied::Unknown));
             let (answer, _) = calls(vec![refused()]).await;
             assert_eq!(answer.unwrap_err().reason, reason);
         }
     }
 
     #[tokio::test]
-    async fn what_found_no_connection_certainly_did_not_run() {
+    async fn call_that_never_connected_certainly_did_not_run() {
         let unreached = Status::from_error(Box::new(ConnectError("refused".into())));
         let (answer, left) = calls(vec![Err(unreached), Ok(7)]).await;
         let failure = answer.unwrap_err();

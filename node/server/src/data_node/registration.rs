@@ -1,26 +1,30 @@
-//! How a data node registers: what it says of itself, and how long it tries.
+//! A data node's registration with the managers: its contents, and the retries. An *agent* is a supervisor process that
+//! starts the node and reports its exit to the managers.
 
 use super::manager_client::{self, ManagerClient};
 use std::io::{BufRead, Read};
 use std::time::Duration;
-use understudy_ports::admin::Readiness;
-use understudy_ports::clock;
-use understudy_ports::config::{NodeConfig, StartedBy};
-use understudy_ports::process::{Process, RoleError, advertised, boot_id};
-use understudy_ports::wire::manager_calls::{RegisterRequest, RegisterResponse};
 use understudy_proto::failure::Reason;
 use understudy_proto::{ClientId, ClusterId, RequestId, Revision, Sequence, StoreId};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::tables::refusal::{FOLDER_OF, REVISION};
+use understudy_protocol::tables::refusal::{DIR_OF, REVISION};
 use understudy_protocol::tables::{Address, BootId, LaunchId, Registration};
+use understudy_runtime::admin::Readiness;
+use understudy_runtime::clock;
+use understudy_runtime::config::{NodeConfig, StartedBy};
+use understudy_runtime::process::{Process, RoleError, advertised, boot_id};
+use understudy_wire::manager_calls::{RegisterRequest, RegisterResponse};
 
-/// How long one call to a manager may take.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// The agent writes the process id right after the start.
-const AGENT_PATIENCE: Duration = Duration::from_secs(1);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The timeout of one call to a manager.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The wait for the pid on standard input, which the agent writes right after the start.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Builds the registration. `knows` is the highest feature level that this build supports. `revision` is set by
+/// `register` if the managers demand it. `forgot_by`, left unset here, is the newest revision of the managers' tables
+/// at which this store deleted the dedup entries of a closed session.
 pub(super) fn registration(
     config: &NodeConfig,
     process: &Process,
@@ -62,33 +66,36 @@ pub(super) fn registration(
     }
 }
 
-/// Whether an agent started exactly this process, so that it sees its end. What a script started inherits the script's
-/// environment, and may have the agent as its parent once the script has ended; it does not have the process id that the
-/// agent wrote into the pipe.
+/// Returns whether an agent started this process directly, and so will see its exit.
+///
+/// The parent's pid does not prove that. If the agent starts a script that starts the node, the node inherits the
+/// agent's variables, and may be reparented to the agent when the script exits. So the agent also writes its child's
+/// pid to the child's standard input, and that pid must be this process's.
 fn is_child_of(agent: &StartedBy) -> bool {
     if agent.launch_id.is_empty() || agent.pid == 0 {
         return false;
     }
     let parent = rustix::process::getppid().map(|pid| pid.as_raw_pid().cast_unsigned());
-    let (tell, told) = std::sync::mpsc::channel();
-    // A thread, since the agent may hang; it ends with the process at the latest.
+    let (sender, receiver) = std::sync::mpsc::channel();
+    // Read on a thread, because the agent may hang. The thread ends with the process at the latest.
     std::thread::spawn(move || {
         let mut line = String::new();
         let _ = std::io::stdin().lock().take(16).read_line(&mut line);
-        let _ = tell.send(line);
+        let _ = sender.send(line);
     });
-    let line = told.recv_timeout(AGENT_PATIENCE).unwrap_or_default();
+    let line = receiver.recv_timeout(AGENT_TIMEOUT).unwrap_or_default();
     let ours = std::process::id();
     let is_child = parent == Some(agent.pid) && line.trim_end().parse::<u32>().ok() == Some(ours);
     if !is_child {
+        // This process is at best a grandchild of the agent (started by a script), or the agent has exited.
         tracing::warn!(
-            "an agent's child started this process, or the agent is gone: no exit of it is reported"
+            "registration: an agent's child started this process, or the agent is gone; no agent will report this process's exit"
         );
     }
     is_child
 }
 
-/// The configured name, or else the machine's.
+/// Returns the configured name, or else the host name.
 fn name_of(config: &NodeConfig) -> String {
     match config.name.as_str() {
         "" => rustix::system::uname()
@@ -99,15 +106,18 @@ fn name_of(config: &NodeConfig) -> String {
     }
 }
 
-/// Tries until a manager takes it. `None`: told to stop before that. `patience`: how long the name may still be that of the
-/// process with the store that was replaced; it certainly ended, since this one has its folder.
-/// `named`: a person chose the node's name. Returns what was registered too: the name may be another one.
+/// Retries until a manager accepts the registration. Returns `None` if a shutdown is requested first. The result
+/// includes the accepted registration, whose name may have changed.
+///
+/// If the node's store was replaced, the managers keep the node's name reserved until the old process counts as down.
+/// The registration is then retried for `name_timeout`. The old process has certainly ended, because this one has its
+/// data directory. `name_is_fixed` means that the operator chose the name.
 pub(super) async fn register(
     managers: &ManagerClient,
     cluster: Option<ClusterId>,
     registration: Registration,
-    patience: Duration,
-    mut named: bool,
+    name_timeout: Duration,
+    mut name_is_fixed: bool,
     process: &Process,
 ) -> Result<Option<(RegisterResponse, Registration)>, RoleError> {
     let client = ClientId::from_parts(clock::unix_ms(), rand::random());
@@ -116,25 +126,26 @@ pub(super) async fn register(
         sequence: Sequence(1),
     };
     let mut request = RegisterRequest { id, registration };
-    let mut told = false;
+    let mut logged = false;
     let began = tokio::time::Instant::now();
     loop {
-        let failure = match managers.register(cluster, &request, CALL_LIMIT).await {
+        let failure = match managers.register(cluster, &request, CALL_TIMEOUT).await {
             Ok(response) => return Ok(Some((response, request.registration.clone()))),
             Err(failure) => failure,
         };
-        if let Some(owner) = failure.metadata.get(FOLDER_OF) {
-            if named {
-                return Err(RoleError::FolderUnusable(failure.message));
+        // The data directory is registered under another node name, which the metadata key `DIR_OF` holds.
+        if let Some(owner) = failure.metadata.get(DIR_OF) {
+            if name_is_fixed {
+                return Err(RoleError::DirUnusable(failure.message));
             }
-            // The machine's name is another one by now, as that of a container is that was made anew.
+            // The host name has changed, as it does when a container is recreated.
             tracing::info!(
                 name = owner,
-                "the node keeps the name that its data folder has in the cluster"
+                "registration: the node keeps the name that its data directory has in the cluster"
             );
             request.registration.name.clone_from(owner);
             request.id.sequence = Sequence(request.id.sequence.0 + 1);
-            named = true;
+            name_is_fixed = true;
             continue;
         }
         if let Some(revision) = failure
@@ -142,24 +153,27 @@ pub(super) async fn register(
             .get(REVISION)
             .and_then(|it| it.parse().ok())
         {
-            // A process may live there as far as the managers know. It certainly ended, since this one has its folder.
+            // The managers think that an earlier process may still run. It has certainly ended, because this one has
+            // its data directory. Echoing the revision of the node's row proves that this registration is current, and
+            // not a delayed one from a dead process, so the managers let it replace the earlier process.
             request.registration.revision = Some(Revision(revision));
             request.id.sequence = Sequence(request.id.sequence.0 + 1);
             continue;
         }
+        // The first arm means that the data directory belongs to one cluster, and the configured managers to another.
         match failure.reason {
-            _ if manager_client::is_of_another_cluster(&failure) => {
-                return Err(RoleError::FolderUnusable(format!(
-                    "the managers are of another cluster than the folder: {}",
+            _ if manager_client::is_other_cluster(&failure) => {
+                return Err(RoleError::DirUnusable(format!(
+                    "the managers are of another cluster than the data directory: {}",
                     failure.message
                 )));
             }
-            Reason::AlreadyExists if began.elapsed() < patience => {
-                if !told {
-                    tracing::info!(%failure, "waiting until the process with the old store counts as down");
-                    told = true;
+            Reason::AlreadyExists if began.elapsed() < name_timeout => {
+                if !logged {
+                    tracing::info!(%failure, "registration: waiting until the process with the old store counts as down");
+                    logged = true;
                 }
-                // It was answered: under this id the answer would stay the same.
+                // Use a new request id, because a retry under the old one would get the same response.
                 request.id.sequence = Sequence(request.id.sequence.0 + 1);
             }
             Reason::FieldInvalid
@@ -172,21 +186,21 @@ pub(super) async fn register(
                     failure.message
                 )));
             }
-            _ if !told => {
-                tracing::info!(%failure, "no manager takes the registration yet; trying on");
-                told = true;
+            _ if !logged => {
+                tracing::info!(%failure, "registration: no manager has accepted this node yet; retrying");
+                logged = true;
             }
             _ => {}
         }
-        let waits_for = format!("registers with the managers: {}", failure.message);
-        process.admin.set_readiness(Readiness::NotReady(waits_for));
+        let status = format!("registers with the managers: {}", failure.message);
+        process.admin.set_readiness(Readiness::NotReady(status));
         if failure.reason == Reason::NoManager {
-            // All may have been replaced while this node was away.
-            managers.ask_nodes().await;
+            // All managers may have been replaced while this node was away.
+            managers.discover_via_nodes().await;
         }
         tokio::select! {
             () = process.stop.wait() => return Ok(None),
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Who waits for records that touch keys with a prefix, by shard: one scout reads the log for all of them, and wakes those whom a record
-//! concerns. So a write costs a thousand watches of other prefixes a comparison each.
+//! Wakes watches that wait for records with a key prefix. For each shard, one shared reader (a *scout*) scans the log
+//! for all waiters, and wakes those that a record matches. So a write costs a thousand watches of other prefixes only
+//! one comparison each.
 //!
-//! Nothing here reads the log, or gives records. Whoever is woken reads it himself, from where the scout found nothing for him.
+//! This file neither reads the log nor delivers records. A woken waiter reads the log itself, from the position up to
+//! which the scout found no match.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,57 +14,57 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use understudy_proto::{LogPosition, ShardId};
 
-/// Records whose keys are remembered, for those who come when they have read what was there before.
-const RECENT: usize = 256;
-/// For every so many who wait, each waits once more as long, up to a limit: to tell them all how far the scout is would cost more
-/// than the writes.
-const CROWD: usize = 100;
-const TIMES_MAX: usize = 10;
-/// A scout that nobody needed for so long ends.
-const UNUSED: Duration = Duration::from_secs(10);
+/// The number of recent records whose keys are kept, for waiters that arrive slightly behind the scout.
+const RECENT_RECORDS_MAX: usize = 256;
+/// The number of waiters for each step by which the timeout of a wait is multiplied, up to `TIMEOUT_FACTOR_MAX`.
+/// Without longer timeouts, reporting the scout's progress to many waiters would cost more than the writes.
+const WAITERS_PER_STEP: usize = 100;
+const TIMEOUT_FACTOR_MAX: usize = 10;
+/// The time without waiters after which a scout ends.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The scouts of a node, by shard.
 #[derive(Default)]
 pub struct Scouts(Mutex<HashMap<ShardId, Arc<Scout>>>);
 
-pub struct Scout(Mutex<Seen>);
+pub struct Scout(Mutex<ScoutState>);
 
-/// A record, and the keys that it touches.
-pub type Touched = (LogPosition, Vec<Bytes>);
+/// A record's position, and the keys that it touches.
+pub type RecordKeys = (LogPosition, Vec<Bytes>);
 
-struct Seen {
-    /// Up to here the log was looked through.
+struct ScoutState {
+    /// The position up to which the log was scanned.
     through: LogPosition,
-    /// The oldest first.
-    recent: VecDeque<Touched>,
-    waiting: Vec<Waiting>,
-    /// When somebody last waited.
-    used: Instant,
+    /// The recent records, oldest first.
+    recent: VecDeque<RecordKeys>,
+    waiters: Vec<Waiter>,
+    /// The last time at which there was a waiter.
+    used_at: Instant,
     ended: bool,
 }
 
-struct Waiting {
-    /// Up to where it has read.
+struct Waiter {
+    /// The position up to which the waiter has read.
     at: LogPosition,
     prefix: Bytes,
-    /// Hears up to where there is nothing for it.
+    /// Receives the position up to which no record matches.
     wake: oneshot::Sender<LogPosition>,
 }
 
 impl Scouts {
-    /// The scout of a shard. True: it is new, and has to begin after that place.
-    pub fn of(&self, shard: ShardId, at: LogPosition) -> (Arc<Scout>, bool) {
+    /// Returns the shard's scout, and whether it is new. The caller has to start a new scout after `at`.
+    pub fn get_or_create(&self, shard: ShardId, at: LogPosition) -> (Arc<Scout>, bool) {
         let mut scouts = self.0.lock();
         if let Some(scout) = scouts.get(&shard).filter(|scout| !scout.0.lock().ended) {
             return (scout.clone(), false);
         }
-        let scout = Arc::new(Scout(Mutex::new(Seen::from(at))));
+        let scout = Arc::new(Scout(Mutex::new(ScoutState::from(at))));
         scouts.insert(shard, scout.clone());
         (scout, true)
     }
 
-    /// It looks no more: all who wait are woken.
-    pub fn ended(&self, shard: ShardId, ended: &Arc<Scout>) {
+    /// Removes a scout that has ended, and wakes all its waiters.
+    pub fn on_ended(&self, shard: ShardId, ended: &Arc<Scout>) {
         ended.0.lock().end();
         let mut scouts = self.0.lock();
         if scouts
@@ -75,9 +77,9 @@ impl Scouts {
 }
 
 impl Scout {
-    /// Waits until a record after that place touches such a key, or so long, and longer in a crowd. Gives the place up to which there is
-    /// none; `None`: nobody looks there any more.
-    pub async fn until_touched(
+    /// Waits until a record after `at` touches a key with the prefix, or until `limit`, which is extended if there are
+    /// many waiters. Returns the position up to which no record matches, or `None` if the scout has ended.
+    pub async fn wait_for_match(
         &self,
         at: LogPosition,
         prefix: &Bytes,
@@ -85,14 +87,14 @@ impl Scout {
     ) -> Option<LogPosition> {
         let (wake, mut woken) = oneshot::channel();
         let limit = {
-            let mut seen = self.0.lock();
+            let mut state = self.0.lock();
             let prefix = prefix.clone();
-            seen.wait(Waiting { at, prefix, wake });
-            seen.patience(limit)
+            state.add_waiter(Waiter { at, prefix, wake });
+            state.scaled_timeout(limit)
         };
         match timeout(limit, &mut woken).await {
-            Ok(heard) => heard.ok(),
-            Err(_) => Some(self.0.lock().leave(at, &mut woken)),
+            Ok(result) => result.ok(),
+            Err(_) => Some(self.0.lock().on_timeout(at, &mut woken)),
         }
     }
 
@@ -100,107 +102,116 @@ impl Scout {
         self.0.lock().through
     }
 
-    /// Whether anybody waits, or did a moment ago.
-    pub fn is_used(&self) -> bool {
-        self.0.lock().is_used()
+    /// Returns whether there is a waiter, or was one within `IDLE_TIMEOUT`.
+    pub fn check_used(&self) -> bool {
+        self.0.lock().check_used()
     }
 
-    /// What comes after the last record that it was told of.
-    pub fn note(&self, touched: Vec<Touched>) {
-        self.0.lock().note(touched);
+    /// Processes the next records of the log.
+    pub fn on_records(&self, records: Vec<RecordKeys>) {
+        self.0.lock().on_records(records);
     }
 }
 
-impl Seen {
-    fn from(at: LogPosition) -> Seen {
-        Seen {
+impl ScoutState {
+    fn from(at: LogPosition) -> ScoutState {
+        ScoutState {
             through: at,
             recent: VecDeque::new(),
-            waiting: Vec::new(),
-            used: Instant::now(),
+            waiters: Vec::new(),
+            used_at: Instant::now(),
             ended: false,
         }
     }
 
-    fn is_used(&mut self) -> bool {
-        self.waiting.retain(|waiting| !waiting.wake.is_closed());
-        if !self.waiting.is_empty() {
-            self.used = Instant::now();
+    fn check_used(&mut self) -> bool {
+        self.waiters.retain(|waiter| !waiter.wake.is_closed());
+        if !self.waiters.is_empty() {
+            self.used_at = Instant::now();
         }
-        self.used.elapsed() < UNUSED
+        self.used_at.elapsed() < IDLE_TIMEOUT
     }
 
-    fn patience(&self, alone: Duration) -> Duration {
-        alone * (self.waiting.len() / CROWD).clamp(1, TIMES_MAX) as u32
+    fn scaled_timeout(&self, base: Duration) -> Duration {
+        base * (self.waiters.len() / WAITERS_PER_STEP).clamp(1, TIMEOUT_FACTOR_MAX) as u32
     }
 
-    /// Wakes it at once when it has to read on.
-    fn wait(&mut self, waiting: Waiting) {
-        self.used = Instant::now();
-        let clear = self.clear_until(waiting.at, &waiting.prefix);
-        if clear < self.through {
-            let _ = waiting.wake.send(clear);
+    /// Adds a waiter, or wakes it at once if it has records to read.
+    fn add_waiter(&mut self, waiter: Waiter) {
+        self.used_at = Instant::now();
+        let skippable = self.no_match_until(waiter.at, &waiter.prefix);
+        if skippable < self.through {
+            let _ = waiter.wake.send(skippable);
         } else if !self.ended {
-            self.waiting.push(Waiting {
-                at: clear,
-                ..waiting
+            self.waiters.push(Waiter {
+                at: skippable,
+                ..waiter
             });
         }
     }
 
-    /// Of one that waits no longer, and may have been woken at the last moment.
-    fn leave(&self, at: LogPosition, woken: &mut oneshot::Receiver<LogPosition>) -> LogPosition {
+    /// Returns the position for a waiter that timed out, and that may have been woken at the last moment.
+    fn on_timeout(
+        &self,
+        at: LogPosition,
+        woken: &mut oneshot::Receiver<LogPosition>,
+    ) -> LogPosition {
         woken
             .try_recv()
-            .unwrap_or_else(|_| self.passed(at, self.through))
+            .unwrap_or_else(|_| self.skip_to(at, self.through))
     }
 
-    /// What one that waited at a place may pass over, up to another. Log positions of one epoch are on one branch; of other ones it has to
-    /// see for itself whether its place is still on the log.
-    fn passed(&self, at: LogPosition, to: LogPosition) -> LogPosition {
+    /// Returns how far a waiter at `at` may skip towards `to`. Positions of one epoch are on one branch of the log.
+    /// Across epochs, the waiter has to check for itself whether its position is still in the log.
+    fn skip_to(&self, at: LogPosition, to: LogPosition) -> LogPosition {
         match at.epoch == to.epoch {
             true => at.max(to),
             false => at,
         }
     }
 
-    /// Up to where nothing after that place touches such a key, as far as is known.
-    fn clear_until(&self, at: LogPosition, prefix: &Bytes) -> LogPosition {
+    /// Returns the position up to which no known record after `at` touches a key with the prefix.
+    fn no_match_until(&self, at: LogPosition, prefix: &Bytes) -> LogPosition {
         let first = self.recent.front().map(|(first, _)| first.version);
         if first.is_none_or(|first| at.version.next() < first) {
             return at;
         }
-        let later = self.recent.iter().skip_while(|(pair, _)| *pair <= at);
-        let clear = later.take_while(|(_, keys)| !concerns(keys, prefix));
-        clear.last().map_or(at, |(pair, _)| self.passed(at, *pair))
+        let later = self
+            .recent
+            .iter()
+            .skip_while(|(position, _)| *position <= at);
+        let skippable = later.take_while(|(_, keys)| !matches_prefix(keys, prefix));
+        skippable
+            .last()
+            .map_or(at, |(position, _)| self.skip_to(at, *position))
     }
 
-    fn note(&mut self, touched: Vec<Touched>) {
-        for (pair, keys) in touched {
+    fn on_records(&mut self, records: Vec<RecordKeys>) {
+        for (position, keys) in records {
             let mut next = 0;
-            while let Some(waiting) = self.waiting.get(next) {
-                if pair <= waiting.at || !concerns(&keys, &waiting.prefix) {
+            while let Some(waiter) = self.waiters.get(next) {
+                if position <= waiter.at || !matches_prefix(&keys, &waiter.prefix) {
                     next += 1;
                     continue;
                 }
-                let woken = self.waiting.swap_remove(next);
-                let _ = woken.wake.send(self.passed(woken.at, self.through));
+                let woken = self.waiters.swap_remove(next);
+                let _ = woken.wake.send(self.skip_to(woken.at, self.through));
             }
-            self.through = pair;
-            self.recent.push_back((pair, keys));
+            self.through = position;
+            self.recent.push_back((position, keys));
         }
-        let over = self.recent.len().saturating_sub(RECENT);
-        self.recent.drain(..over);
+        let excess = self.recent.len().saturating_sub(RECENT_RECORDS_MAX);
+        self.recent.drain(..excess);
     }
 
     fn end(&mut self) {
         self.ended = true;
-        // Their senders go, and wake them.
-        self.waiting.clear();
+        // Dropping the senders wakes the waiters.
+        self.waiters.clear();
     }
 }
 
-fn concerns(keys: &[Bytes], prefix: &Bytes) -> bool {
+fn matches_prefix(keys: &[Bytes], prefix: &Bytes) -> bool {
     keys.iter().any(|key| key.starts_with(prefix))
 }
 
@@ -208,17 +219,17 @@ fn concerns(keys: &[Bytes], prefix: &Bytes) -> bool {
 mod tests {
     use super::*;
 
-    fn record(epoch: u64, version: u64, key: &'static str) -> Touched {
+    fn record(epoch: u64, version: u64, key: &'static str) -> RecordKeys {
         (LogPosition::new(epoch, version), vec![key.into()])
     }
 
     fn wait(
-        seen: &mut Seen,
+        state: &mut ScoutState,
         at: (u64, u64),
         prefix: &'static str,
     ) -> oneshot::Receiver<LogPosition> {
         let (wake, woken) = oneshot::channel();
-        seen.wait(Waiting {
+        state.add_waiter(Waiter {
             at: LogPosition::new(at.0, at.1),
             prefix: prefix.into(),
             wake,
@@ -227,64 +238,67 @@ mod tests {
     }
 
     #[test]
-    fn only_those_are_woken_whom_a_record_concerns() {
-        let mut seen = Seen::from(LogPosition::new(1, 5));
-        let mut orders = wait(&mut seen, (1, 5), "order/");
-        let mut carts = wait(&mut seen, (1, 5), "cart/");
+    fn record_wakes_only_matching_waiters() {
+        let mut state = ScoutState::from(LogPosition::new(1, 5));
+        let mut orders = wait(&mut state, (1, 5), "order/");
+        let mut carts = wait(&mut state, (1, 5), "cart/");
         let records = [
             record(1, 6, "user/1"),
             record(1, 7, "cart/1"),
             record(1, 8, "user/2"),
         ];
-        seen.note(records.into());
+        state.on_records(records.into());
         assert_eq!(carts.try_recv(), Ok(LogPosition::new(1, 6)));
         assert!(orders.try_recv().is_err());
-        // It waited for long enough, and reads nothing of all that.
+        // The waiter times out, and skips all these records.
         let at = LogPosition::new(1, 5);
-        assert_eq!(seen.leave(at, &mut orders), LogPosition::new(1, 8));
+        assert_eq!(state.on_timeout(at, &mut orders), LogPosition::new(1, 8));
     }
 
     #[test]
-    fn a_crowd_is_told_less_often_how_far_the_scout_is() {
-        let mut seen = Seen::from(LogPosition::new(1, 5));
+    fn timeout_grows_with_the_number_of_waiters() {
+        let mut state = ScoutState::from(LogPosition::new(1, 5));
         let mut crowd = Vec::new();
         for (waiting, seconds) in [(1, 1), (199, 1), (500, 5), (5_000, 10)] {
-            crowd.resize_with(waiting, || wait(&mut seen, (1, 5), "a"));
-            assert_eq!(seen.patience(Duration::from_secs(1)).as_secs(), seconds);
+            crowd.resize_with(waiting, || wait(&mut state, (1, 5), "a"));
+            assert_eq!(
+                state.scaled_timeout(Duration::from_secs(1)).as_secs(),
+                seconds
+            );
         }
     }
 
     #[test]
-    fn who_comes_later_is_told_of_what_came_meanwhile() {
-        let mut seen = Seen::from(LogPosition::new(1, 5));
-        seen.note(vec![
+    fn late_waiter_is_woken_for_recent_records() {
+        let mut state = ScoutState::from(LogPosition::new(1, 5));
+        state.on_records(vec![
             record(1, 6, "a"),
             record(1, 7, "b"),
             record(1, 8, "a"),
         ]);
         assert_eq!(
-            wait(&mut seen, (1, 5), "b").try_recv(),
+            wait(&mut state, (1, 5), "b").try_recv(),
             Ok(LogPosition::new(1, 6))
         );
         assert_eq!(
-            wait(&mut seen, (1, 6), "b").try_recv(),
+            wait(&mut state, (1, 6), "b").try_recv(),
             Ok(LogPosition::new(1, 6))
         );
-        assert!(wait(&mut seen, (1, 7), "b").try_recv().is_err());
-        // Nobody knows what was before the scout began.
+        assert!(wait(&mut state, (1, 7), "b").try_recv().is_err());
+        // Records from before the scout's start are unknown.
         assert_eq!(
-            wait(&mut seen, (1, 4), "c").try_recv(),
+            wait(&mut state, (1, 4), "c").try_recv(),
             Ok(LogPosition::new(1, 4))
         );
     }
 
     #[test]
-    fn nobody_is_led_over_a_place_where_his_log_may_have_been_cut() {
-        let mut seen = Seen::from(LogPosition::new(1, 5));
-        let mut ahead = wait(&mut seen, (1, 7), "a");
-        seen.note(vec![record(2, 6, "x"), record(2, 7, "x")]);
+    fn waiter_does_not_skip_across_an_epoch_change() {
+        let mut state = ScoutState::from(LogPosition::new(1, 5));
+        let mut ahead = wait(&mut state, (1, 7), "a");
+        state.on_records(vec![record(2, 6, "x"), record(2, 7, "x")]);
         let at = LogPosition::new(1, 7);
-        assert_eq!(seen.leave(at, &mut ahead), at);
-        assert_eq!(wait(&mut seen, (1, 7), "a").try_recv(), Ok(at));
+        assert_eq!(state.on_timeout(at, &mut ahead), at);
+        assert_eq!(wait(&mut state, (1, 7), "a").try_recv(), Ok(at));
     }
 }

@@ -1,7 +1,8 @@
-//! The scrub in the background: of every shard whose primary is here the objects are compared with those of the other
-//! copies, page by page, no faster than the setting allows, and each shard at most once in the time that it says.
+//! The background scrub: compares the objects of each shard whose primary is on this node with those of the other
+//! replicas. It works page by page, at no more than the configured rate, and at the configured interval for each shard.
 //!
-//! The replica decides what is compared and what follows from a difference. Here are the pace, and what people see of it.
+//! The replica decides what is compared and what follows from a difference. This file sets the pace, and produces the
+//! logs and metrics.
 
 use super::node::Node;
 use bytes::Bytes;
@@ -10,20 +11,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use understudy_ports::config::ScrubSettings;
 use understudy_proto::ShardId;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::SCRUB_PAGE_BYTES;
 use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
+use understudy_runtime::config::ScrubSettings;
 
-/// How long the copies may take with a page; one that is further behind is not compared.
-pub const PAGE_LIMIT: Duration = Duration::from_secs(2);
-/// Between two looks for a shard that is due.
-const LOOK: Duration = Duration::from_secs(1);
-/// Until a pass that found something, or could not go on, is tried again, and until the first one of a new primary.
-const SOON: Duration = Duration::from_secs(60);
+/// The time that the replicas have to compare a page. A replica that is further behind is not compared.
+pub const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between checks for a shard that is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before repeating a pass that found a difference or was interrupted, and before a new primary's first pass.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Compares one page of a shard whose primary is here, counts it, and says what is wrong.
+/// Compares one page of a shard whose primary is on this node, updates the metrics, and logs any difference.
 pub(super) async fn compare(
     node: &Node,
     shard: ShardId,
@@ -31,18 +32,18 @@ pub(super) async fn compare(
 ) -> Result<ScrubbedPage, Failure> {
     let page = node
         .host
-        .scrub(shard, after, SCRUB_PAGE_BYTES, PAGE_LIMIT)
+        .scrub(shard, after, SCRUB_PAGE_BYTES, PAGE_TIMEOUT)
         .await?;
     node.counts.scrubs.objects.fetch_add(page.objects, Relaxed);
     node.counts.scrubs.bytes.fetch_add(page.bytes, Relaxed);
-    for (copy, found) in &page.copies {
-        if let ScrubbedCopy::Differs { objects, keys } = found {
+    for (copy, result) in &page.copies {
+        if let ScrubbedCopy::Differs { objects, keys } = result {
             node.counts.scrubs.differing.fetch_add(*objects, Relaxed);
-            tracing::error!(%shard, node = %copy.node, store = %copy.store, objects, ?keys, "a copy has other objects than its primary: it is rebuilt, if no vote that is missing can make it right");
+            tracing::error!(%shard, node = %copy.node, store = %copy.store, objects, ?keys, "scrub: a copy has other objects than its primary; it will be rebuilt, unless the missing votes could prove it right");
         }
     }
     if !page.primary_differs.is_empty() {
-        tracing::error!(%shard, keys = ?page.primary_differs, "more copies agree against this primary than with it: it hands over, and is rebuilt");
+        tracing::error!(%shard, keys = ?page.primary_differs, "scrub: more copies agree against this primary than with it; it hands over and will be rebuilt");
     }
     Ok(page)
 }
@@ -51,12 +52,12 @@ pub(super) async fn run(node: Arc<Node>, settings: ScrubSettings) {
     if settings.bytes_per_second == 0 {
         return;
     }
-    let every = Duration::from_millis(settings.every_ms);
-    let soon = SOON.min(every);
-    // When each shard's next pass is due, and after which key it goes on.
+    let interval = Duration::from_millis(settings.every_ms);
+    let retry_delay = RETRY_DELAY.min(interval);
+    // The time of each shard's next pass, and the key after which that pass resumes.
     let mut due: HashMap<ShardId, (Instant, Option<Bytes>)> = HashMap::new();
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let primaries: Vec<ShardId> = {
             let directory = node.directory.read();
             let ours = directory
@@ -66,10 +67,11 @@ pub(super) async fn run(node: Arc<Node>, settings: ScrubSettings) {
         };
         due.retain(|shard, _| primaries.contains(shard));
         for shard in &primaries {
-            // A primary that others outvoted hands over, and its successor is to find it soon. Not all at once.
-            let first = soon + every.div_f64(24.0).mul_f64(share(*shard));
+            // The first pass comes soon, because the previous primary may have handed over after a scrub found its data
+            // to be wrong. The jitter keeps the shards from starting together.
+            let first_delay = retry_delay + interval.div_f64(24.0).mul_f64(jitter(*shard));
             due.entry(*shard)
-                .or_insert_with(|| (Instant::now() + first, None));
+                .or_insert_with(|| (Instant::now() + first_delay, None));
         }
         let next = due.iter().min_by_key(|(_, (at, _))| *at);
         let Some((shard, (at, after))) = next.map(|(shard, due)| (*shard, due.clone())) else {
@@ -77,51 +79,51 @@ pub(super) async fn run(node: Arc<Node>, settings: ScrubSettings) {
         };
         if at <= Instant::now() {
             let next = match pass(&node, shard, after, settings.bytes_per_second).await {
-                Passed::Whole => (Instant::now() + every, None),
-                // What differs is looked at again when it may be whole, or who was missing may tell.
-                Passed::Different => (Instant::now() + soon, None),
-                Passed::Upto(after) => (Instant::now() + soon, after),
+                PassResult::Clean => (Instant::now() + interval, None),
+                // Check again soon, when the replica may be rebuilt or a missing replica may vote.
+                PassResult::Different => (Instant::now() + retry_delay, None),
+                PassResult::Interrupted(after) => (Instant::now() + retry_delay, after),
             };
             due.insert(shard, next);
         }
     }
 }
 
-/// What a pass came to.
-enum Passed {
-    /// Every page; nothing differed.
-    Whole,
-    /// Every page; something did.
+/// The result of a pass over a shard.
+enum PassResult {
+    /// All pages were compared, and none differed.
+    Clean,
+    /// All pages were compared, and some differed.
     Different,
-    /// It could not go on after that key.
-    Upto(Option<Bytes>),
+    /// The pass failed after this key.
+    Interrupted(Option<Bytes>),
 }
 
-/// Spreads the shards over a span: a number from 0 to 1 for each.
-fn share(shard: ShardId) -> f64 {
+/// Returns a fixed pseudo-random number from 0 to 1 for the shard.
+fn jitter(shard: ShardId) -> f64 {
     let hash = xxhash_rust::xxh3::xxh3_64(&shard.0.to_be_bytes());
     (hash >> 32) as f64 / f64::from(u32::MAX)
 }
 
-/// The pages of a shard after a key, at the pace.
+/// Compares the shard's pages after the key `after`, at the given rate.
 async fn pass(
     node: &Node,
     shard: ShardId,
     mut after: Option<Bytes>,
     bytes_per_second: u64,
-) -> Passed {
+) -> PassResult {
     let mut different = false;
     loop {
         let page = match compare(node, shard, after.clone()).await {
             Ok(page) => page,
             Err(failure) => {
-                tracing::debug!(%shard, %failure, "a scrub goes on later");
-                return Passed::Upto(after);
+                tracing::debug!(%shard, %failure, "scrub: pass interrupted; it resumes later");
+                return PassResult::Interrupted(after);
             }
         };
-        let differs = |found: &ScrubbedCopy| matches!(found, ScrubbedCopy::Differs { .. });
+        let differs = |result: &ScrubbedCopy| matches!(result, ScrubbedCopy::Differs { .. });
         different |= page.copies.values().any(differs);
-        // An empty page costs the copies a message too.
+        // Even an empty page costs the replicas a message.
         let bytes = page.bytes.max(1_024);
         sleep(Duration::from_secs_f64(
             bytes as f64 / bytes_per_second as f64,
@@ -131,8 +133,8 @@ async fn pass(
         if after.is_none() {
             node.counts.scrubs.passes.fetch_add(1, Relaxed);
             return match different {
-                true => Passed::Different,
-                false => Passed::Whole,
+                true => PassResult::Different,
+                false => PassResult::Clean,
             };
         }
     }

@@ -1,7 +1,8 @@
-//! Client sessions: the first node that meets an unknown client id registers it with the managers, once, then knows it.
+//! Client sessions. The first node that sees an unknown client id registers it with the managers, once, and caches the
+//! session.
 //!
-//! Known clients need no manager, and heartbeats report their activity. When no manager leads, a new client is refused at once;
-//! for as long as an election takes it is asked to come again.
+//! Known clients need no manager, and heartbeats report their activity. While there is no leader, a new client is asked
+//! to retry for as long as an election can take. After that, it is refused at once.
 
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
@@ -12,9 +13,6 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use understudy_ports::access::Who;
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::{NodeRequest, NodeResponse};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::REGISTRATIONS_MAX;
 use understudy_proto::{ClientId, RequestId, Sequence};
@@ -22,29 +20,34 @@ use understudy_protocol::control::NodeControl;
 use understudy_protocol::shard::effect::ClientSession;
 use understudy_protocol::shard::forwarding::after_registration;
 use understudy_protocol::tables::{Session, SessionState};
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::{NodeRequest, NodeResponse};
 
-/// How long a registration may take.
-const LIMIT: Duration = Duration::from_secs(3);
-/// How long a request waits for it: half of what clients give to an attempt, so that they hear that nothing ran.
-const HOLD: Duration = Duration::from_millis(500);
-/// For what comes beside the election itself: noticing that the leader is gone, the new leader's first entry, and the start of a
-/// manager that was only restarted.
-const AROUND_AN_ELECTION: Length = Length::from_millis(2_000);
+/// The time limit of a registration.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that a request waits for a registration. This is half of the clients' attempt timeout, so that they learn
+/// that nothing ran.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+/// The time allowed in addition to the election itself: for detecting the leader's failure, committing the new leader's
+/// first entry, and starting a restarted manager.
+const ELECTION_MARGIN: CoreDuration = CoreDuration::from_millis(2_000);
 
 pub struct Sessions {
     managers: Arc<ManagerClient>,
     directory: Arc<RwLock<Directory>>,
     control: Arc<Mutex<NodeControl>>,
-    began: Instant,
-    /// Under which this process asks.
-    asker: ClientId,
-    asked: AtomicU64,
-    /// Registrations under way: one for each client, whoever waits for it.
-    asking: Arc<parking_lot::Mutex<HashMap<ClientId, Asking>>>,
+    started_at: Instant,
+    /// The client id under which this process sends requests to the managers.
+    own_id: ClientId,
+    /// The last sequence number used with `own_id`.
+    sequence: AtomicU64,
+    /// The registrations in progress. All requests of one client share one registration.
+    registrations: Arc<parking_lot::Mutex<HashMap<ClientId, Registration>>>,
 }
 
-type Asking = Shared<BoxFuture<'static, Result<Session, Failure>>>;
+type Registration = Shared<BoxFuture<'static, Result<Session, Failure>>>;
 
 impl Sessions {
     pub fn new(
@@ -52,40 +55,45 @@ impl Sessions {
         directory: Arc<RwLock<Directory>>,
         control: Arc<Mutex<NodeControl>>,
     ) -> Sessions {
-        let asker = ClientId::from_parts(clock::unix_ms(), rand::random());
+        let own_id = ClientId::from_parts(clock::unix_ms(), rand::random());
         Sessions {
             managers,
             directory,
             control,
-            began: clock::now(),
-            asker,
-            asked: AtomicU64::new(0),
-            asking: Arc::default(),
+            started_at: clock::now(),
+            own_id,
+            sequence: AtomicU64::new(0),
+            registrations: Arc::default(),
         }
     }
 
-    /// What is known here of a client: `Some(Ok)`: whoever asks may write as it; `None`: the managers have to be asked.
-    pub fn known(&self, client: ClientId, who: &Who) -> Option<Result<(), Failure>> {
+    /// Checks the cached session. Returns `Some(Ok)` if the caller may write as this client, and `None` if the client
+    /// has to be registered with the managers.
+    pub fn check_cached(
+        &self,
+        client: ClientId,
+        caller: &Principal,
+    ) -> Option<Result<(), Failure>> {
         let directory = self.directory.read();
         let session = directory.session(client)?;
         Some(match session.open {
-            true => who.check_session(session.owner.as_deref()),
-            false => Err(ended()),
+            true => caller.check_session(session.owner.as_deref()),
+            false => Err(session_ended()),
         })
     }
 
-    /// Notes that the client wrote; goes out with a heartbeat.
-    pub fn active(&self, client: ClientId) {
+    /// Records that the client has written. The next heartbeat reports the activity.
+    pub fn mark_active(&self, client: ClientId) {
         self.control
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .active(client);
+            .mark_active(client);
     }
 
-    /// Asks the managers when this node does not know the client.
-    pub async fn admit(&self, client: ClientId, who: &Who) -> Result<(), Failure> {
-        if let Some(known) = self.known(client, who) {
-            return known;
+    /// Checks that the caller may write as this client, and registers the client first if this node does not know it.
+    pub async fn admit(&self, client: ClientId, caller: &Principal) -> Result<(), Failure> {
+        if let Some(verdict) = self.check_cached(client, caller) {
+            return verdict;
         }
         if !client.is_uuid_v7() {
             return Err(Failure::no(
@@ -94,14 +102,14 @@ impl Sessions {
             )
             .with("table_time_ms", clock::unix_ms().to_string()));
         }
-        let asking = self.asking.lock().get(&client).cloned();
-        let asking = asking.unwrap_or_else(|| self.register(client, who.owner()));
-        let failure = match tokio::time::timeout(HOLD, asking).await {
-            Ok(Ok(session)) => return who.check_session(session.owner.as_deref()),
-            Ok(Err(failure)) if !is_about_who_leads(failure.reason) => failure,
+        let registration = self.registrations.lock().get(&client).cloned();
+        let registration = registration.unwrap_or_else(|| self.register(client, caller.owner()));
+        let failure = match tokio::time::timeout(WAIT_MAX, registration).await {
+            Ok(Ok(session)) => return caller.check_session(session.owner.as_deref()),
+            Ok(Err(failure)) if !is_leader_unavailable(failure.reason) => failure,
             Ok(Err(failure)) => self.no_leader().unwrap_or(failure),
             Err(_) => self.no_leader().unwrap_or_else(|| {
-                let why = "the managers have not registered this new client yet; ask again";
+                let why = "the managers have not registered this new client yet; retry";
                 Failure::no(Reason::NoManager, why)
             }),
         };
@@ -109,74 +117,74 @@ impl Sessions {
         Err(after_registration(failure, has_ended))
     }
 
-    /// Nothing ran, and waiting is of no use, which `lasting` tells the client: an election would be over by now. `None`: one may be
-    /// under way, or a manager leads.
+    /// Returns a failure if there has been no leader for longer than an election takes. Its `lasting` flag shows the
+    /// client that waiting is useless. Returns `None` if there is a leader, or an election may be in progress.
     fn no_leader(&self) -> Option<Failure> {
         let control = self.control.lock().unwrap_or_else(PoisonError::into_inner);
-        let (led_at, interval) = (control.led_at(), control.interval());
+        let (last_response, interval) = (control.accepted_at(), control.interval());
         drop(control);
-        let silent = clock::now().since(led_at.unwrap_or(self.began));
+        let silent = clock::now().since(last_response.unwrap_or(self.started_at));
         let election = self.directory.read().settings().election_timeout_max;
-        // Votes may be split twice.
-        if silent < interval.scale(2, 1) + election.scale(3, 1) + AROUND_AN_ELECTION {
+        // Three election timeouts allow for two split votes.
+        if silent < interval.scale(2, 1) + election.scale(3, 1) + ELECTION_MARGIN {
             return None;
         }
         let why = format!(
             "a majority of the managers is missing, or this node is cut off from them: none has led for {} s. This client is new, \
-             and only they can register it; clients that wrote before go on",
+             and only they can register it; clients that wrote before are not affected",
             silent.0 / 1_000_000
         );
         Some(Failure::no(Reason::NoManager, why).with("lasting", "true"))
     }
 
-    /// Registers the client with the managers; it goes on when whoever asked first gives up.
-    fn register(&self, client: ClientId, owner: Option<&str>) -> Asking {
-        let sequence = Sequence(self.asked.fetch_add(1, Relaxed) + 1);
+    /// Starts the client's registration with the managers. It continues even if the first caller stops waiting.
+    fn register(&self, client: ClientId, owner: Option<&str>) -> Registration {
+        let sequence = Sequence(self.sequence.fetch_add(1, Relaxed) + 1);
         let id = RequestId {
-            client: self.asker,
+            client: self.own_id,
             sequence,
         };
         let owner = owner.map(Into::into);
         let (managers, directory) = (self.managers.clone(), self.directory.clone());
-        let asked = async move {
+        let registration = async move {
             let request = NodeRequest::RegisterSession { id, client, owner };
-            match managers.ask(&request, LIMIT).await {
+            match managers.call(&request, REGISTRATION_TIMEOUT).await {
                 Ok(NodeResponse::Session(session)) if session.state == SessionState::Open => {
-                    directory.write().know_session(client, session.clone());
+                    directory.write().cache_session(client, session.clone());
                     Ok(session)
                 }
-                Ok(NodeResponse::Session(_)) => Err(ended()),
+                Ok(NodeResponse::Session(_)) => Err(session_ended()),
                 Ok(NodeResponse::Exit(_)) => {
-                    Err(Failure::no(Reason::Internal, "an answer of another kind"))
+                    Err(Failure::no(Reason::Internal, "unexpected response type"))
                 }
                 Err(failure) => Err(failure),
             }
         };
-        let asked = asked.boxed().shared();
-        let mut asking = self.asking.lock();
-        if let Some(first) = asking.get(&client) {
-            // Somebody began since it was looked up.
+        let registration = registration.boxed().shared();
+        let mut registrations = self.registrations.lock();
+        if let Some(first) = registrations.get(&client) {
+            // Another task has started a registration since the lookup.
             return first.clone();
         }
-        if asking.len() >= REGISTRATIONS_MAX {
-            let what = "too many new clients wait for the managers; ask again";
-            return std::future::ready(Err(Failure::no(Reason::Overloaded, what)))
+        if registrations.len() >= REGISTRATIONS_MAX {
+            let why = "too many new clients wait for the managers; retry";
+            return std::future::ready(Err(Failure::no(Reason::Overloaded, why)))
                 .boxed()
                 .shared();
         }
-        asking.insert(client, asked.clone());
-        let (all, waits) = (self.asking.clone(), asked.clone());
+        registrations.insert(client, registration.clone());
+        let (all, awaited) = (self.registrations.clone(), registration.clone());
         tokio::spawn(async move {
-            // Whoever waits gets the result.
-            let _ = waits.await;
+            // The waiting requests receive the result through their own handles.
+            let _ = awaited.await;
             all.lock().remove(&client);
         });
-        asked
+        registration
     }
 }
 
-/// What another manager, or the same a little later, may do better.
-fn is_about_who_leads(reason: Reason) -> bool {
+/// Whether the failure is about reaching a leader, so that another manager or a later attempt may succeed.
+fn is_leader_unavailable(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::NoManager
@@ -188,7 +196,7 @@ fn is_about_who_leads(reason: Reason) -> bool {
     )
 }
 
-fn ended() -> Failure {
+fn session_ended() -> Failure {
     Failure::unknown(
         Reason::RequestExpired,
         "the session of this client id ended; use another id",

@@ -1,52 +1,57 @@
-//! The store of a data node before the node registers: opened, its copies compared with their logs, repaired or set aside.
+//! The startup check of a data node's store. Before the node registers, the store is opened, and its replicas are
+//! compared with their logs and repaired. An unusable store is set aside.
 //!
-//! An object or dedup entry that differs from the last records of its log is set right, counted and told. A store that does
-//! not open, whose records do not verify, or whose objects the log cannot set right is kept beside under another name, and
-//! the node comes back with an empty one under a new store id: a new copy, that nobody takes for what the old one promised.
-//! Of a store that is noted to be damaged only the copies are given up that are: others may count on the rest.
-//! Nothing is deleted here, and a store that is only in use, of another format or on a disk that fails is left alone.
+//! - An object or dedup entry that differs from the last records of its log is repaired, counted and logged.
+//! - A store is *set aside*, which means renamed and kept, if it does not open, if its records fail verification, or if
+//!   the log cannot repair its objects. One such replica sets the whole store aside, because the disk may have damaged
+//!   others too. The node then starts with an empty store under a new store id, so that it is not trusted with the old
+//!   store's promises.
+//! - If the store is already marked as damaged, only its damaged replicas are discarded, because other nodes may depend
+//!   on the rest.
+//! - A store that is merely locked, of another format, or on a failing disk is left untouched.
 //!
-//! A single copy that cannot be repaired sets the whole store aside, because the disk may have damaged others, too.
+//! Nothing is deleted here.
 
-use super::inventory::forgot_by;
+use super::inventory::sessions_revision;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
-use understudy_ports::data_folder::DataFolder;
-use understudy_ports::process::RoleError;
 use understudy_proto::failure::Reason;
 use understudy_proto::limits::DAMAGED_STORES_MAX;
 use understudy_proto::{Revision, ShardId};
 use understudy_protocol::startup::{StartupFindings, Window, check};
 use understudy_protocol::store::{Batch, Saved, StoreError};
+use understudy_runtime::data_dir::DataDir;
+use understudy_runtime::process::RoleError;
 use understudy_store::storage::{Database, OpenError, Options};
 
-/// A store that may be served from.
+/// A store that has passed the check.
 #[derive(Debug)]
-pub struct Ready {
+pub struct CheckedStore {
     pub database: Database,
     pub start: StartCheck,
 }
 
-/// What the start found, for the registration, the status page and the metrics.
+/// The results of the startup check, for the registration, the status page and the metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StartCheck {
     pub copies: u64,
-    /// Records that were compared with objects and dedup entries.
+    /// The number of records that were compared with objects and dedup entries.
     pub records: u64,
-    /// By shard, where there were any.
+    /// The repairs of each shard that needed any.
     pub repairs: BTreeMap<ShardId, Repairs>,
-    /// Copies that are damaged, in a store that is kept all the same.
+    /// The damaged replicas of a store that is kept nevertheless.
     pub damaged: BTreeMap<ShardId, StoreError>,
-    /// The newest tables by which a copy found that a session had ended, and forgot its requests.
+    /// The newest revision of the tables from which a replica learned that a session had ended, and so dropped the
+    /// session's dedup entries.
     pub forgot_by: Revision,
-    /// The store that this process began with was not fit to be used: a new store id was drawn.
+    /// Whether the previous store was unusable, and was replaced by an empty one with a new store id.
     pub replaced: bool,
-    /// Damaged stores that the folder keeps, of this start and of earlier ones.
+    /// The damaged stores kept in the data directory, from this and earlier starts.
     pub set_aside: Vec<PathBuf>,
 }
 
-/// What differed from the log and was set right.
+/// The number of entries that differed from the log and were repaired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Repairs {
     pub objects: u64,
@@ -55,7 +60,7 @@ pub struct Repairs {
 
 impl StartCheck {
     pub fn repaired(&self) -> Repairs {
-        let sum = |of: fn(&Repairs) -> u64| self.repairs.values().map(of).sum();
+        let sum = |field: fn(&Repairs) -> u64| self.repairs.values().map(field).sum();
         Repairs {
             objects: sum(|repairs| repairs.objects),
             dedup_entries: sum(|repairs| repairs.dedup_entries),
@@ -63,104 +68,107 @@ impl StartCheck {
     }
 }
 
-/// Why a store is not served from.
-enum Unfit {
-    /// What is there is not what was written.
+/// The reason why a store cannot be used.
+enum Unusable {
+    /// The stored data differs from what was written.
     Damaged(String),
+    /// The store is left untouched, and the start fails.
     Refused(RoleError),
 }
 
-/// Opens the store of the folder and checks it; the store id of the folder is the right one afterwards.
-pub fn prepare(folder: &mut DataFolder, options: &Options) -> Result<Ready, RoleError> {
-    let mut replaced = finish_setting_aside(folder)? || replace_missing(folder)?;
-    let ready = match open_and_check(folder, options) {
-        Err(Unfit::Damaged(why)) => {
-            set_aside(folder, &why)?;
+/// Opens and checks the directory's store. Afterwards, the directory's store id matches the returned store.
+pub fn prepare(dir: &mut DataDir, options: &Options) -> Result<CheckedStore, RoleError> {
+    let mut replaced = finish_setting_aside(dir)? || replace_missing(dir)?;
+    let ready = match open_and_check(dir, options) {
+        Err(Unusable::Damaged(why)) => {
+            set_aside(dir, &why)?;
             replaced = true;
-            open_and_check(folder, options)
+            open_and_check(dir, options)
         }
         other => other,
     };
-    let mut ready = ready.map_err(|unfit| match unfit {
-        Unfit::Refused(error) => error,
-        Unfit::Damaged(why) => {
-            RoleError::Failed(format!("a store that was just made is damaged: {why}"))
+    let mut ready = ready.map_err(|unusable| match unusable {
+        Unusable::Refused(error) => error,
+        Unusable::Damaged(why) => {
+            RoleError::Failed(format!("the newly created store is damaged: {why}"))
         }
     })?;
     ready.start.replaced = replaced;
-    ready.start.set_aside = kept(folder)?;
+    ready.start.set_aside = damaged_stores(dir)?;
     Ok(ready)
 }
 
-/// An earlier start drew the new id and ended before the files were moved.
-fn finish_setting_aside(folder: &mut DataFolder) -> Result<bool, RoleError> {
-    if folder.identity().to_set_aside.is_none() {
+/// Finishes the work of an earlier start that chose a new store id but ended before moving the files. Returns whether
+/// there was such a start.
+fn finish_setting_aside(dir: &mut DataDir) -> Result<bool, RoleError> {
+    if dir.identity().to_set_aside.is_none() {
         return Ok(false);
     }
-    if exists(folder)? {
-        move_aside(folder, "an earlier start found it damaged")?;
+    if exists(dir)? {
+        move_aside(dir, "an earlier start found it damaged")?;
     }
-    folder.store_was_set_aside()?;
+    dir.mark_store_set_aside()?;
     Ok(true)
 }
 
-/// A node that joined once had a store. Without it, it must not come back under the id of the one that is gone.
-fn replace_missing(folder: &mut DataFolder) -> Result<bool, RoleError> {
-    if folder.identity().id.is_none() || exists(folder)? {
+/// Chooses a new store id if the node has joined before but its store is missing. The node must not return under the id
+/// of the lost store. Returns whether the id was replaced.
+fn replace_missing(dir: &mut DataDir) -> Result<bool, RoleError> {
+    if dir.identity().id.is_none() || exists(dir)? {
         return Ok(false);
     }
-    let lost = folder.identity().store;
-    folder.discard_store()?;
-    folder.store_was_set_aside()?;
+    let lost = dir.identity().store;
+    dir.discard_store()?;
+    dir.mark_store_set_aside()?;
     tracing::error!(
         lost = lost.map(|id| id.to_string()),
-        store = folder.identity().store.map(|id| id.to_string()),
-        "the store is missing from the data folder; this node comes back with an empty one and gets its copies from the others"
+        store = dir.identity().store.map(|id| id.to_string()),
+        "the store is missing from the data directory; starting with an empty store and rebuilding its copies from other nodes"
     );
     Ok(true)
 }
 
-fn exists(folder: &DataFolder) -> Result<bool, RoleError> {
-    Database::exists(folder.path()).map_err(|error| RoleError::Failed(error.to_string()))
+fn exists(dir: &DataDir) -> Result<bool, RoleError> {
+    Database::exists(dir.path()).map_err(|error| RoleError::Failed(error.to_string()))
 }
 
-fn open_and_check(folder: &DataFolder, options: &Options) -> Result<Ready, Unfit> {
-    let database = Database::open(folder.path(), options).map_err(unfit_to_open)?;
-    if let Some(store) = folder.identity().store {
-        database.belongs_to(store).map_err(unfit_to_open)?;
+fn open_and_check(dir: &DataDir, options: &Options) -> Result<CheckedStore, Unusable> {
+    let database = Database::open(dir.path(), options).map_err(unusable_to_open)?;
+    if let Some(store) = dir.identity().store {
+        database.ensure_id(store).map_err(unusable_to_open)?;
     }
     let start = check_copies(&database)?;
-    Ok(Ready { database, start })
+    Ok(CheckedStore { database, start })
 }
 
-fn unfit_to_open(error: OpenError) -> Unfit {
+fn unusable_to_open(error: OpenError) -> Unusable {
     match error {
-        OpenError::Damaged(why) => Unfit::Damaged(why),
-        OpenError::Io(_) => Unfit::Refused(RoleError::Failed(error.to_string())),
-        OpenError::Locked { .. } | OpenError::Format { .. } | OpenError::Other { .. } => {
-            Unfit::Refused(RoleError::FolderUnusable(error.to_string()))
+        OpenError::Damaged(why) => Unusable::Damaged(why),
+        OpenError::Io(_) => Unusable::Refused(RoleError::Failed(error.to_string())),
+        OpenError::Locked { .. } | OpenError::Format { .. } | OpenError::WrongId { .. } => {
+            Unusable::Refused(RoleError::DirUnusable(error.to_string()))
         }
     }
 }
 
-/// Compares every copy with the end of its log, and repairs each in one write.
-fn check_copies(database: &Database) -> Result<StartCheck, Unfit> {
+/// Compares every replica with the end of its log, and repairs each in one write.
+fn check_copies(database: &Database) -> Result<StartCheck, Unusable> {
     let began = Instant::now();
-    let shards = database.shards().map_err(unfit_to_read)?;
-    let window = Window::of_one(shards.len());
+    let shards = database.shards().map_err(unusable_to_read)?;
+    let window = Window::per_copy(shards.len());
     let mut start = StartCheck::default();
     for shard in shards {
         start.copies += 1;
         match check_copy(database, shard, window, &mut start) {
-            Err(Unfit::Damaged(why)) if database.damage().is_some() => {
-                tracing::error!(%shard, why, "a copy is damaged");
+            Err(Unusable::Damaged(why)) if database.damage().is_some() => {
+                tracing::error!(%shard, why, "startup check: a copy is damaged");
                 start.damaged.insert(shard, StoreError::Corrupt(why));
             }
             checked => checked?,
         }
     }
     let (copies, records) = (start.copies, start.records);
-    tracing::info!(copies, records, took = ?began.elapsed(), "the copies were compared with the ends of their logs");
+    tracing::info!(copies, records, took = ?began.elapsed(), "startup check finished: compared copies with the ends of their logs");
     Ok(start)
 }
 
@@ -169,12 +177,13 @@ fn check_copy(
     shard: ShardId,
     window: Window,
     start: &mut StartCheck,
-) -> Result<(), Unfit> {
-    let saved = database.open_shard(shard).map_err(unfit_to_read)?;
+) -> Result<(), Unusable> {
+    let saved = database.open_shard(shard).map_err(unusable_to_read)?;
     let compared = compare(database, shard, &saved, window, start);
-    // After the repairs, and also of a copy that is damaged elsewhere.
-    let forgot = forgot_by(database, shard, saved.meta.live.generation).map_err(unfit_to_read)?;
-    start.forgot_by = start.forgot_by.max(forgot);
+    // This is read after the repairs, and even if another part of the replica is damaged.
+    let revision =
+        sessions_revision(database, shard, saved.meta.live.generation).map_err(unusable_to_read)?;
+    start.forgot_by = start.forgot_by.max(revision);
     compared
 }
 
@@ -184,22 +193,24 @@ fn compare(
     saved: &Saved,
     window: Window,
     start: &mut StartCheck,
-) -> Result<(), Unfit> {
+) -> Result<(), Unusable> {
     if let Some(damage) = database.log_damage(shard) {
-        return Err(unfit_to_read(damage));
+        return Err(unusable_to_read(damage));
     }
-    let findings = check(shard, saved, database, window).map_err(unfit_to_read)?;
+    let findings = check(shard, saved, database, window).map_err(unusable_to_read)?;
     start.records += findings.examined;
     repair(database, shard, findings, start)
 }
 
-/// Whatever cannot be read back as it was written makes the store unfit; a disk that fails may do better the next time.
-fn unfit_to_read(error: StoreError) -> Unfit {
+/// Classifies a read error. Corruption makes the store damaged. An I/O error only fails this start, because it may be
+/// transient.
+fn unusable_to_read(error: StoreError) -> Unusable {
     match error {
-        StoreError::Corrupt(why) => Unfit::Damaged(why),
+        StoreError::Corrupt(why) => Unusable::Damaged(why),
         StoreError::Io(why) => {
-            let why = format!("the store cannot be read: {why}; look at the disk, and start again");
-            Unfit::Refused(RoleError::Failed(why))
+            let why =
+                format!("the store cannot be read: {why}; check the disk and restart the node");
+            Unusable::Refused(RoleError::Failed(why))
         }
     }
 }
@@ -209,10 +220,14 @@ fn repair(
     shard: ShardId,
     findings: StartupFindings,
     start: &mut StartCheck,
-) -> Result<(), Unfit> {
-    if let Some(lost) = findings.mismatches.iter().find(|found| !found.repaired) {
-        return Err(Unfit::Damaged(format!(
-            "shard {shard}: the object {} is not what record {} left, and the log does not reach back far enough to tell it",
+) -> Result<(), Unusable> {
+    if let Some(lost) = findings
+        .mismatches
+        .iter()
+        .find(|mismatch| !mismatch.repaired)
+    {
+        return Err(Unusable::Damaged(format!(
+            "shard {shard}: the object {} differs from the result of record {}, and the log does not reach back far enough to repair it",
             lost.key.escape_ascii(),
             lost.last
         )));
@@ -225,7 +240,7 @@ fn repair(
         dedup_entries: findings.dedup_repaired,
     };
     for object in &findings.mismatches {
-        tracing::warn!(%shard, key = %object.key.escape_ascii(), record = %object.last, "an object differs from the log");
+        tracing::warn!(%shard, key = %object.key.escape_ascii(), record = %object.last, "startup check: an object differs from the log");
     }
     let batch = Batch {
         shard,
@@ -233,66 +248,67 @@ fn repair(
         changes: findings.repairs,
     };
     database.repair(&batch).map_err(|failure| {
-        // A compaction met damage meanwhile: from the next start on there is none.
+        // A compaction has hit corruption meanwhile. With the damage marked, the next start runs no compactions.
         if failure.reason == Reason::StorageCorrupt
-            && let Err(error) = database.note_damage(&failure.message)
+            && let Err(error) = database.mark_damaged(&failure.message)
         {
-            tracing::error!(%error, "the damage of the store cannot be noted");
+            tracing::error!(%error, "startup check: failed to mark the store as damaged");
         }
         let why = format!(
-            "shard {shard} cannot be repaired: {failure}; make room on the disk or replace it"
+            "shard {shard} cannot be repaired: {failure}; free space on the disk or replace it"
         );
-        Unfit::Refused(RoleError::Failed(why))
+        Unusable::Refused(RoleError::Failed(why))
     })?;
     let Repairs {
         objects,
         dedup_entries,
     } = repairs;
-    tracing::warn!(%shard, objects, dedup_entries, "repaired at start: they differed from the log");
+    tracing::warn!(%shard, objects, dedup_entries, "repaired at start: objects or dedup entries differed from the log");
     start.repairs.insert(shard, repairs);
     Ok(())
 }
 
-/// First the new id, then the files: a start that ends in between goes on from there.
-fn set_aside(folder: &mut DataFolder, why: &str) -> Result<(), RoleError> {
-    let kept = kept(folder)?.len();
+/// Records the new store id first, and moves the files second. If the process ends in between, the next start finishes
+/// the move.
+fn set_aside(dir: &mut DataDir, why: &str) -> Result<(), RoleError> {
+    let kept = damaged_stores(dir)?.len();
     if kept >= DAMAGED_STORES_MAX {
-        let folder = folder.path().display();
-        return Err(RoleError::FolderUnusable(format!(
-            "{folder}: the store is damaged ({why}), and {kept} damaged ones are kept here already; find out what damages \
+        let dir = dir.path().display();
+        return Err(RoleError::DirUnusable(format!(
+            "{dir}: the store is damaged ({why}), and {kept} damaged ones are kept here already; find out what damages \
              them, move store.damaged-* away and start again"
         )));
     }
-    folder.discard_store()?;
-    move_aside(folder, why)?;
-    folder.store_was_set_aside()
+    dir.discard_store()?;
+    move_aside(dir, why)?;
+    dir.mark_store_set_aside()
 }
 
-fn move_aside(folder: &DataFolder, why: &str) -> Result<(), RoleError> {
-    let place = Database::set_aside(folder.path())
-        .map_err(|error| RoleError::FolderUnusable(error.to_string()))?;
+fn move_aside(dir: &DataDir, why: &str) -> Result<(), RoleError> {
+    let path = Database::set_aside(dir.path())
+        .map_err(|error| RoleError::DirUnusable(error.to_string()))?;
     let name = |id: Option<understudy_proto::StoreId>| id.map(|id| id.to_string());
     let (old, new) = (
-        name(folder.identity().to_set_aside),
-        name(folder.identity().store),
+        name(dir.identity().to_set_aside),
+        name(dir.identity().store),
     );
     let note = format!(
         "Set aside by understudy, which never deletes it.\nstore id: {}\nwhy: {why}\n",
         old.as_deref().unwrap_or("unknown")
     );
-    if let Err(error) = std::fs::write(place.join("SET-ASIDE"), note) {
-        tracing::warn!(%error, "the note in the store that was set aside cannot be written");
+    if let Err(error) = std::fs::write(path.join("SET-ASIDE"), note) {
+        tracing::warn!(%error, "startup check: failed to write the SET-ASIDE note into the damaged store");
     }
     tracing::error!(
         why,
-        kept_in = %place.display(),
+        kept_in = %path.display(),
         old,
         new,
-        "the store is damaged and was set aside; this node comes back with an empty one and gets its copies from the others"
+        "the store is damaged and was set aside; starting with an empty store and rebuilding its copies from other nodes"
     );
     Ok(())
 }
 
-fn kept(folder: &DataFolder) -> Result<Vec<PathBuf>, RoleError> {
-    Database::set_aside_before(folder.path()).map_err(|error| RoleError::Failed(error.to_string()))
+fn damaged_stores(dir: &DataDir) -> Result<Vec<PathBuf>, RoleError> {
+    Database::list_set_aside(dir.path()).map_err(|error| RoleError::Failed(error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! What a node's admin port shows: metrics of the store and the shards, and a status page.
+//! The status page of a node's admin port, and the metrics of its store and shards.
 
 use super::node::Node;
 use super::start_check::StartCheck;
@@ -9,15 +9,15 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::json;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use understudy_ports::admin::Admin;
 use understudy_protocol::store::Stored;
+use understudy_runtime::admin::Admin;
 use understudy_store::storage::State;
 
 pub(super) fn register(admin: &Admin, node: &Arc<Node>) {
     let metrics = StoreMetrics(Arc::downgrade(node));
     admin.register(|registry| registry.register_collector(Box::new(metrics)));
-    let shown = Arc::downgrade(node);
-    admin.set_status(move || match shown.upgrade() {
+    let weak = Arc::downgrade(node);
+    admin.set_status(move || match weak.upgrade() {
         Some(node) => status(&node),
         None => json!({ "state": "stopped" }),
     });
@@ -27,7 +27,7 @@ fn status(node: &Node) -> serde_json::Value {
     let directory = node.directory.read();
     let copies = directory
         .shards()
-        .filter(|(_, entry)| entry.names(node.me.copy()))
+        .filter(|(_, entry)| entry.has_copy(node.me.copy()))
         .count();
     let primaries = directory
         .shards()
@@ -73,7 +73,7 @@ fn start_check(start: &StartCheck) -> serde_json::Value {
     })
 }
 
-/// Read from the store when somebody asks; nothing is counted twice.
+/// Reads the node's existing counters at each scrape, so that nothing is counted twice.
 #[derive(Debug)]
 struct StoreMetrics(Weak<Node>);
 
@@ -93,7 +93,7 @@ impl Collector for StoreMetrics {
             (
                 "store_rounds_on_data_threads",
                 "Commit rounds that a data thread wrote itself, because the disk was quick",
-                &progress.rounds_of_submitters,
+                &progress.inline_rounds,
             ),
             (
                 "store_batches",
@@ -123,7 +123,7 @@ impl Collector for StoreMetrics {
             (
                 "store_held_back_us",
                 "Microseconds for which writes were held back because flushes and compactions lagged behind",
-                &progress.held_back_us,
+                &progress.throttled_us,
             ),
             ("store_failures", "Writes that failed", &progress.failures),
             (
@@ -138,7 +138,7 @@ impl Collector for StoreMetrics {
             ),
             (
                 "orphans_conflicts",
-                "Requests that a failover cut off, kept by primaries of this node as conflicts for a person",
+                "Requests that a failover cut off, kept by primaries of this node as conflicts for the operator",
                 &node.counts.orphans.conflicts,
             ),
             (
@@ -163,7 +163,7 @@ impl Collector for StoreMetrics {
             ),
             (
                 "reads_any",
-                "Reads of keys answered by copies of this node as they were",
+                "Reads of keys answered by copies of this node without a freshness requirement",
                 &node.counts.reads.any,
             ),
             (
@@ -178,13 +178,13 @@ impl Collector for StoreMetrics {
             ),
             (
                 "forward_mismatches",
-                "Operations that led to another record at a copy of this node, which then got whole records",
+                "Operations that produced a different record at a copy of this node, which then received full records",
                 &node.counts.mismatches.mismatches,
             ),
             (
                 "forward_mended",
                 "Objects that differed at a copy of this node and were replaced by the primary's with an update",
-                &node.counts.mismatches.mended,
+                &node.counts.mismatches.repaired,
             ),
             (
                 "scrub_objects",
@@ -235,8 +235,8 @@ impl Collector for StoreMetrics {
             ),
             (
                 "store_free_bytes",
-                "Room on the disk of the store",
-                node.database.disk_room().map_or(0, |room| room.free),
+                "Free space on the disk of the store",
+                node.database.disk_usage().map_or(0, |usage| usage.free),
             ),
             (
                 "store_full",
@@ -255,17 +255,17 @@ impl Collector for StoreMetrics {
             ),
             (
                 "start_check_objects_repaired",
-                "Objects that differed from the log at start and were set right",
+                "Objects that differed from the log at start and were repaired",
                 repaired.objects,
             ),
             (
                 "start_check_dedup_entries_repaired",
-                "Dedup entries that differed from the log at start and were set right",
+                "Dedup entries that differed from the log at start and were repaired",
                 repaired.dedup_entries,
             ),
             (
                 "damaged_stores",
-                "Damaged stores that were set aside and are kept in the data folder",
+                "Damaged stores that were set aside and are kept in the data directory",
                 node.start.set_aside.len() as u64,
             ),
         ];

@@ -1,17 +1,18 @@
-//! Threads that read the store beside those that serve: a disk may hang, and a large read takes long.
+//! A small thread pool for store reads, separate from the data threads, because a disk may hang and large reads take
+//! long.
 //!
-//! Tokio's common threads for such work would become hundreds, because it begins another one whenever none is idle at that moment. Each
-//! keeps the memory that it once needed.
+//! Tokio's shared blocking pool would grow to hundreds of threads, because it starts a new one whenever none is idle.
+//! Each thread retains its peak memory.
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 
-/// More reads at once make no disk faster.
+/// The pool size. More concurrent reads would not make a disk faster.
 const THREADS: usize = 16;
 
 pub struct StoreReads {
-    turns: Semaphore,
-    /// It has no other tasks. `None`: only while it is dropped.
+    permits: Semaphore,
+    /// A runtime that is only used for its blocking pool. `None` only during `drop`.
     threads: Option<Runtime>,
 }
 
@@ -23,25 +24,25 @@ impl StoreReads {
             .max_blocking_threads(THREADS);
         let threads = threads.build();
         StoreReads {
-            turns: Semaphore::new(THREADS),
-            threads: Some(threads.expect("nothing is opened for it, and no thread begun yet")),
+            permits: Semaphore::new(THREADS),
+            threads: Some(threads.expect("a runtime without I/O or threads always builds")),
         }
     }
 
-    /// `None`: the process ends, or the read failed in an unexpected way.
+    /// Runs `read` on the pool. Returns `None` if the process is shutting down or the read panicked.
     pub async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        // Whoever gives up while he waits for this leaves nothing that would be read in vain.
-        let _turn = self.turns.acquire().await.ok()?;
+        // Callers queue here and not in the pool, so that a cancelled caller leaves no queued read behind.
+        let _permit = self.permits.acquire().await.ok()?;
         self.threads.as_ref()?.spawn_blocking(read).await.ok()
     }
 }
 
 impl Drop for StoreReads {
     fn drop(&mut self) {
-        // A read that hangs must not hold up the end of the process.
+        // A hanging read must not block the process from exiting.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }
@@ -63,8 +64,8 @@ mod tests {
             sleep(Duration::from_millis(1));
             current().id()
         };
-        let told = join_all((0..400).map(|_| reads.run(read))).await;
-        let threads: HashSet<ThreadId> = told.into_iter().flatten().collect();
+        let ids = join_all((0..400).map(|_| reads.run(read))).await;
+        let threads: HashSet<ThreadId> = ids.into_iter().flatten().collect();
         assert!((1..=THREADS).contains(&threads.len()), "{threads:?}");
     }
 }

@@ -1,15 +1,17 @@
-//! The steps of a distribution as a server has them: objects are wire messages, and offers have deadlines.
+//! The server's form of two messages of a distribution. An *advance* is a step from one state of the objects to the
+//! next. An *offer* asks subscribers to consent to an update. Compared with the protocol's generic types, objects here
+//! are wire messages, and offers have deadlines.
 
 use bytes::Bytes;
 use std::time::{Duration, Instant};
-use understudy_ports::wire;
 use understudy_proto::scope::Scope;
-use understudy_proto::v1::subscribe_response as told;
+use understudy_proto::v1::subscribe_response as response;
 use understudy_proto::{LogPosition, RequestId, v1};
-use understudy_protocol::feed::{self, Waiting};
+use understudy_protocol::feed::{self, UpdateId};
+use understudy_wire as wire;
 
 /// A relay is offered an update again if the deadline has moved by more than this, because it reports the remaining time to others.
-const MORE_TIME: Duration = Duration::from_secs(1);
+const DEADLINE_TOLERANCE: Duration = Duration::from_secs(1);
 
 pub type Advance = feed::Advance<v1::Object, Offer>;
 pub type Change = feed::Change<v1::Object>;
@@ -18,20 +20,21 @@ pub type Change = feed::Change<v1::Object>;
 #[derive(Clone, Debug)]
 pub struct Offer {
     pub update: RequestId,
-    /// The record that opened it.
+    /// The log position of the record that opened the update.
     pub opened: LogPosition,
-    /// It certainly waits now, whatever state a subscriber has. A relay hears of it again when it begins another stream.
+    /// Whether the update is known to be open now, whatever state a subscriber has. A relay is offered the update again
+    /// on each new stream.
     pub is_open: bool,
-    /// The time for consent, as it was when it was heard of.
+    /// The time allowed for consent, as of when this server learned of the update.
     pub time: Duration,
-    /// About when that is over.
+    /// The approximate end of that time.
     pub until: Instant,
-    /// What it would make of each object that it writes, in the order of their keys; `None`: it would be gone.
+    /// The new state of each object that the update writes, in key order. `None` means a deletion.
     pub objects: Vec<(Bytes, Option<v1::Object>)>,
 }
 
 impl feed::Offer for Offer {
-    fn name(&self) -> Waiting {
+    fn name(&self) -> UpdateId {
         (self.update, self.opened)
     }
 
@@ -40,8 +43,8 @@ impl feed::Offer for Offer {
     }
 
     fn writes(&self, key: &Bytes) -> bool {
-        let found = self.objects.binary_search_by(|(other, _)| other.cmp(key));
-        found.is_ok()
+        let index = self.objects.binary_search_by(|(other, _)| other.cmp(key));
+        index.is_ok()
     }
 
     fn is_open(&self) -> bool {
@@ -49,7 +52,7 @@ impl feed::Offer for Offer {
     }
 
     fn extends(&self, earlier: &Offer) -> bool {
-        self.until > earlier.until + MORE_TIME
+        self.until > earlier.until + DEADLINE_TOLERANCE
     }
 }
 
@@ -69,7 +72,7 @@ impl Offer {
         }
     }
 
-    /// Its time begins anew.
+    /// Returns the offer with its deadline restarted.
     pub(super) fn renewed(&self) -> Offer {
         Offer {
             until: Instant::now() + self.time,
@@ -77,16 +80,17 @@ impl Offer {
         }
     }
 
-    /// What of it is in a scope. `None`: nothing.
-    pub fn within(&self, scope: &Scope) -> Option<told::Offer> {
+    /// Returns the part of the offer within `scope`, or `None` if that part is empty.
+    pub fn within(&self, scope: &Scope) -> Option<response::Offer> {
         let left = self.until.checked_duration_since(Instant::now());
-        // It is open after its time: nobody decides at the moment, and whoever does so next gives the time once more.
+        // An update that is open past its deadline has no primary to decide it. The next primary grants the full time
+        // again.
         let left = left.filter(|left| !left.is_zero()).unwrap_or(self.time);
-        let mut offer = told::Offer {
+        let mut offer = response::Offer {
             update: Some(wire::request_id(self.update)),
             opened: Some(wire::log_position(self.opened)),
             left_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            ..told::Offer::default()
+            ..response::Offer::default()
         };
         for (key, object) in self.objects.iter().filter(|(key, _)| scope.holds(key)) {
             match object {
@@ -94,8 +98,8 @@ impl Offer {
                 None => offer.deleted.push(key.clone()),
             }
         }
-        let some = !offer.objects.is_empty() || !offer.deleted.is_empty();
-        some.then_some(offer)
+        let overlaps = !offer.objects.is_empty() || !offer.deleted.is_empty();
+        overlaps.then_some(offer)
     }
 }
 
@@ -105,7 +109,7 @@ mod tests {
     use understudy_proto::{ClientId, Sequence};
 
     #[test]
-    fn who_comes_late_has_the_rest_of_the_time_or_all_of_the_next_primarys() {
+    fn an_offer_reports_the_remaining_time_or_the_full_time_once_overdue() {
         let update = RequestId {
             client: ClientId(1),
             sequence: Sequence(1),

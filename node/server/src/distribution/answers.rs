@@ -1,8 +1,8 @@
-//! What subscribers say to updates that wait for consent.
+//! Buffers the subscribers' answers to updates that wait for consent.
 //!
-//! Whoever decides forgets it when another one takes over. So it is kept until the update is decided, or the subscriber is gone, and can
-//! be said again. The last words of one that ended for good are kept until they were heard; a relay never hears that, and keeps them until
-//! the update is decided.
+//! The primary keeps answers only in memory, and loses them in a failover. Each answer is therefore kept for resending
+//! until the update is decided or the subscriber is gone. The answers of a subscriber that has left for good are kept
+//! until they are acknowledged. A relay gets no acknowledgements, and keeps them until the update is decided.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,170 +12,178 @@ use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::{RequestId, SubscriberId};
 use understudy_protocol::shard::subscriber_call::ConsentAnswer;
 
-/// Answers that are kept; subscribers repeat what is not.
+/// The maximum number of buffered answers. Subscribers repeat the answers that were dropped.
 const ANSWERS_MAX: usize = 2 * SUBSCRIBERS_MAX;
 
-/// What somebody says to an open update.
+/// A subscriber's answer to an open update, and the relay that it came through.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ReceivedAnswer {
     pub answer: ConsentAnswer,
-    /// The scope of the relay that passes it on: it speaks for nobody who may have more.
+    /// The scope of the relay that forwarded the answer. A relay may not represent a subscriber with a wider scope.
     pub relay: Option<Arc<Scope>>,
 }
 
 #[derive(Debug, Default)]
 pub struct Answers {
-    kept: BTreeMap<Name, Kept>,
-    /// Not passed on yet.
-    untold: BTreeSet<Name>,
+    entries: BTreeMap<AnswerKey, Entry>,
+    /// The answers that still have to be sent upstream.
+    unsent: BTreeSet<AnswerKey>,
 }
 
-type Name = (RequestId, SubscriberId);
+type AnswerKey = (RequestId, SubscriberId);
 
 #[derive(Debug)]
-struct Kept {
-    /// The place that said it: whoever moved on answers anew elsewhere.
-    place: u64,
-    said: Said,
-    told: Delivery,
-    /// The subscriber ended for good, and was listed so: nobody says it again.
-    left: Option<Box<Subscriber>>,
+struct Entry {
+    /// The number of the membership (the subscriber's connection) that gave the answer. A subscriber that has
+    /// reconnected answers again under its new membership.
+    membership: u64,
+    received: ReceivedAnswer,
+    delivery: Delivery,
+    /// The subscriber's last listing, if it has left for good and will not repeat the answer.
+    departed: Option<Box<Subscriber>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Delivery {
-    Nobody,
-    /// It is on its way to whoever decides.
+    Unsent,
+    /// The answer was sent towards the primary.
     Sent,
-    /// Whoever decides has it.
-    Heard,
+    /// The primary has acknowledged the answer.
+    Acked,
 }
 
-fn name(said: &Said) -> Name {
-    (said.answer.update, said.answer.subscriber)
+fn key_of(received: &ReceivedAnswer) -> AnswerKey {
+    (received.answer.update, received.answer.subscriber)
 }
 
 impl Answers {
-    pub fn say(&mut self, place: u64, said: Said) {
-        let name = name(&said);
-        let known = self.kept.get_mut(&name);
-        let is_known = known.is_some();
-        if let Some(known) = known.filter(|it| it.told != Delivery::Nobody && it.said == said) {
-            known.place = place;
-            known.left = None;
+    /// Buffers an answer for sending, unless the same answer was already sent.
+    pub fn insert(&mut self, membership: u64, received: ReceivedAnswer) {
+        let key = key_of(&received);
+        let entry = self.entries.get_mut(&key);
+        let is_known = entry.is_some();
+        if let Some(entry) =
+            entry.filter(|it| it.delivery != Delivery::Unsent && it.received == received)
+        {
+            entry.membership = membership;
+            entry.departed = None;
             return;
         }
-        if is_known || self.kept.len() < ANSWERS_MAX {
-            let kept = Kept {
-                place,
-                said,
-                told: Delivery::Nobody,
-                left: None,
+        if is_known || self.entries.len() < ANSWERS_MAX {
+            let entry = Entry {
+                membership,
+                received,
+                delivery: Delivery::Unsent,
+                departed: None,
             };
-            self.kept.insert(name, kept);
-            self.untold.insert(name);
+            self.entries.insert(key, entry);
+            self.unsent.insert(key);
         }
     }
 
-    /// The next ones to pass on.
-    pub fn take(&mut self, count_max: usize) -> Vec<Said> {
+    /// Takes the next answers to send.
+    pub fn take(&mut self, count_max: usize) -> Vec<ReceivedAnswer> {
         let mut taken = Vec::new();
         while taken.len() < count_max
-            && let Some(name) = self.untold.pop_first()
+            && let Some(key) = self.unsent.pop_first()
         {
-            let kept = self.kept.get(&name);
-            taken.extend(kept.map(|kept| kept.said.clone()));
+            let entry = self.entries.get(&key);
+            taken.extend(entry.map(|entry| entry.received.clone()));
         }
         taken
     }
 
-    /// These are on their way to whoever decides, who never says that they arrived.
-    pub fn sent(&mut self, sent: &[Said]) {
-        for said in sent {
-            let kept = self.kept.get_mut(&name(said));
-            if let Some(kept) = kept.filter(|kept| kept.said == *said) {
-                kept.told = Delivery::Sent;
+    /// Marks answers as sent on a path without acknowledgements.
+    pub fn mark_sent(&mut self, sent: &[ReceivedAnswer]) {
+        for received in sent {
+            let entry = self.entries.get_mut(&key_of(received));
+            if let Some(entry) = entry.filter(|entry| entry.received == *received) {
+                entry.delivery = Delivery::Sent;
             }
         }
     }
 
-    /// Whoever decides has these.
-    pub fn heard(&mut self, heard: &[Said]) {
-        for said in heard {
-            let name = name(said);
-            // It may have answered anew meanwhile.
-            let Some(kept) = self.kept.get_mut(&name).filter(|kept| kept.said == *said) else {
+    /// Marks answers as acknowledged by the primary.
+    pub fn mark_acked(&mut self, acked: &[ReceivedAnswer]) {
+        for received in acked {
+            let key = key_of(received);
+            // The subscriber may have changed its answer meanwhile.
+            let Some(entry) = self
+                .entries
+                .get_mut(&key)
+                .filter(|entry| entry.received == *received)
+            else {
                 continue;
             };
-            kept.told = Delivery::Heard;
-            if kept.left.is_some() {
-                self.kept.remove(&name);
+            entry.delivery = Delivery::Acked;
+            if entry.departed.is_some() {
+                self.entries.remove(&key);
             }
         }
     }
 
-    /// Who said that, as it was listed, if it ended for good.
-    pub fn left(&self, said: &Said) -> Option<&Subscriber> {
-        self.kept.get(&name(said))?.left.as_deref()
+    /// Returns the last listing of the answer's subscriber, if that subscriber has left for good.
+    pub fn departed(&self, received: &ReceivedAnswer) -> Option<&Subscriber> {
+        self.entries.get(&key_of(received))?.departed.as_deref()
     }
 
-    /// These were not heard.
-    pub fn put_back(&mut self, lost: &[Said]) {
-        let names = lost.iter().map(name);
-        let kept = names.filter(|name| self.kept.contains_key(name));
-        self.untold.extend(kept);
+    /// Queues answers again whose delivery failed.
+    pub fn requeue(&mut self, lost: &[ReceivedAnswer]) {
+        let keys = lost.iter().map(key_of);
+        let kept = keys.filter(|key| self.entries.contains_key(key));
+        self.unsent.extend(kept);
     }
 
-    /// Somebody else hears them now.
-    pub fn say_again(&mut self) {
-        let kept = self.kept.values_mut();
-        kept.for_each(|kept| kept.told = Delivery::Nobody);
-        self.untold.extend(self.kept.keys());
+    /// Queues all answers again, for a new recipient.
+    pub fn resend_all(&mut self) {
+        let kept = self.entries.values_mut();
+        kept.for_each(|entry| entry.delivery = Delivery::Unsent);
+        self.unsent.extend(self.entries.keys());
     }
 
-    /// Somebody waits for the answers to this one.
-    pub fn say_again_to(&mut self, update: RequestId) {
-        for (name, kept) in self.kept.range_mut(names_of(update)) {
-            kept.told = Delivery::Nobody;
-            self.untold.insert(*name);
+    /// Queues the answers to one update again.
+    pub fn resend_for(&mut self, update: RequestId) {
+        for (key, entry) in self.entries.range_mut(keys_of(update)) {
+            entry.delivery = Delivery::Unsent;
+            self.unsent.insert(*key);
         }
     }
 
     pub fn on_decided(&mut self, update: RequestId) {
-        let theirs = self.kept.range(names_of(update));
-        let theirs: Vec<Name> = theirs.map(|(name, _)| *name).collect();
-        for name in theirs {
-            self.kept.remove(&name);
+        let keys = self.entries.range(keys_of(update));
+        let keys: Vec<AnswerKey> = keys.map(|(key, _)| *key).collect();
+        for key in keys {
+            self.entries.remove(&key);
         }
     }
 
-    /// The subscriber is not at that place any more. `left`: it ended for good, and was listed so.
+    /// Handles the end of a subscriber's membership. `left` is the subscriber's last listing, if it has left for good.
     pub fn on_gone(
         &mut self,
-        place: u64,
+        membership: u64,
         subscriber: SubscriberId,
         left: Option<&Subscriber>,
         open: impl Iterator<Item = RequestId>,
     ) {
         for update in open {
-            let name = (update, subscriber);
-            match self.kept.get_mut(&name) {
-                Some(kept) if kept.place != place => {}
-                Some(kept) if left.is_some() && kept.told != Delivery::Heard => {
-                    kept.left = left.cloned().map(Box::new);
+            let key = (update, subscriber);
+            match self.entries.get_mut(&key) {
+                Some(entry) if entry.membership != membership => {}
+                Some(entry) if left.is_some() && entry.delivery != Delivery::Acked => {
+                    entry.departed = left.cloned().map(Box::new);
                 }
-                _ => drop(self.kept.remove(&name)),
+                _ => drop(self.entries.remove(&key)),
             }
         }
     }
 
-    /// Somebody who ended for good was not heard yet.
-    pub fn has_last_words(&self) -> bool {
-        self.kept.values().any(|kept| kept.left.is_some())
+    /// Whether an answer of a subscriber that has left for good is still unacknowledged.
+    pub fn has_departed_answers(&self) -> bool {
+        self.entries.values().any(|entry| entry.departed.is_some())
     }
 }
 
-fn names_of(update: RequestId) -> std::ops::RangeInclusive<Name> {
+fn keys_of(update: RequestId) -> std::ops::RangeInclusive<AnswerKey> {
     (update, SubscriberId(0))..=(update, SubscriberId(u128::MAX))
 }
 
@@ -191,82 +199,85 @@ mod tests {
         }
     }
 
-    fn answer(sequence: u64, subscriber: u128, refusal: Option<&str>) -> Said {
+    fn answer(sequence: u64, subscriber: u128, refusal: Option<&str>) -> ReceivedAnswer {
         let answer = ConsentAnswer {
             subscriber: SubscriberId(subscriber),
             update: update(sequence),
             opened: LogPosition::new(1, sequence),
             refusal: refusal.map(str::to_string),
         };
-        Said {
+        ReceivedAnswer {
             answer,
             relay: None,
         }
     }
 
     #[test]
-    fn an_answer_is_said_until_it_was_heard_and_again_to_whoever_decides_next() {
+    fn an_answer_is_resent_until_acked_and_again_for_a_new_primary() {
         let mut answers = Answers::default();
-        answers.say(1, answer(1, 7, None));
-        answers.say(1, answer(1, 7, Some("no")));
-        answers.say(2, answer(2, 8, None));
+        answers.insert(1, answer(1, 7, None));
+        answers.insert(1, answer(1, 7, Some("no")));
+        answers.insert(2, answer(2, 8, None));
         let taken = answers.take(1);
         assert_eq!(taken, [answer(1, 7, Some("no"))]);
-        answers.put_back(&taken);
+        answers.requeue(&taken);
         let taken = answers.take(9);
         assert_eq!(taken.len(), 2);
-        answers.heard(&taken);
-        answers.say(2, answer(2, 8, None));
-        assert_eq!(answers.take(9), [], "it says so with each report");
-        answers.say_again_to(update(1));
+        answers.mark_acked(&taken);
+        answers.insert(2, answer(2, 8, None));
+        assert_eq!(answers.take(9), [], "a repeated answer is not sent again");
+        answers.resend_for(update(1));
         assert_eq!(answers.take(9), [answer(1, 7, Some("no"))]);
-        answers.say_again();
+        answers.resend_all();
         answers.on_decided(update(1));
         assert_eq!(answers.take(9), [answer(2, 8, None)]);
-        // It may have answered anew at another place.
-        answers.say_again();
+        // The end of another membership does not remove the answer.
+        answers.resend_all();
         answers.on_gone(1, SubscriberId(8), None, [update(2)].into_iter());
         assert_eq!(answers.take(9).len(), 1);
         answers.on_gone(2, SubscriberId(8), None, [update(2)].into_iter());
-        answers.say_again();
+        answers.resend_all();
         assert_eq!(answers.take(9), []);
     }
 
     #[test]
-    fn the_last_words_of_one_that_ended_are_kept_until_somebody_heard_them() {
+    fn answers_of_a_departed_subscriber_are_kept_until_acked() {
         let mut answers = Answers::default();
         let leave = |answers: &mut Answers, subscriber| {
             let left = Subscriber::default();
             let (id, open) = (SubscriberId(subscriber), [update(1)].into_iter());
             answers.on_gone(1, id, Some(&left), open);
         };
-        answers.say(1, answer(1, 7, None));
-        answers.say(1, answer(1, 8, None));
+        answers.insert(1, answer(1, 7, None));
+        answers.insert(1, answer(1, 8, None));
         let both = answers.take(9);
-        answers.heard(&both[..1]);
+        answers.mark_acked(&both[..1]);
         leave(&mut answers, 7);
-        assert!(!answers.has_last_words(), "it was heard before");
+        assert!(
+            !answers.has_departed_answers(),
+            "the answer was already acked"
+        );
         leave(&mut answers, 8);
-        assert!(answers.has_last_words());
-        answers.put_back(&both);
+        assert!(answers.has_departed_answers());
+        answers.requeue(&both);
         let last = answers.take(9);
         assert_eq!(last, [answer(1, 8, None)]);
-        answers.heard(&last);
-        assert!(!answers.has_last_words());
-        answers.say_again();
+        answers.mark_acked(&last);
+        assert!(!answers.has_departed_answers());
+        answers.resend_all();
         assert_eq!(answers.take(9), []);
 
-        // Nobody says whether it arrived.
-        answers.say(1, answer(1, 9, None));
+        // A relay sends answers without getting an acknowledgement.
+        answers.insert(1, answer(1, 9, None));
         let sent = answers.take(9);
-        answers.sent(&sent);
-        answers.say(1, answer(1, 9, None));
+        answers.mark_sent(&sent);
+        answers.insert(1, answer(1, 9, None));
         assert_eq!(answers.take(9), []);
         leave(&mut answers, 9);
-        answers.say_again();
+        answers.resend_all();
         assert_eq!(answers.take(9), sent);
-        assert!(answers.left(&sent[0]).is_some());
+        assert!(answers.departed(&sent[0]).is_some());
         answers.on_decided(update(1));
-        assert!(!answers.has_last_words());
+        assert!(!answers.has_departed_answers());
     }
 }

@@ -1,11 +1,9 @@
-//! What a subscriber says first, checked alike by nodes and relays.
+//! Reads and validates the first message (`Begin`) of a subscription, for both nodes and relays.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Request, Status, Streaming};
-use understudy_ports::access::{Who, who};
-use understudy_ports::wire;
 use understudy_proto::SubscriberId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{CONSENT_SCOPE_BYTES_MAX, NAME_BYTES_MAX};
@@ -14,36 +12,42 @@ use understudy_proto::v1::SubscribeRequest;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::subscribe_request::{Begin, Has, Kind};
 use understudy_protocol::feed::{self, SubscriberState};
+use understudy_runtime::access::{Principal, principal_of};
+use understudy_wire as wire;
 
-/// How long the first message may take.
-const LIMIT: Duration = Duration::from_secs(10);
-/// How long a subscriber may be silent before it is not asked for consent any more, in milliseconds.
+/// The time limit for the first message.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The allowed range of `keep_ms`: the time that a subscriber may be silent before its consent is no longer required.
 const KEEP_MS: RangeInclusive<u32> = 1_000..=3_600_000;
 
-/// Who subscribes, and to what. The stream ends when that is no longer allowed.
-pub async fn first(
+/// Reads, authorizes and validates the first message. The stream is ended if the caller later loses the permission.
+pub async fn receive(
     request: Request<Streaming<SubscribeRequest>>,
-) -> Result<(Who, Begin, Streaming<SubscribeRequest>), Status> {
-    let who = who(&request)?;
-    let mut said = request.into_inner();
-    let late = |_| Failure::no(Reason::DeadlinePassed, "no first message came for 10 s");
-    let first = timeout(LIMIT, said.message()).await.map_err(late)??;
+) -> Result<(Principal, Begin, Streaming<SubscribeRequest>), Status> {
+    let caller = principal_of(&request)?;
+    let mut incoming = request.into_inner();
+    let timed_out = |_| Failure::no(Reason::DeadlinePassed, "no first message came for 10 s");
+    let first = timeout(FIRST_MESSAGE_TIMEOUT, incoming.message())
+        .await
+        .map_err(timed_out)??;
     let Some(Kind::Begin(begin)) = first.and_then(|first| first.kind) else {
-        who.check(&Begin::default())?;
-        return Err(Failure::field("begin", "the first message begins the stream").into());
+        caller.check(&Begin::default())?;
+        return Err(
+            Failure::field("begin", "the first message of the stream must be `begin`").into(),
+        );
     };
-    who.check_while_open(begin.clone())?;
+    caller.check_while_open(begin.clone())?;
     check(&begin)?;
-    Ok((who, begin, said))
+    Ok((caller, begin, incoming))
 }
 
-/// As others are told of it.
-pub fn listed(begin: Begin, has: Option<&SubscriberState>) -> Subscriber {
+/// Returns the subscriber's entry for listings.
+pub fn to_entry(begin: Begin, held: Option<&SubscriberState>) -> Subscriber {
     Subscriber {
         subscriber_id: begin.subscriber_id,
         name: begin.name,
         scope: begin.scope,
-        has: has.map(|has| wire::log_position(has.at)),
+        has: held.map(|has| wire::log_position(has.at)),
         keep_ms: begin.keep_ms,
         relay: begin.relay,
         ..Subscriber::default()
@@ -52,7 +56,7 @@ pub fn listed(begin: Begin, has: Option<&SubscriberState>) -> Subscriber {
 
 pub fn check(begin: &Begin) -> Result<(), Failure> {
     check_name("site", &begin.site)?;
-    check_listed(&listed(begin.clone(), None))
+    check_listed(&to_entry(begin.clone(), None))
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), Failure> {
@@ -63,7 +67,7 @@ fn check_name(field: &str, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Also of one that a relay speaks for.
+/// Validates a subscriber's entry, which may also come from a relay.
 pub fn check_listed(subscriber: &Subscriber) -> Result<(), Failure> {
     if SubscriberId::from_slice(&subscriber.subscriber_id).is_none() {
         return Err(Failure::field("subscriber_id", "16 bytes"));
@@ -82,18 +86,18 @@ pub fn check_listed(subscriber: &Subscriber) -> Result<(), Failure> {
     }
 }
 
-/// As what somebody subscribes.
+/// The role in which a client subscribes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// It is not asked for consent.
+    /// The subscriber's consent is not required.
     Silent,
     Consents,
-    /// It speaks for others.
+    /// The subscriber is a relay, which represents other subscribers.
     Relay,
 }
 
 impl Role {
-    pub fn of(begin: &Begin) -> Role {
+    pub fn from_begin(begin: &Begin) -> Role {
         Role::new(begin.relay, begin.keep_ms)
     }
 
@@ -124,8 +128,8 @@ pub enum Server {
     Relay,
 }
 
-/// The subscriber's state, if it belongs to the server's namespace.
-pub fn known(
+/// Returns the subscriber's state. Fails if its cache belongs to another cluster or namespace.
+pub fn held_state(
     has: &Has,
     cluster_id: &[u8],
     namespace_id: u64,
@@ -133,7 +137,7 @@ pub fn known(
     server: Server,
 ) -> Result<SubscriberState, Failure> {
     let is_other_cluster = has.cluster_id != cluster_id;
-    let other = match server {
+    let origin = match server {
         Server::Relay if is_other_cluster => {
             let why = format!(
                 "the caches of this relay and of the subscriber have '{namespace}' of different clusters: after a restore, remove the cache that is older than the restore"
@@ -159,7 +163,7 @@ pub fn known(
         }
     };
     let why =
-        format!("the subscriber's cache is {other}: to begin anew, remove it or name another");
+        format!("the subscriber's cache is {origin}: to start over, remove it or name another");
     Err(Failure::no(Reason::NotAllowed, why))
 }
 
@@ -176,7 +180,7 @@ mod tests {
                 scope: vec!["a/".into()],
                 ..Has::default()
             };
-            known(&has, &[3; 16], 9, "config", server).map_err(|refused| refused.message)
+            held_state(&has, &[3; 16], 9, "config", server).map_err(|refused| refused.message)
         };
         assert!(check(Server::Node, 3, 9).is_ok());
         assert!(check(Server::Relay, 3, 9).is_ok());

@@ -1,10 +1,12 @@
-//! What all subscribers of a namespace hear at this server, and what they say.
+//! The feed of one namespace on this server. It broadcasts changes to all subscribers, and collects their answers to
+//! open updates (updates that wait for consent). An open update is sent to subscribers as an *offer*.
 //!
-//! Whoever has the log pushes what is new, once for all of them. Who is slower than the last few steps is brought up to date by itself.
+//! The task that reads the log pushes each step once for all subscribers. A subscriber that falls too many steps behind
+//! catches up separately.
 
 use super::advance::{Advance, Offer};
-use super::answers::{Answers, Said};
-use super::subscribers::{Gone, Left, Present, Subscribers};
+use super::answers::{Answers, ReceivedAnswer};
+use super::subscribers::{Departure, Present, Removed, Subscribers};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,20 +18,20 @@ use understudy_proto::v1::subscribe_request::Others;
 use understudy_proto::{LogPosition, RequestId, SubscriberId};
 use understudy_protocol::shard::subscriber_call::ConsentAnswer;
 
-/// Steps that the slowest subscriber may be behind.
+/// The number of steps that a subscriber may lag before it needs its own catch-up.
 const ADVANCES_MAX: usize = 64;
-/// What lacks no more than was acknowledged since then is a state to begin with.
-const FRESH: Duration = Duration::from_secs(30);
+/// The maximum staleness of a state that is served to a new subscriber.
+const STALENESS_MAX: Duration = Duration::from_secs(30);
 
-/// What subscribers hear.
+/// An event that is broadcast to all subscribers.
 #[derive(Clone, Debug)]
-pub(super) enum News {
+pub(super) enum FeedEvent {
     Advance(Arc<Advance>),
-    /// There will be none any more.
+    /// The feed has failed, and sends no more events.
     End(Failure),
 }
 
-/// Everything acknowledged before this moment is in the state up to there.
+/// The state up to `at` contains all writes that were acknowledged before the time `fresh`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreshUpTo {
     pub at: LogPosition,
@@ -38,27 +40,29 @@ pub struct FreshUpTo {
 
 #[derive(Debug)]
 pub struct Feed {
-    pub(super) news: broadcast::Sender<News>,
+    pub(super) events: broadcast::Sender<FeedEvent>,
     state: Mutex<State>,
     subscribers: Mutex<Subscribers>,
     answers: Mutex<Answers>,
+    /// Signals that there are answers to send.
     answered: Notify,
+    /// Signals that the set of subscribers has changed.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    standing: FreshUpTo,
+    freshness: FreshUpTo,
     ended: bool,
     open: BTreeMap<RequestId, Arc<Offer>>,
-    /// How many primaries took over since it began.
-    primaries: u64,
+    /// The number of primary changes since the feed started.
+    primary_changes: u64,
 }
 
 impl Default for Feed {
     fn default() -> Feed {
         Feed {
-            news: broadcast::Sender::new(ADVANCES_MAX),
+            events: broadcast::Sender::new(ADVANCES_MAX),
             state: Mutex::default(),
             subscribers: Mutex::default(),
             answers: Mutex::default(),
@@ -68,10 +72,10 @@ impl Default for Feed {
     }
 }
 
-/// For whoever has the log.
+/// Methods for the task that reads the log.
 impl Feed {
-    pub fn stands(&self, standing: FreshUpTo) {
-        self.state.lock().standing = standing;
+    pub fn set_freshness(&self, freshness: FreshUpTo) {
+        self.state.lock().freshness = freshness;
     }
 
     pub fn advance(&self, advance: Advance) {
@@ -84,19 +88,19 @@ impl Feed {
             }
         }
         for offer in &advance.opened {
-            let before = state.open.insert(offer.update, offer.clone());
-            if before.is_some_and(|before| before.opened != offer.opened) {
+            let previous = state.open.insert(offer.update, offer.clone());
+            if previous.is_some_and(|previous| previous.opened != offer.opened) {
                 self.answers.lock().on_decided(offer.update);
             }
         }
-        // Without anybody who hears it nobody has to.
-        let _ = self.news.send(News::Advance(Arc::new(advance)));
+        // Sending only fails if there are no subscribers.
+        let _ = self.events.send(FeedEvent::Advance(Arc::new(advance)));
     }
 
-    /// Another primary decides from here on. It has heard no answers yet, and gives the time for consent once more.
+    /// Handles a change of primary. The new primary has no answers yet, and restarts the time for consent.
     pub fn on_new_primary(&self) {
         let mut state = self.state.lock();
-        state.primaries += 1;
+        state.primary_changes += 1;
         let open = state.open.values_mut();
         let renewed = open.map(|offer| {
             *offer = Arc::new(offer.renewed());
@@ -106,32 +110,33 @@ impl Feed {
             opened: renewed.collect(),
             ..Advance::default()
         };
-        let _ = self.news.send(News::Advance(Arc::new(renewed)));
+        let _ = self.events.send(FeedEvent::Advance(Arc::new(renewed)));
         drop(state);
-        self.say_again();
+        self.resend_all();
         self.changed.notify_one();
     }
 
-    /// What there was can no longer be read.
+    /// Ends the feed because its source can no longer be read.
     pub fn end(&self, failure: Failure) {
         self.state.lock().ended = true;
-        let _ = self.news.send(News::End(failure));
+        let _ = self.events.send(FeedEvent::End(failure));
     }
 
     pub fn has_ended(&self) -> bool {
         self.state.lock().ended
     }
 
-    /// What waits for consent.
+    /// Returns the updates that wait for consent.
     pub fn offers(&self) -> Vec<Arc<Offer>> {
         self.state.lock().open.values().cloned().collect()
     }
 }
 
-/// For whoever passes on what subscribers say.
+/// Methods for the task that forwards the subscribers' answers and presence.
 impl Feed {
-    /// Waits for answers to open updates, and takes them. Each was [heard](Feed::heard) then, or is [put back](Feed::put_back).
-    pub async fn answers(&self, count_max: usize) -> Vec<Said> {
+    /// Waits for answers to open updates, and takes them. The caller must pass each one to `mark_acked`, `mark_sent` or
+    /// `requeue`.
+    pub async fn answers(&self, count_max: usize) -> Vec<ReceivedAnswer> {
         loop {
             let answered = self.answered.notified();
             let answers = self.answers_now(count_max);
@@ -142,118 +147,122 @@ impl Feed {
         }
     }
 
-    /// Those that wait to be passed on.
-    pub fn answers_now(&self, count_max: usize) -> Vec<Said> {
+    /// Takes the unsent answers without waiting.
+    pub fn answers_now(&self, count_max: usize) -> Vec<ReceivedAnswer> {
         self.answers.lock().take(count_max)
     }
 
-    pub fn heard(&self, answers: &[Said]) {
-        self.answers.lock().heard(answers);
+    pub fn mark_acked(&self, answers: &[ReceivedAnswer]) {
+        self.answers.lock().mark_acked(answers);
     }
 
-    /// They are on their way, and nobody says whether they arrive.
-    pub fn sent(&self, answers: &[Said]) {
-        self.answers.lock().sent(answers);
+    /// Marks answers as sent on a path without acknowledgements.
+    pub fn mark_sent(&self, answers: &[ReceivedAnswer]) {
+        self.answers.lock().mark_sent(answers);
     }
 
-    /// Who of those that said them ended for good, as it was listed.
-    pub fn left_behind(&self, answers: &[Said]) -> BTreeMap<SubscriberId, Subscriber> {
-        let known = self.answers.lock();
-        let left = answers.iter().filter_map(|said| {
-            let subscriber = known.left(said)?.clone();
-            Some((said.answer.subscriber, subscriber))
+    /// Returns the last listings of those authors of `answers` that have left for good.
+    pub fn departed_authors(
+        &self,
+        answers: &[ReceivedAnswer],
+    ) -> BTreeMap<SubscriberId, Subscriber> {
+        let buffer = self.answers.lock();
+        let left = answers.iter().filter_map(|received| {
+            let subscriber = buffer.departed(received)?.clone();
+            Some((received.answer.subscriber, subscriber))
         });
         left.collect()
     }
 
-    pub fn put_back(&self, answers: &[Said]) {
-        self.answers.lock().put_back(answers);
+    pub fn requeue(&self, answers: &[ReceivedAnswer]) {
+        self.answers.lock().requeue(answers);
         self.answered.notify_one();
     }
 
-    /// Whoever hears them now may have heard none.
-    pub fn say_again(&self) {
-        self.answers.lock().say_again();
+    /// Queues all answers again, because a new recipient may have none of them.
+    pub fn resend_all(&self) {
+        self.answers.lock().resend_all();
         self.answered.notify_one();
     }
 
-    /// The same for one update.
-    pub fn say_again_to(&self, update: RequestId) {
-        self.answers.lock().say_again_to(update);
+    /// Queues the answers to one update again.
+    pub fn resend_for(&self, update: RequestId) {
+        self.answers.lock().resend_for(update);
         self.answered.notify_one();
     }
 
-    /// How many primaries took over since it began.
-    pub fn primaries(&self) -> u64 {
-        self.state.lock().primaries
+    /// Returns the number of primary changes since the feed started.
+    pub fn primary_changes(&self) -> u64 {
+        self.state.lock().primary_changes
     }
 
-    /// Who takes part in consent and was heard of lately.
+    /// Returns the subscribers that take part in consent and have reported recently.
     pub fn present(&self) -> Vec<Present> {
         self.subscribers.lock().present()
     }
 
-    /// Those that ended for good, until [that was heard](Feed::heard_of).
-    pub fn left(&self) -> Vec<Left> {
-        self.subscribers.lock().left()
+    /// Returns the subscribers that have left for good, until `ack_departure` is called for them.
+    pub fn departures(&self) -> Vec<Departure> {
+        self.subscribers.lock().departures()
     }
 
-    pub fn heard_of(&self, left: SubscriberId) {
-        self.subscribers.lock().heard_of(left);
+    pub fn ack_departure(&self, id: SubscriberId) {
+        self.subscribers.lock().ack_departure(id);
     }
 
-    /// Who is here has changed since this was asked last.
+    /// Waits until the set of subscribers has changed since the last call.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Nobody is here, and all was said of those who were.
+    /// Whether there are no subscribers, and nothing remains to be reported about earlier ones.
     pub fn is_empty(&self) -> bool {
-        self.subscribers.lock().is_empty() && !self.answers.lock().has_last_words()
+        self.subscribers.lock().is_empty() && !self.answers.lock().has_departed_answers()
     }
 
-    /// Another number than before: who is subscribed here, or where somebody stands, is different.
+    /// Returns a counter that changes whenever the set of subscribers or a subscriber's position changes.
     pub fn changes(&self) -> u64 {
         self.subscribers.lock().changes()
     }
 
-    /// Who is subscribed here, and up to where the state is.
+    /// Returns the subscribers, and the log position of this server's state.
     pub fn list(&self) -> (Vec<Subscriber>, LogPosition) {
         let listed = self.subscribers.lock().list();
-        (listed, self.state.lock().standing.at)
+        (listed, self.state.lock().freshness.at)
     }
 }
 
-/// For a subscriber.
+/// Methods for the subscribers' streams.
 impl Feed {
-    /// How old a state is that was sent up to there. `None`: it is not known, or there is more.
+    /// Returns the staleness of the state up to `sent`. Returns `None` if it is unknown, or if this server has a newer
+    /// state.
     pub(super) fn age(&self, sent: LogPosition) -> Option<Duration> {
-        let standing = self.state.lock().standing;
-        let fresh = standing.fresh.filter(|_| sent >= standing.at)?;
+        let freshness = self.state.lock().freshness;
+        let fresh = freshness.fresh.filter(|_| sent >= freshness.at)?;
         Some(fresh.elapsed())
     }
 
-    /// Whether it is known that what is here is in use: who has nothing yet does not.
+    /// Whether this server's state is known to be recent enough for a subscriber that has no state yet.
     pub fn is_fresh(&self) -> bool {
-        let fresh = self.state.lock().standing.fresh;
-        fresh.is_some_and(|fresh| fresh.elapsed() < FRESH)
+        let fresh = self.state.lock().freshness.fresh;
+        fresh.is_some_and(|fresh| fresh.elapsed() < STALENESS_MAX)
     }
 
-    /// An error: there will be no news. Who subscribed to them later did not hear that.
-    pub(super) fn check_runs(&self) -> Result<(), Failure> {
+    /// Fails if the feed has ended. A stream that subscribed to the events after the end has missed the `End` event.
+    pub(super) fn check_not_ended(&self) -> Result<(), Failure> {
         match self.has_ended() {
             true => {
-                let why = "what is here can no longer be read; ask another server";
+                let why = "this server can no longer read the distribution; try another server";
                 Err(Failure::no(Reason::Starting, why))
             }
             false => Ok(()),
         }
     }
 
-    pub fn enter(self: &Arc<Feed>, subscriber: Subscriber) -> Result<Place, Failure> {
-        let (number, id) = self.subscribers.lock().enter(subscriber)?;
+    pub fn add(self: &Arc<Feed>, subscriber: Subscriber) -> Result<Membership, Failure> {
+        let (number, id) = self.subscribers.lock().add(subscriber)?;
         self.changed.notify_one();
-        Ok(Place {
+        Ok(Membership {
             feed: self.clone(),
             number,
             id,
@@ -261,30 +270,31 @@ impl Feed {
     }
 }
 
-/// A subscriber among the others, for as long as it is held.
+/// A subscriber's membership in a feed. Dropping it removes the subscriber.
 #[derive(Debug)]
-pub struct Place {
+pub struct Membership {
     pub feed: Arc<Feed>,
     number: u64,
     id: SubscriberId,
 }
 
-impl Place {
+impl Membership {
     pub(super) fn id(&self) -> SubscriberId {
         self.id
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut Subscriber)) {
-        self.feed.subscribers.lock().change(self.number, change);
+    pub(super) fn update(&self, change: impl FnOnce(&mut Subscriber)) {
+        self.feed.subscribers.lock().update(self.number, change);
     }
 
-    /// It reported.
-    pub(super) fn heard(&self) {
-        self.feed.subscribers.lock().heard(self.number);
+    /// Records that the subscriber has reported.
+    pub(super) fn mark_active(&self) {
+        self.feed.subscribers.lock().mark_active(self.number);
     }
 
-    /// False: it does not speak for that subscriber, or not any more. What is decided by now needs no answer.
-    pub(super) fn say(&self, answer: ConsentAnswer) -> bool {
+    /// Buffers an answer, unless its update is already decided. Returns false if this stream does not, or no longer,
+    /// represent the answer's subscriber.
+    pub(super) fn submit_answer(&self, answer: ConsentAnswer) -> bool {
         let (id, update) = (answer.subscriber, answer.update);
         let relay = match id == self.id {
             true => None,
@@ -296,14 +306,14 @@ impl Place {
         let state = self.feed.state.lock();
         let open = state.open.get(&update);
         if open.is_some_and(|open| open.opened == answer.opened) {
-            let said = Said { answer, relay };
-            self.feed.answers.lock().say(self.number, said);
+            let received = ReceivedAnswer { answer, relay };
+            self.feed.answers.lock().insert(self.number, received);
             self.feed.answered.notify_one();
         }
         true
     }
 
-    /// It ended for good.
+    /// Records that the subscriber has left for good.
     pub(super) fn leave(&self) {
         let left = self.feed.subscribers.lock().leave(self.number);
         if left.is_some() {
@@ -312,15 +322,15 @@ impl Place {
         }
     }
 
-    /// A relay says who is connected there.
+    /// Applies a relay's report of the subscribers that are connected to it.
     pub(super) fn on_others(&self, others: Others) -> Result<(), Failure> {
-        let heard = self.feed.subscribers.lock().on_others(self.number, others);
-        let gone = heard.map(|gone| self.on_gone(gone));
+        let result = self.feed.subscribers.lock().on_others(self.number, others);
+        let gone = result.map(|gone| self.on_gone(gone));
         self.feed.changed.notify_one();
         gone
     }
 
-    fn on_gone(&self, gone: Gone) {
+    fn on_gone(&self, gone: Removed) {
         let state = self.feed.state.lock();
         let mut answers = self.feed.answers.lock();
         for (id, left) in gone {
@@ -329,7 +339,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Membership {
     fn drop(&mut self) {
         let gone = self.feed.subscribers.lock().remove(self.number);
         self.on_gone(gone);
@@ -364,10 +374,10 @@ mod tests {
         }
     }
 
-    fn accept(place: &Place, opened: u64) -> bool {
+    fn accept(membership: &Membership, opened: u64) -> bool {
         let offer = offer(opened).opened.remove(0);
-        place.say(ConsentAnswer {
-            subscriber: place.id(),
+        membership.submit_answer(ConsentAnswer {
+            subscriber: membership.id(),
             update: offer.update,
             opened: offer.opened,
             refusal: None,
@@ -375,43 +385,45 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_open_is_answered_and_a_new_primary_hears_it_again() {
+    fn only_open_updates_take_answers_and_a_new_primary_gets_them_again() {
         let feed = Arc::new(Feed::default());
-        let place = feed.enter(subscriber(7)).unwrap();
-        assert!(accept(&place, 4) && feed.answers_now(9).is_empty());
+        let membership = feed.add(subscriber(7)).unwrap();
+        assert!(accept(&membership, 4) && feed.answers_now(9).is_empty());
         feed.advance(offer(4));
-        assert!(accept(&place, 3) && feed.answers_now(9).is_empty());
-        accept(&place, 4);
+        assert!(accept(&membership, 3) && feed.answers_now(9).is_empty());
+        accept(&membership, 4);
         let answers = feed.answers_now(9);
         assert_eq!(answers.len(), 1);
-        feed.heard(&answers);
-        accept(&place, 4);
+        feed.mark_acked(&answers);
+        accept(&membership, 4);
         assert!(feed.answers_now(9).is_empty());
-        let mut news = feed.news.subscribe();
+        let mut events = feed.events.subscribe();
         let until = feed.offers()[0].until;
         feed.on_new_primary();
         assert_eq!(feed.answers_now(9), answers);
-        assert!(feed.offers()[0].until > until && feed.primaries() == 1);
-        assert!(matches!(news.try_recv(), Ok(News::Advance(again)) if again.opened.len() == 1));
-        // The request was opened anew: what was said before is about another state.
+        assert!(feed.offers()[0].until > until && feed.primary_changes() == 1);
+        assert!(
+            matches!(events.try_recv(), Ok(FeedEvent::Advance(again)) if again.opened.len() == 1)
+        );
+        // The request was opened again, so earlier answers refer to another state.
         feed.advance(offer(8));
-        feed.say_again();
+        feed.resend_all();
         assert!(feed.answers_now(9).is_empty());
     }
 
     #[test]
-    fn it_goes_on_until_the_last_words_of_the_last_one_were_heard() {
+    fn a_feed_is_not_empty_until_a_departed_subscribers_answer_is_acked() {
         let feed = Arc::new(Feed::default());
-        let place = feed.enter(subscriber(7)).unwrap();
+        let membership = feed.add(subscriber(7)).unwrap();
         feed.advance(offer(4));
-        accept(&place, 4);
-        place.leave();
-        drop(place);
-        let left = feed.left();
+        accept(&membership, 4);
+        membership.leave();
+        drop(membership);
+        let left = feed.departures();
         assert_eq!(left.len(), 1);
-        feed.heard_of(left[0].id);
+        feed.ack_departure(left[0].id);
         assert!(!feed.is_empty(), "it accepted");
-        feed.heard(&feed.answers_now(9));
+        feed.mark_acked(&feed.answers_now(9));
         assert!(feed.is_empty());
     }
 }

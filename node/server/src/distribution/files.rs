@@ -1,6 +1,8 @@
-//! Sends a subscriber the large file that it wants, piece by piece, among the other messages of its stream.
+//! Sends a requested large file to a subscriber, between the other messages of its stream. A file is stored in *parts*,
+//! and each part is sent in smaller *pieces*.
 //!
-//! Only a few are sent at a time, and each in turns: what waits to be taken by slow subscribers is in memory.
+//! Only a few files are sent at a time, and they alternate part by part, because data for slow subscribers waits in
+//! memory.
 
 use super::parts::PART_BYTES;
 use super::source::Source;
@@ -19,22 +21,23 @@ use understudy_proto::v1::SubscribeResponse;
 use understudy_proto::v1::subscribe_request::Want;
 use understudy_proto::v1::subscribe_response::{FilePart, Kind};
 
-/// How long a piece may wait until what was sent before it is taken. That the subscriber takes nothing is found by its stream.
-const TAKE_LIMIT: Duration = Duration::from_secs(60);
+/// The time that a piece may wait for the subscriber to take the earlier messages. The subscriber's stream detects a
+/// stuck subscriber.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Out = mpsc::Sender<Result<SubscribeResponse, Status>>;
 
-/// Of all subscribers of the process.
-static TURNS: Semaphore = Semaphore::const_new(LARGE_FILES_SENT_MAX);
+/// Limits the file parts in flight, across all subscribers of the process.
+static SEND_PERMITS: Semaphore = Semaphore::const_new(LARGE_FILES_SENT_MAX);
 
-/// The file that a subscriber is sent. It ends with this.
+/// The file transfer to one subscriber, if any. Dropping it cancels the transfer.
 #[derive(Debug, Default)]
 pub struct FileStream(Option<Sending>);
 
 #[derive(Debug)]
 struct Sending {
     hash: FileHash,
-    /// So far it is sent.
+    /// The offset of the next byte to send.
     next: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
@@ -46,19 +49,25 @@ impl Drop for Sending {
 }
 
 impl FileStream {
-    /// Sends this one from now on, in place of the one before. Who asks again for what comes already loses no time.
-    pub fn want(&mut self, want: Want, source: &Arc<dyn Source>, out: &Out) -> Result<(), Failure> {
+    /// Starts sending the requested file, in place of any earlier one. A repeated request for the running transfer does
+    /// not restart it.
+    pub fn on_request(
+        &mut self,
+        want: Want,
+        source: &Arc<dyn Source>,
+        out: &Out,
+    ) -> Result<(), Failure> {
         let hash = FileHash::from_slice(&want.sha256);
         let hash = hash.ok_or_else(|| Failure::field("want.sha256", "32 bytes"))?;
-        let comes = self.0.as_ref().is_some_and(|sending| {
+        let in_progress = self.0.as_ref().is_some_and(|sending| {
             let next = sending.next.load(Relaxed);
             sending.hash == hash && next >= want.from && !sending.task.is_finished()
         });
-        if comes {
+        if in_progress {
             return Ok(());
         }
         let next = Arc::new(AtomicU64::new(want.from));
-        let to_send = ToSend {
+        let transfer = Transfer {
             key: want.key,
             hash,
             next: next.clone(),
@@ -68,14 +77,14 @@ impl FileStream {
         self.0 = Some(Sending {
             hash,
             next,
-            task: tokio::spawn(to_send.run()),
+            task: tokio::spawn(transfer.run()),
         });
         Ok(())
     }
 }
 
-struct ToSend {
-    /// The object that names it.
+struct Transfer {
+    /// The key of the object that refers to the file.
     key: Bytes,
     hash: FileHash,
     next: Arc<AtomicU64>,
@@ -83,39 +92,39 @@ struct ToSend {
     out: Out,
 }
 
-impl ToSend {
+impl Transfer {
     async fn run(self) {
         loop {
-            let turn = TURNS.acquire().await;
-            let _turn = turn.expect("nobody closes it");
-            if !self.a_part().await {
+            let permit = SEND_PERMITS.acquire().await;
+            let _permit = permit.expect("the semaphore is never closed");
+            if !self.send_part().await {
                 return;
             }
         }
     }
 
-    /// Sends the rest of a part. False: that was all, or nobody takes it.
-    async fn a_part(&self) -> bool {
+    /// Sends the rest of the current part. Returns false if the transfer has finished or failed.
+    async fn send_part(&self) -> bool {
         let file = match self.source.file(&self.key, self.hash).await {
             Ok(Some(file)) => file,
-            // The object names it no more: a newer state says so.
+            // The object no longer refers to the file. The subscriber learns that from a newer state.
             Ok(None) => return false,
-            Err(failure) => return self.end(&failure.message).await,
+            Err(failure) => return self.fail(&failure.message).await,
         };
-        let at = self.next.load(Relaxed);
-        if at >= file.bytes {
+        let offset = self.next.load(Relaxed);
+        if offset >= file.bytes {
             return false;
         }
-        let number = (at / u64::from(file.part_bytes)) as u32;
+        let number = (offset / u64::from(file.part_bytes)) as u32;
         let part = match self.source.file_part(self.hash, number).await {
             Ok(Some(part)) if part.len() == file.part_length(number) => part,
             Ok(_) => {
-                let why = format!("somebody deleted part {number}");
-                return self.end(&why).await;
+                let why = format!("part {number} was deleted");
+                return self.fail(&why).await;
             }
-            Err(failure) => return self.end(&failure.message).await,
+            Err(failure) => return self.fail(&failure.message).await,
         };
-        let mut rest = part.slice((at - file.part_at(number)) as usize..);
+        let mut rest = part.slice((offset - file.part_at(number)) as usize..);
         while !rest.is_empty() {
             let piece = rest.split_to(rest.len().min(PART_BYTES));
             let length = piece.len() as u64;
@@ -127,7 +136,8 @@ impl ToSend {
         true
     }
 
-    async fn end(&self, why: &str) -> bool {
+    /// Reports to the subscriber why the file is unavailable. Always returns false, which ends the transfer.
+    async fn fail(&self, why: &str) -> bool {
         self.send(Bytes::new(), why.to_string()).await;
         false
     }
@@ -142,12 +152,12 @@ impl ToSend {
         let message = SubscribeResponse {
             kind: Some(Kind::FilePart(part)),
         };
-        // One piece at a time: what else the subscriber is told does not wait for long.
-        let room = self.out.reserve_many(self.out.max_capacity());
-        let Ok(Ok(mut room)) = timeout(TAKE_LIMIT, room).await else {
+        // Reserving the whole channel queues one piece at a time, so that other messages do not wait long.
+        let permits = self.out.reserve_many(self.out.max_capacity());
+        let Ok(Ok(mut permits)) = timeout(SEND_TIMEOUT, permits).await else {
             return false;
         };
-        let permit = room.next();
+        let permit = permits.next();
         permit.map(|permit| permit.send(Ok(message))).is_some()
     }
 }
@@ -160,7 +170,7 @@ mod tests {
     use understudy_proto::large_file::LargeFile;
     use understudy_proto::scope::Scope;
 
-    /// Has a file of three parts, of which one may be lost.
+    /// A source with one file of three parts, of which one may be lost.
     struct Parts {
         lost: u32,
     }
@@ -198,7 +208,7 @@ mod tests {
         }
     }
 
-    /// Up to where it came without a gap, and whether that was all.
+    /// Returns the offset up to which the file arrived without a gap, and false if a part was reported missing.
     async fn sent(lost: u32, key: &'static str, from: u64) -> (u64, bool) {
         let (out, mut taken) = mpsc::channel(4);
         let source: Arc<dyn Source> = Arc::new(Parts { lost });
@@ -208,26 +218,30 @@ mod tests {
             from,
         };
         let mut stream = FileStream::default();
-        stream.want(want, &source, &out).unwrap();
-        // It ends when nothing more is sent.
+        stream.on_request(want, &source, &out).unwrap();
+        // The channel closes when the transfer ends.
         drop(out);
-        let (mut at, mut whole) = (from, true);
+        let (mut at, mut complete) = (from, true);
         while let Some(message) = taken.recv().await {
             let Some(Kind::FilePart(part)) = message.unwrap().kind else {
                 panic!("only parts are sent");
             };
             assert!(part.at == at && part.data.len() <= PART_BYTES);
             at += part.data.len() as u64;
-            whole = part.missing.is_empty();
+            complete = part.missing.is_empty();
         }
-        (at, whole)
+        (at, complete)
     }
 
     #[tokio::test]
-    async fn the_rest_of_a_file_comes_in_pieces() {
+    async fn a_file_is_sent_in_pieces_from_the_requested_offset() {
         assert_eq!(sent(9, "all/x", 0).await, (2 * MIB + 1, true));
         assert_eq!(sent(9, "all/x", MIB + 5).await, (2 * MIB + 1, true));
         assert_eq!(sent(1, "all/x", 0).await, (MIB, false));
-        assert_eq!(sent(9, "all/other", 0).await, (0, true), "it names none");
+        assert_eq!(
+            sent(9, "all/other", 0).await,
+            (0, true),
+            "that key has no file"
+        );
     }
 }

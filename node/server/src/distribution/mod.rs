@@ -1,8 +1,11 @@
-//! Subscribers of a distribution, as whoever has its state serves them: a node from its store, a relay from its cache.
+//! Serves the subscribers of a distribution: a namespace whose objects are pushed to subscribers, which may have to
+//! consent to updates. A node serves them from its store, and a relay (a caching proxy) from its cache.
 //!
-//! The [`Feed`] is what all subscribers of one namespace hear, and who they are; whoever reads the log pushes each [`Advance`] into it.
-//! A [`SubscriberStream`] is one of them. `understudy_protocol::feed` decides what it is sent, and [`Source`] gives what it
-//! lacks when it comes. Nothing here decides on updates that need consent: [`Feed::answers`] gives what subscribers say to whoever does.
+//! A [`Feed`] tracks the subscribers of one namespace and broadcasts to them. The task that reads the log pushes each
+//! [`Advance`] into the feed. A [`SubscriberStream`] serves one subscriber. `understudy_protocol::feed` decides what
+//! the subscriber is sent, and a [`Source`] supplies the data that it lacks when it connects. This module does not
+//! decide on updates that need consent: [`Feed::answers`] returns the subscribers' answers for forwarding to the
+//! primary.
 
 mod advance;
 mod answers;
@@ -12,17 +15,17 @@ mod files;
 mod messages;
 pub mod moves;
 mod parts;
+mod send_permit;
 mod source;
 mod stream;
 mod subscribers;
-mod turn;
 
 pub use advance::{Advance, Change, Offer};
-pub use answers::Said;
+pub use answers::ReceivedAnswer;
 pub use begin::Role;
-pub use feed::{Feed, FreshUpTo, Place};
+pub use feed::{Feed, FreshUpTo, Membership};
 pub use parts::PART_BYTES;
 pub use source::{Piece, Source};
 pub use stream::{SubscribeOut, SubscriberStream};
-pub use subscribers::{Left, Present};
-pub use understudy_protocol::feed::{Decided, SubscriberState, Waiting};
+pub use subscribers::{Departure, Present};
+pub use understudy_protocol::feed::{Decided, SubscriberState, UpdateId};

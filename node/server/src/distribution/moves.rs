@@ -1,15 +1,16 @@
-//! Where the subscribers of a relay stand, told for many at once: most go the same way at the same time, with each update and each step of
-//! the log.
+//! Compresses a relay's report of its subscribers' progress. A `Stand` is one subscriber's set of log positions, and is
+//! called its position here. Most subscribers advance together with each update and each step of the log, so one `Move`
+//! describes all that go from one position to another.
 
 use std::collections::{BTreeMap, HashMap};
 use understudy_proto::SubscriberId;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::subscribe_request::{Move, Others, Stand};
 
-/// Others are told one by one.
+/// The maximum number of moves per message. The remaining subscribers are reported individually.
 const MOVES_MAX: usize = 16;
 
-pub fn stand(subscriber: &Subscriber) -> Stand {
+pub fn position_of(subscriber: &Subscriber) -> Stand {
     Stand {
         sent: subscriber.sent,
         through: subscriber.through,
@@ -18,15 +19,15 @@ pub fn stand(subscriber: &Subscriber) -> Stand {
     }
 }
 
-fn goes_to(subscriber: &Subscriber, moves: &[Move]) -> Option<Stand> {
-    let from = Some(stand(subscriber));
+fn destination(subscriber: &Subscriber, moves: &[Move]) -> Option<Stand> {
+    let from = Some(position_of(subscriber));
     moves.iter().find(|each| each.from == from)?.to
 }
 
-/// Whoever stood where somebody went from goes, too.
-pub fn follow<'a>(subscribers: impl Iterator<Item = &'a mut Subscriber>, moves: &[Move]) {
+/// Applies each move to all subscribers that are at its origin.
+pub fn apply<'a>(subscribers: impl Iterator<Item = &'a mut Subscriber>, moves: &[Move]) {
     for subscriber in subscribers {
-        if let Some(to) = goes_to(subscriber, moves) {
+        if let Some(to) = destination(subscriber, moves) {
             subscriber.sent = to.sent;
             subscriber.through = to.through;
             subscriber.has = to.has;
@@ -35,27 +36,31 @@ pub fn follow<'a>(subscribers: impl Iterator<Item = &'a mut Subscriber>, moves: 
     }
 }
 
-/// What tells a server, which knows them as `told`, where most of them stand now. Who stood there and went elsewhere, or stays, is in the
-/// same message. `None`: nobody goes together.
+/// Returns the message that takes most subscribers from `reported`, the upstream server's view, to `current`. The
+/// message also lists each subscriber at a move's origin that stayed or went elsewhere. Returns `None` if no two
+/// subscribers moved together.
 pub fn between(
-    told: &BTreeMap<SubscriberId, Subscriber>,
-    here: &BTreeMap<SubscriberId, Subscriber>,
+    reported: &BTreeMap<SubscriberId, Subscriber>,
+    current: &BTreeMap<SubscriberId, Subscriber>,
 ) -> Option<Others> {
-    let known = || {
-        here.iter()
-            .filter_map(|(id, now)| Some((told.get(id)?, now)))
+    let in_both = || {
+        current
+            .iter()
+            .filter_map(|(id, after)| Some((reported.get(id)?, after)))
     };
-    let mut ways: HashMap<(Stand, Stand), usize> = HashMap::new();
-    for (before, now) in known() {
-        *ways.entry((stand(before), stand(now))).or_default() += 1;
+    let mut transitions: HashMap<(Stand, Stand), usize> = HashMap::new();
+    for (before, after) in in_both() {
+        *transitions
+            .entry((position_of(before), position_of(after)))
+            .or_default() += 1;
     }
-    let mut ways: Vec<_> = ways.into_iter().collect();
-    ways.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let mut most: HashMap<Stand, (Stand, usize)> = HashMap::new();
-    for ((from, to), count) in ways {
-        most.entry(from).or_insert((to, count));
+    let mut transitions: Vec<_> = transitions.into_iter().collect();
+    transitions.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let mut most_common: HashMap<Stand, (Stand, usize)> = HashMap::new();
+    for ((from, to), count) in transitions {
+        most_common.entry(from).or_insert((to, count));
     }
-    let mut moves: Vec<_> = most.into_iter().collect();
+    let mut moves: Vec<_> = most_common.into_iter().collect();
     moves.retain(|(from, (to, count))| from != to && *count > 1);
     moves.sort_by_key(|(_, (_, count))| std::cmp::Reverse(*count));
     let moves = moves
@@ -66,11 +71,11 @@ pub fn between(
             to: Some(to),
         });
     let moves: Vec<Move> = moves.collect();
-    let strays = known().filter(|(before, now)| {
-        let to = goes_to(before, &moves);
-        to.is_some_and(|to| to != stand(now))
+    let exceptions = in_both().filter(|(before, after)| {
+        let to = destination(before, &moves);
+        to.is_some_and(|to| to != position_of(after))
     });
-    let changed = strays.map(|(_, now)| now.clone()).collect();
+    let changed = exceptions.map(|(_, after)| after.clone()).collect();
     (!moves.is_empty()).then(|| Others {
         changed,
         moves,
@@ -100,34 +105,34 @@ mod tests {
     }
 
     #[test]
-    fn a_server_knows_where_each_stands_by_a_message_about_few() {
-        let told: BTreeMap<_, _> = (1..=200).map(|id| subscriber(id, 7)).collect();
-        let here = (1..=210).map(|id| match id {
+    fn a_few_moves_convey_the_positions_of_many_subscribers() {
+        let reported: BTreeMap<_, _> = (1..=200).map(|id| subscriber(id, 7)).collect();
+        let current = (1..=210).map(|id| match id {
             1..=3 => subscriber(id, 7),
             4 => subscriber(id, 8),
             _ => subscriber(id, 9),
         });
-        let here: BTreeMap<_, _> = here.collect();
+        let current: BTreeMap<_, _> = current.collect();
         let mut server = Subscribers::default();
         let relay = Subscriber {
             relay: true,
             ..subscriber(255, 0).1
         };
-        let (place, _) = server.enter(relay).unwrap();
+        let (membership, _) = server.add(relay).unwrap();
         let others = |changed: Vec<Subscriber>| Others {
             changed,
             ..Others::default()
         };
-        let all = others(told.values().cloned().collect());
-        server.on_others(place, all.clone()).unwrap();
-        let moved = between(&told, &here).unwrap();
+        let all = others(reported.values().cloned().collect());
+        server.on_others(membership, all.clone()).unwrap();
+        let moved = between(&reported, &current).unwrap();
         assert_eq!((moved.moves.len(), moved.changed.len()), (2, 4));
         assert!(moved.encoded_len() < all.encoded_len() / 20);
-        server.on_others(place, moved).unwrap();
+        server.on_others(membership, moved).unwrap();
         let listed = server.list().into_iter().skip(1);
-        let stands = listed.map(|each| (each.subscriber_id.clone(), stand(&each)));
-        let now = here.values().take(200);
-        assert!(stands.eq(now.map(|each| (each.subscriber_id.clone(), stand(each)))));
-        assert_eq!(between(&here, &here), None);
+        let positions = listed.map(|each| (each.subscriber_id.clone(), position_of(&each)));
+        let now = current.values().take(200);
+        assert!(positions.eq(now.map(|each| (each.subscriber_id.clone(), position_of(each)))));
+        assert_eq!(between(&current, &current), None);
     }
 }

@@ -1,19 +1,19 @@
-//! States in messages that are small enough: over a slow connection a subscriber has to hear something every few seconds, and what waits
-//! for slow ones is in memory.
+//! Splits states into small messages. A subscriber on a slow connection must receive something every few seconds, and
+//! data for slow subscribers waits in memory.
 
 use prost::Message;
 use understudy_proto::v1::Object;
 use understudy_proto::v1::subscribe_response::{Kind, Update};
 
-/// Of objects or of a file, in one message. A larger object goes alone.
+/// The maximum bytes of objects or file data per message. A larger object is sent alone.
 pub const PART_BYTES: usize = 128 * 1024;
 
-/// About, of what may be large.
+/// Returns the approximate encoded size of the objects.
 pub fn size(objects: &[Object]) -> usize {
     objects.iter().map(Message::encoded_len).sum()
 }
 
-/// The same of any message.
+/// Returns the approximate size of a message, counting only its objects.
 pub fn size_of(kind: &Kind) -> usize {
     match kind {
         Kind::Update(update) => size(&update.objects),
@@ -22,7 +22,7 @@ pub fn size_of(kind: &Kind) -> usize {
     }
 }
 
-/// An update in parts.
+/// Splits an update into parts of about `PART_BYTES`.
 pub fn in_parts(update: Update) -> Vec<Update> {
     if update.objects.len() < 2 {
         return vec![update];
@@ -58,7 +58,7 @@ mod tests {
     use understudy_proto::v1::{Component, Pair, Value, value::Kind};
 
     #[test]
-    fn a_large_update_is_the_same_in_its_parts() {
+    fn splitting_an_update_preserves_its_contents() {
         let object = |number: usize, bytes: usize| Object {
             key: number.to_string().into(),
             components: vec![Component {

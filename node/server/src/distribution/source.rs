@@ -1,4 +1,4 @@
-//! What a subscriber can be told by whoever has the state.
+//! The interface to the state that subscribers are served from: a node's store or a relay's cache.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -7,36 +7,38 @@ use understudy_proto::failure::Failure;
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::subscribe_response::Update;
-use understudy_protocol::feed::{SubscriberState, Waiting};
+use understudy_protocol::feed::{SubscriberState, UpdateId};
 
-/// A piece of what a subscriber lacks.
+/// One piece of a subscriber's catch-up.
 #[derive(Debug)]
 pub enum Piece {
-    /// There is less here than the subscriber has, or nobody knows whether there is anything: there is nothing to tell yet.
+    /// There is nothing to send yet, because the source is behind the subscriber or may be too stale.
     Behind,
     /// A part of the state; more follow.
     Part(Update),
-    /// The last part, and what waits for consent in that state.
-    Last(Update, Vec<Waiting>),
+    /// The last part, and the updates that wait for consent in that state.
+    Last(Update, Vec<UpdateId>),
 }
 
-/// Where subscribers get their state from.
+/// The origin of the subscribers' state.
 pub trait Source: Send + Sync {
-    /// What it lacks of the newest state, piece by piece. What ends without a last part broke off.
+    /// Streams the difference between `held`, the subscriber's state, and the newest state. A stream that ends without
+    /// `Piece::Last` was interrupted.
     fn lacking(
         &self,
         scope: &Scope,
-        has: Option<&SubscriberState>,
+        held: Option<&SubscriberState>,
     ) -> mpsc::Receiver<Result<Piece, Failure>>;
 
-    /// The large file of that hash, if the object names it, or will by an update that waits for consent.
+    /// Returns the large file with this hash, if the object refers to it, or will through an update that waits for
+    /// consent.
     fn file(
         &self,
         key: &Bytes,
         hash: FileHash,
     ) -> BoxFuture<'static, Result<Option<LargeFile>, Failure>>;
 
-    /// What a part of it holds; `None`: it is not here.
+    /// Returns the contents of one part of a file, or `None` if the source does not have it.
     fn file_part(
         &self,
         hash: FileHash,

@@ -1,13 +1,14 @@
-//! One subscriber's stream: first what it lacks, then every change in its scope and what waits for consent, and an answer to each report.
+//! One subscriber's stream. The subscriber first gets a catch-up with the data that it lacks. Then it gets every change
+//! in its scope (its key prefixes), every update that waits for consent, and a response to each of its reports.
 
 use super::advance::Offer;
 use super::begin::Role;
-use super::feed::{News, Place};
+use super::feed::{FeedEvent, Membership};
 use super::files::FileStream;
 use super::messages::to_wire;
 use super::parts::{in_parts, size_of};
+use super::send_permit::SendPermit;
 use super::source::{Piece, Source};
-use super::turn::Turn;
 use futures::Stream;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -18,129 +19,132 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::REFUSAL_BYTES_MAX;
 use understudy_proto::scope::Scope;
-use understudy_proto::v1::subscribe_request::{Answer, Kind as Said, Report};
+use understudy_proto::v1::subscribe_request::{Answer, Kind as RequestKind, Report};
 use understudy_proto::v1::subscribe_response::{Begun, Kind, Standing};
 use understudy_proto::v1::{SubscribeRequest, SubscribeResponse};
 use understudy_proto::{LogPosition, SubscriberId};
 use understudy_protocol::feed::{Follower, SubscriberState};
 use understudy_protocol::shard::subscriber_call::ConsentAnswer;
+use understudy_wire as wire;
 
-/// Who reported nothing for so long is gone. Reports come about every 5 s.
-const SILENCE: Duration = Duration::from_secs(30);
-/// How long a message may wait until it is taken, and who is slow may have its turn while others wait for theirs.
-pub const TAKE_LIMIT: Duration = Duration::from_secs(30);
-/// How long a server that has less than the subscriber may take to catch up, before another one is asked.
-const BEHIND_LIMIT: Duration = Duration::from_secs(5);
-/// How often who waits for its turn hears that the server is there.
-const SIGN_EVERY: Duration = Duration::from_secs(4);
-/// Each stream encodes what it sends for itself. Larger updates go out in turns, so that thousands of subscribers do not fill the memory.
-const AT_ONCE_BYTES_MAX: usize = 16 * 1024;
+/// The time without a report after which a subscriber counts as gone. Reports arrive about every 5 s.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The time that a message may wait for the subscriber to take it. Also the time for which a slow subscriber may hold a
+/// send permit.
+pub const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a server behind the subscriber gets to catch up, before the subscriber is sent to another server.
+const BEHIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval of keep-alive messages to a subscriber that waits for a send permit.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// The largest update that is sent without a send permit. Each stream encodes its own messages, so thousands of
+/// subscribers could otherwise exhaust the memory.
+const SMALL_BYTES_MAX: usize = 16 * 1024;
 
-/// Messages that wait for one subscriber.
-const OUT_MAX: usize = 4;
+/// The number of messages that are queued for one subscriber.
+const QUEUE_LEN: usize = 4;
 
 pub type Out = mpsc::Sender<Result<SubscribeResponse, Status>>;
 
-/// What a subscriber is sent.
+/// The response stream of a subscription.
 pub type SubscribeOut = Pin<Box<dyn Stream<Item = Result<SubscribeResponse, Status>> + Send>>;
 
 pub struct SubscriberStream {
     pub source: Arc<dyn Source>,
-    pub place: Place,
-    /// For those that are brought up to date by themselves.
-    pub turns: Arc<Semaphore>,
+    pub membership: Membership,
+    /// The send permits, which limit concurrent catch-ups and large updates.
+    pub permits: Arc<Semaphore>,
     pub role: Role,
     pub scope: Scope,
-    /// What it has, as it says itself.
-    pub has: Option<SubscriberState>,
+    /// The state that the subscriber claims to have.
+    pub held: Option<SubscriberState>,
 }
 
 impl SubscriberStream {
-    /// Serves it until it goes, or until `ends` says why it has to begin another stream.
+    /// Serves the subscriber until it disconnects, or until `interrupt` returns the reason why it must open a new
+    /// stream.
     pub fn start(
         self,
         begun: Begun,
-        said: Streaming<SubscribeRequest>,
-        ends: impl Future<Output = Failure> + Send + 'static,
+        incoming: Streaming<SubscribeRequest>,
+        interrupt: impl Future<Output = Failure> + Send + 'static,
     ) -> SubscribeOut {
-        let (out, stream) = mpsc::channel(OUT_MAX);
+        let (out, stream) = mpsc::channel(QUEUE_LEN);
         let kind = Some(Kind::Begun(begun));
-        // There is room for the first one.
+        // The new channel has capacity for the first message.
         let _ = out.try_send(Ok(SubscribeResponse { kind }));
         tokio::spawn(async move {
-            let ended = tokio::select! {
-                ended = self.run(said, out.clone()) => ended,
-                why = ends => Err(why),
+            let result = tokio::select! {
+                result = self.run(incoming, out.clone()) => result,
+                why = interrupt => Err(why),
             };
-            if let Err(failure) = ended {
-                let _ = timeout(TAKE_LIMIT, out.send(Err(failure.into()))).await;
+            if let Err(failure) = result {
+                let _ = timeout(SEND_TIMEOUT, out.send(Err(failure.into()))).await;
             }
         });
         Box::pin(ReceiverStream::new(stream))
     }
 
-    /// An error is what it is told at the end.
-    async fn run(self, mut said: Streaming<SubscribeRequest>, out: Out) -> Result<(), Failure> {
-        // Heard from now on, so that nothing is missed while it catches up.
-        let mut news = self.place.feed.news.subscribe();
-        self.place.feed.check_runs()?;
+    /// Runs the stream. An error becomes the stream's final status.
+    async fn run(self, mut incoming: Streaming<SubscribeRequest>, out: Out) -> Result<(), Failure> {
+        // Subscribe to the feed first, so that no event is missed during the catch-up.
+        let mut events = self.membership.feed.events.subscribe();
+        self.membership.feed.check_not_ended()?;
         let mut subscriber = Subscriber {
-            follower: Follower::new(self.scope, self.has, self.role.into()),
+            follower: Follower::new(self.scope, self.held, self.role.into()),
             source: self.source,
-            place: self.place,
-            turns: self.turns,
+            membership: self.membership,
+            permits: self.permits,
             role: self.role,
             out: out.clone(),
             files: FileStream::default(),
-            standing: None,
+            pending_reply: None,
         };
         subscriber.catch_up().await?;
-        let mut heard = Instant::now();
-        let mut silence = pin!(sleep_until(heard + SILENCE));
+        let mut last_heard = Instant::now();
+        let mut silence = pin!(sleep_until(last_heard + SILENCE_MAX));
         let mut gone = pin!(out.closed());
         loop {
             tokio::select! {
-                next = news.recv() => {
-                    let begun = Instant::now();
+                next = events.recv() => {
+                    let started_at = Instant::now();
                     match next {
-                        Ok(News::Advance(advance)) => match subscriber.follower.follow(&advance) {
+                        Ok(FeedEvent::Advance(advance)) => match subscriber.follower.follow(&advance) {
                             Some(messages) => {
-                                let told = to_wire(messages, subscriber.follower.scope());
-                                subscriber.tell_news(told).await?;
+                                let kinds = to_wire(messages, subscriber.follower.scope());
+                                subscriber.send_changes(kinds).await?;
                             }
                             None => subscriber.catch_up().await?,
                         },
-                        Ok(News::End(failure)) => return Err(failure),
+                        Ok(FeedEvent::End(failure)) => return Err(failure),
                         Err(RecvError::Lagged(_)) => subscriber.catch_up().await?,
                         Err(RecvError::Closed) => return Ok(()),
                     }
-                    // Nobody listened to it meanwhile.
-                    heard += begun.elapsed();
+                    // Reports were not read meanwhile, so this time does not count as silence.
+                    last_heard += started_at.elapsed();
                 }
-                next = said.message() => match next {
+                next = incoming.message() => match next {
                     Ok(Some(request)) => {
-                        heard = Instant::now();
-                        subscriber.hear(request)?;
-                        if let Ok(room) = out.try_reserve() {
-                            subscriber.stand(room);
+                        last_heard = Instant::now();
+                        subscriber.on_message(request)?;
+                        if let Ok(slot) = out.try_reserve() {
+                            subscriber.reply_to_report(slot);
                         }
                     }
                     Ok(None) | Err(_) => return Ok(()),
                 },
-                room = out.reserve(), if subscriber.standing.is_some() => {
-                    let Ok(room) = room else { return Ok(()) };
-                    subscriber.stand(room);
+                slot = out.reserve(), if subscriber.pending_reply.is_some() => {
+                    let Ok(slot) = slot else { return Ok(()) };
+                    subscriber.reply_to_report(slot);
                 }
                 () = &mut silence => {
-                    if heard.elapsed() >= SILENCE {
+                    if last_heard.elapsed() >= SILENCE_MAX {
                         let why = "the subscriber reported nothing for 30 s";
                         return Err(Failure::no(Reason::DeadlinePassed, why));
                     }
-                    silence.as_mut().reset(heard + SILENCE);
+                    silence.as_mut().reset(last_heard + SILENCE_MAX);
                 }
                 () = &mut gone => return Ok(()),
             }
@@ -149,46 +153,47 @@ impl SubscriberStream {
 }
 
 struct Subscriber {
+    /// Tracks the state that the subscriber has, and computes the messages that it needs.
     follower: Follower<Offer>,
     source: Arc<dyn Source>,
-    place: Place,
-    turns: Arc<Semaphore>,
+    membership: Membership,
+    permits: Arc<Semaphore>,
     role: Role,
     out: Out,
     files: FileStream,
-    /// The answer to its last report, until there is room for it.
-    standing: Option<Standing>,
+    /// The response to the last report, while it waits for capacity in the queue.
+    pending_reply: Option<Standing>,
 }
 
 impl Subscriber {
-    // ---- what it is told
+    // ---- messages to the subscriber
 
-    async fn tell_news(&self, told: Vec<Kind>) -> Result<(), Failure> {
-        if told.iter().map(size_of).sum::<usize>() <= AT_ONCE_BYTES_MAX {
-            return self.tell(told, &mut Turn(None)).await;
+    async fn send_changes(&self, kinds: Vec<Kind>) -> Result<(), Failure> {
+        if kinds.iter().map(size_of).sum::<usize>() <= SMALL_BYTES_MAX {
+            return self.send_all(kinds, &mut SendPermit(None)).await;
         }
-        let mut turn = self.turn().await?;
-        self.tell(told, &mut turn).await?;
-        self.taken(turn).await;
+        let mut permit = self.acquire_permit().await?;
+        self.send_all(kinds, &mut permit).await?;
+        self.flush_and_release(permit).await;
         Ok(())
     }
 
-    /// Returns when all that was sent is on its way, because what stands behind it was asked for; or when it keeps others from their turn.
-    /// Who takes nothing at all is found when more is sent.
-    async fn taken(&self, turn: Turn) {
-        let taken = async {
-            let sign = SubscribeResponse { kind: None };
-            if self.out.send(Ok(sign)).await.is_ok() {
+    /// Holds the permit until everything sent is on the wire, which is when the connection takes a trailing keep-alive.
+    /// Releases it after `SEND_TIMEOUT` at the latest. A subscriber that reads nothing is detected by the next send.
+    async fn flush_and_release(&self, permit: SendPermit) {
+        let flushed = async {
+            let keepalive = SubscribeResponse { kind: None };
+            if self.out.send(Ok(keepalive)).await.is_ok() {
                 let _ = self.out.reserve_many(self.out.max_capacity()).await;
             }
         };
-        if turn.0.is_some() && timeout(TAKE_LIMIT, taken).await.is_ok() {
-            self.place.heard();
+        if permit.0.is_some() && timeout(SEND_TIMEOUT, flushed).await.is_ok() {
+            self.membership.mark_active();
         }
     }
 
-    async fn tell(&self, told: Vec<Kind>, turn: &mut Turn) -> Result<(), Failure> {
-        for kind in told {
+    async fn send_all(&self, kinds: Vec<Kind>, permit: &mut SendPermit) -> Result<(), Failure> {
+        for kind in kinds {
             let state = match &kind {
                 Kind::Update(update) if !update.more => update.through,
                 Kind::Settled(settled) if settled.taken => settled.through,
@@ -197,35 +202,36 @@ impl Subscriber {
             match kind {
                 Kind::Update(update) => {
                     for part in in_parts(update) {
-                        self.all_taken(turn).await;
+                        self.wait_for_empty_queue(permit).await;
                         self.send(Kind::Update(part)).await?;
-                        turn.pass_on_if_slow();
+                        permit.release_if_slow();
                     }
                 }
                 kind => self.send(kind).await?,
             }
             if state.is_some() {
-                self.place.change(|subscriber| subscriber.sent = state);
+                self.membership.update(|subscriber| subscriber.sent = state);
             }
         }
-        let through = Some(wire::log_position(self.follower.at()));
-        self.place.change(|subscriber| subscriber.through = through);
+        let through = Some(wire::log_position(self.follower.position()));
+        self.membership
+            .update(|subscriber| subscriber.through = through);
         Ok(())
     }
 
-    /// Sends what it lacks, in parts, as one state.
+    /// Sends the data that the subscriber lacks, in parts that form one consistent state.
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let mut behind_since = None;
         loop {
-            if self.told_all().await? {
+            if self.try_catch_up().await? {
                 return Ok(());
             }
             let since = *behind_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= BEHIND_LIMIT {
-                let why = match self.follower.has() {
-                    Some(_) => "this server has less than the subscriber; ask another one",
+            if since.elapsed() >= BEHIND_TIMEOUT {
+                let why = match self.follower.state() {
+                    Some(_) => "this server is behind the subscriber; try another one",
                     None => {
-                        "this server does not know whether it has the newest state; ask another one"
+                        "this server does not know whether it has the newest state; try another one"
                     }
                 };
                 return Err(Failure::no(Reason::CopyBehind, why));
@@ -234,64 +240,67 @@ impl Subscriber {
         }
     }
 
-    /// False: there is less here than the subscriber has.
-    async fn told_all(&mut self) -> Result<bool, Failure> {
-        let mut turn = self.turn().await?;
-        let (scope, has) = (self.follower.scope(), self.follower.has());
-        let mut lacking = self.source.lacking(scope, has);
+    /// Runs one attempt of the catch-up. Returns false if this server is behind the subscriber.
+    async fn try_catch_up(&mut self) -> Result<bool, Failure> {
+        let mut permit = self.acquire_permit().await?;
+        let (scope, held) = (self.follower.scope(), self.follower.state());
+        let mut pieces = self.source.lacking(scope, held);
         loop {
-            let broke_off = || {
-                let why = "the state was not taken in time, or could not be read to its end";
+            let interrupted = || {
+                let why =
+                    "the subscriber did not receive the state in time, or reading the state failed";
                 Failure::no(Reason::DeadlinePassed, why)
             };
-            self.all_taken(&turn).await;
-            match lacking.recv().await.ok_or_else(broke_off)?? {
+            self.wait_for_empty_queue(&permit).await;
+            match pieces.recv().await.ok_or_else(interrupted)?? {
                 Piece::Behind => return Ok(false),
                 Piece::Part(update) => {
                     self.send(Kind::Update(update)).await?;
-                    turn.pass_on_if_slow();
+                    permit.release_if_slow();
                 }
-                Piece::Last(update, waiting) => {
-                    let (through, whole) = (wire::to_log_position(update.through), update.whole);
-                    let offers = self.place.feed.offers();
-                    let mut told = vec![Kind::Update(update)];
+                Piece::Last(update, open_updates) => {
+                    let (through, is_full) = (wire::to_log_position(update.through), update.whole);
+                    let offers = self.membership.feed.offers();
+                    let mut kinds = vec![Kind::Update(update)];
                     let follower = &mut self.follower;
-                    let messages = follower.on_caught_up(through, whole, waiting, &offers);
-                    told.extend(to_wire(messages, follower.scope()));
-                    self.tell(told, &mut turn).await?;
-                    self.taken(turn).await;
+                    let messages = follower.on_caught_up(through, is_full, open_updates, &offers);
+                    kinds.extend(to_wire(messages, follower.scope()));
+                    self.send_all(kinds, &mut permit).await?;
+                    self.flush_and_release(permit).await;
                     return Ok(true);
                 }
             }
         }
     }
 
-    /// Waits among those that are brought up to date by themselves. Without a word the subscriber would leave meanwhile.
-    async fn turn(&self) -> Result<Turn, Failure> {
-        let turn = self.turns.clone().acquire_owned();
-        tokio::pin!(turn);
+    /// Waits for a send permit. Sends keep-alives meanwhile, because the subscriber would disconnect from a silent
+    /// server.
+    async fn acquire_permit(&self) -> Result<SendPermit, Failure> {
+        let permit = self.permits.clone().acquire_owned();
+        tokio::pin!(permit);
         loop {
             tokio::select! {
-                turn = &mut turn => {
-                    let turn = turn.map_err(|_| gone())?;
-                    return Ok(Turn(Some((turn, Instant::now()))));
+                permit = &mut permit => {
+                    let permit = permit.map_err(|_| disconnected())?;
+                    return Ok(SendPermit(Some((permit, Instant::now()))));
                 }
-                () = self.out.closed() => return Err(gone()),
-                () = sleep(SIGN_EVERY) => {
-                    // One that does not take it has something to read.
+                () = self.out.closed() => return Err(disconnected()),
+                () = sleep(KEEPALIVE_INTERVAL) => {
+                    // If the queue is full, the subscriber has messages to read anyway.
                     if self.out.try_send(Ok(SubscribeResponse { kind: None })).is_ok() {
-                        self.place.heard();
+                        self.membership.mark_active();
                     }
                 }
             }
         }
     }
 
-    /// Of what is large one part at a time waits for a subscriber. Who is slow has a few there, and goes on without its turn.
-    async fn all_taken(&self, turn: &Turn) {
-        if turn.0.is_some() {
-            let all_taken = self.out.reserve_many(self.out.max_capacity());
-            let _ = timeout(TAKE_LIMIT, all_taken).await;
+    /// Waits until the queue is empty, so that only one part of a large update is in memory. Does not wait for a slow
+    /// subscriber that has lost its permit, which may have a few parts queued.
+    async fn wait_for_empty_queue(&self, permit: &SendPermit) {
+        if permit.0.is_some() {
+            let drained = self.out.reserve_many(self.out.max_capacity());
+            let _ = timeout(SEND_TIMEOUT, drained).await;
         }
     }
 
@@ -299,40 +308,46 @@ impl Subscriber {
         let message = Ok(SubscribeResponse { kind: Some(kind) });
         let message = match self.out.try_send(message) {
             Ok(()) => return Ok(()),
-            Err(TrySendError::Closed(_)) => return Err(gone()),
+            Err(TrySendError::Closed(_)) => return Err(disconnected()),
             Err(TrySendError::Full(message)) => message,
         };
-        match timeout(TAKE_LIMIT, self.out.send(message)).await {
+        match timeout(SEND_TIMEOUT, self.out.send(message)).await {
             Ok(Ok(())) => {
-                // It took something before: it is there, though nobody hears its reports at the moment.
-                self.place.heard();
+                // The subscriber has taken a message, so it is alive, although its reports are not being read.
+                self.membership.mark_active();
                 Ok(())
             }
-            Ok(Err(_)) => Err(gone()),
+            Ok(Err(_)) => Err(disconnected()),
             Err(_) => {
-                let why = "the subscriber did not take what it was sent for 30 s";
+                let why = "the subscriber did not read its messages for 30 s";
                 Err(Failure::no(Reason::DeadlinePassed, why))
             }
         }
     }
 
-    // ---- what it says
+    // ---- messages from the subscriber
 
-    fn hear(&mut self, request: SubscribeRequest) -> Result<(), Failure> {
+    fn on_message(&mut self, request: SubscribeRequest) -> Result<(), Failure> {
         match request.kind {
-            Some(Said::Report(report)) => {
+            Some(RequestKind::Report(report)) => {
                 self.on_report(report);
                 Ok(())
             }
-            Some(Said::Answer(answer)) => self.on_answer(answer),
-            Some(Said::Others(others)) if self.role == Role::Relay => self.place.on_others(others),
-            Some(Said::Others(_)) => Err(Failure::field("others", "only a relay has others")),
-            Some(Said::Want(want)) if self.follower.scope().holds(&want.key) => {
-                self.files.want(want, &self.source, &self.out)
+            Some(RequestKind::Answer(answer)) => self.on_answer(answer),
+            Some(RequestKind::Others(others)) if self.role == Role::Relay => {
+                self.membership.on_others(others)
             }
-            Some(Said::Want(_)) => Err(Failure::field("want.key", "a key in the scope")),
-            Some(Said::Begin(_)) => Err(Failure::field("begin", "only the first message begins")),
-            // Of a later version.
+            Some(RequestKind::Others(_)) => {
+                Err(Failure::field("others", "only a relay has others"))
+            }
+            Some(RequestKind::Want(want)) if self.follower.scope().holds(&want.key) => {
+                self.files.on_request(want, &self.source, &self.out)
+            }
+            Some(RequestKind::Want(_)) => Err(Failure::field("want.key", "a key in the scope")),
+            Some(RequestKind::Begin(_)) => {
+                Err(Failure::field("begin", "allowed only as the first message"))
+            }
+            // The message is from a newer release.
             None => Ok(()),
         }
     }
@@ -340,52 +355,56 @@ impl Subscriber {
     fn on_report(&mut self, report: Report) {
         let tag = report.tag;
         if report.leaves {
-            self.place.leave();
+            self.membership.leave();
         }
-        self.place.heard();
-        self.place.change(|subscriber| {
+        self.membership.mark_active();
+        self.membership.update(|subscriber| {
             subscriber.has = report.has;
             subscriber.shows = report.shows;
-            subscriber.rejected = cut(report.rejected);
+            subscriber.rejected = truncated(report.rejected);
         });
-        let at = self.follower.at();
-        self.standing = Some(Standing {
+        let at = self.follower.position();
+        self.pending_reply = Some(Standing {
             tag,
             through: Some(wire::log_position(at)),
-            age_ms: self.place.feed.age(at).map(|age| age.as_millis() as u64),
+            age_ms: self
+                .membership
+                .feed
+                .age(at)
+                .map(|age| age.as_millis() as u64),
         });
     }
 
-    /// Answers the last report, if that was not answered.
-    fn stand(&mut self, room: mpsc::Permit<'_, Result<SubscribeResponse, Status>>) {
-        if let Some(standing) = self.standing.take() {
-            let kind = Some(Kind::Standing(standing));
-            room.send(Ok(SubscribeResponse { kind }));
+    /// Sends the pending response to the last report, if there is one.
+    fn reply_to_report(&mut self, slot: mpsc::Permit<'_, Result<SubscribeResponse, Status>>) {
+        if let Some(pending_reply) = self.pending_reply.take() {
+            let kind = Some(Kind::Standing(pending_reply));
+            slot.send(Ok(SubscribeResponse { kind }));
         }
     }
 
-    /// What it says to an offer, or a relay for somebody else.
+    /// Handles an answer to an offer, from the subscriber itself or relayed for another subscriber.
     fn on_answer(&mut self, answer: Answer) -> Result<(), Failure> {
         let update = wire::to_request_id(answer.update)?;
         let opened: LogPosition = wire::to_log_position(answer.opened);
-        let own = self.place.id();
+        let own = self.membership.id();
         let subscriber = match answer.subscriber_id.is_empty() {
             true => own,
             false => SubscriberId::from_slice(&answer.subscriber_id)
                 .ok_or_else(|| Failure::field("answer.subscriber_id", "16 bytes, or none"))?,
         };
         if !self.follower.is_offered((update, opened)) {
-            // It is decided by now; or the subscriber speaks of what it was never shown.
+            // The update is already decided, or was never offered to this subscriber.
             return Ok(());
         }
         if subscriber == own {
             self.follower.on_answer((update, opened), answer.accepted);
         }
-        let refusal = (!answer.accepted).then(|| cut(answer.reason));
+        let refusal = (!answer.accepted).then(|| truncated(answer.reason));
         let is_consent = match self.role {
             Role::Silent => false,
             Role::Consents => true,
-            // What it has on its disk itself is nobody's consent.
+            // A relay's own answer only means that it has stored the update, and is not consent.
             Role::Relay => subscriber != own,
         };
         let answer = ConsentAnswer {
@@ -394,8 +413,8 @@ impl Subscriber {
             opened,
             refusal,
         };
-        // Whoever was connected to a relay may be gone by now.
-        if is_consent && !self.place.say(answer) && self.role != Role::Relay {
+        // A relay may answer for a subscriber that has disconnected since.
+        if is_consent && !self.membership.submit_answer(answer) && self.role != Role::Relay {
             let why = "a subscriber answers only for itself";
             return Err(Failure::field("answer.subscriber_id", why));
         }
@@ -403,16 +422,16 @@ impl Subscriber {
     }
 }
 
-/// Of a reason that is kept.
-fn cut(mut reason: String) -> String {
+/// Truncates a refusal reason to the length that is kept.
+fn truncated(mut reason: String) -> String {
     while reason.len() > REFUSAL_BYTES_MAX {
         reason.pop();
     }
     reason
 }
 
-/// Nobody is there to read it.
-fn gone() -> Failure {
+/// The failure for a closed stream, which is never delivered.
+fn disconnected() -> Failure {
     Failure::no(Reason::Stopping, "the subscriber is gone")
 }
 
@@ -456,7 +475,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_takes_its_time_counts_as_there_and_lets_others_have_their_turn() {
+    async fn a_slow_subscriber_counts_as_alive_and_releases_its_permit() {
         let feed = Arc::new(Feed::default());
         let listed = Listed {
             subscriber_id: vec![7; 16].into(),
@@ -470,12 +489,12 @@ mod tests {
                 Role::Silent.into(),
             ),
             source: Arc::new(Nothing),
-            place: feed.enter(listed).unwrap(),
-            turns: Arc::new(Semaphore::new(1)),
+            membership: feed.add(listed).unwrap(),
+            permits: Arc::new(Semaphore::new(1)),
             role: Role::Silent,
             out,
             files: FileStream::default(),
-            standing: None,
+            pending_reply: None,
         };
         let kind = Some(value::Kind::Data(vec![0; 100_000].into()));
         let object = Object {
@@ -491,22 +510,22 @@ mod tests {
         };
         sleep(Duration::from_millis(20)).await;
         let begun = Instant::now();
-        let turns = subscriber.turns.clone();
-        let telling = async {
-            let mut turn = subscriber.turn().await.unwrap();
-            turn.pass_on_if_slow();
-            assert_eq!(turns.available_permits(), 0);
-            turn.0.as_mut().unwrap().1 -= TAKE_LIMIT;
-            let told = vec![Kind::Update(update)];
-            subscriber.tell(told, &mut turn).await.unwrap();
-            assert_eq!(turns.available_permits(), 1);
+        let permits = subscriber.permits.clone();
+        let sending = async {
+            let mut permit = subscriber.acquire_permit().await.unwrap();
+            permit.release_if_slow();
+            assert_eq!(permits.available_permits(), 0);
+            permit.0.as_mut().unwrap().1 -= SEND_TIMEOUT;
+            let kinds = vec![Kind::Update(update)];
+            subscriber.send_all(kinds, &mut permit).await.unwrap();
+            assert_eq!(permits.available_permits(), 1);
         };
         let taking = async {
             for _ in 0..3 {
                 taken.recv().await.unwrap().unwrap();
             }
         };
-        tokio::join!(telling, taking);
+        tokio::join!(sending, taking);
         let silent_ms = feed.list().0[0].silent_ms;
         assert!(u128::from(silent_ms) <= begun.elapsed().as_millis());
     }

@@ -1,5 +1,9 @@
-//! Who is subscribed to a namespace at this server: connected here, or to a relay that is. Where each stands, and who takes part in
-//! consent.
+//! The subscribers of one namespace on this server, connected directly or through a relay (a caching proxy), with their
+//! log positions.
+//!
+//! Each direct connection has a *membership* number. A subscriber is *present* if it takes part in consent, which means
+//! that updates may wait for it to accept them. A *departure* is a subscriber's notice that it has left for good,
+//! unlike a mere disconnect.
 
 use super::{begin, moves};
 use bytes::Bytes;
@@ -14,39 +18,42 @@ use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::subscribe_request::Others;
 use understudy_proto::v1::tell_request::Join;
 
-/// A subscriber reports at least so often, however soon it wants to be forgotten.
+/// The shortest silence after which a subscriber is no longer present, even if its own timeout `keep_ms` is shorter.
+/// Subscribers report at least this often.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
-/// That somebody ended is said for so long to whoever does not hear it. Silence says the same.
-const LEFT_FOR: Duration = Duration::from_secs(60);
+/// The time for which an unacknowledged departure is repeated. After that, the subscriber's silence has the same
+/// effect.
+const DEPARTURE_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Subscribers {
-    listed: BTreeMap<u64, Listed>,
+    /// The direct subscribers, by membership number.
+    direct: BTreeMap<u64, Direct>,
     last_number: u64,
-    /// With those behind relays.
+    /// The number of subscribers, including those behind relays.
     count: usize,
-    /// Of what is listed, but for how long who was silent.
+    /// Counts changes of the listing, except for changes of the silence times.
     changes: u64,
-    /// They ended for good, and whoever decides has not heard it.
-    left: BTreeMap<SubscriberId, (Left, Instant)>,
+    /// The departures that the primary has not acknowledged, with their expiry times.
+    departures: BTreeMap<SubscriberId, (Departure, Instant)>,
 }
 
-/// One that is connected here.
+/// A directly connected subscriber.
 #[derive(Debug)]
-struct Listed {
+struct Direct {
     subscriber: Subscriber,
-    heard: Instant,
+    last_heard: Instant,
     present: Option<Present>,
-    /// It ended for good, and is connected for a moment longer.
-    left: bool,
-    /// Of a relay.
+    /// Whether the subscriber has left for good. Its stream stays open for a moment longer.
+    has_left: bool,
+    /// The scope, if the subscriber is a relay.
     relay: Option<Arc<Scope>>,
-    /// Of a relay: who is connected there.
-    others: BTreeMap<SubscriberId, Other>,
+    /// The subscribers connected to this one, if it is a relay.
+    relayed: BTreeMap<SubscriberId, Relayed>,
 }
 
 #[derive(Debug)]
-struct Other {
+struct Relayed {
     subscriber: Subscriber,
     present: Option<Present>,
 }
@@ -55,25 +62,25 @@ struct Other {
 #[derive(Clone, Debug)]
 pub struct Present {
     pub id: SubscriberId,
-    /// The same as long as nothing of it changes.
+    /// The subscriber's join message. The same `Arc` is kept while its contents are unchanged.
     pub join: Arc<Join>,
-    /// The scope of the relay that speaks for it.
+    /// The scope of the relay that represents the subscriber.
     pub relay: Option<Arc<Scope>>,
 }
 
-/// One that ended for good.
+/// A subscriber that has left for good.
 #[derive(Clone, Debug)]
-pub struct Left {
+pub struct Departure {
     pub id: SubscriberId,
-    /// The scope of the relay that said so.
+    /// The scope of the relay that reported the departure.
     pub relay: Option<Arc<Scope>>,
 }
 
-/// Who is at a place no more; one that ended for good as it was listed.
-pub type Gone = Vec<(SubscriberId, Option<Subscriber>)>;
+/// The subscribers removed from a membership. Those that have left for good come with their last listing.
+pub type Removed = Vec<(SubscriberId, Option<Subscriber>)>;
 
 impl Present {
-    fn of(
+    fn new(
         id: SubscriberId,
         subscriber: &Subscriber,
         relay: Option<&Arc<Scope>>,
@@ -91,8 +98,8 @@ impl Present {
     }
 }
 
-fn full() -> Failure {
-    let why = format!("{SUBSCRIBERS_MAX} subscribers are at this server; ask another");
+fn at_capacity() -> Failure {
+    let why = format!("this server is at its limit of {SUBSCRIBERS_MAX} subscribers; try another");
     Failure::no(Reason::Overloaded, why)
 }
 
@@ -101,11 +108,11 @@ fn id_of(field: &str, bytes: &[u8]) -> Result<SubscriberId, Failure> {
 }
 
 impl Subscribers {
-    /// The number of its place.
-    pub fn enter(&mut self, subscriber: Subscriber) -> Result<(u64, SubscriberId), Failure> {
+    /// Adds a subscriber, and returns its membership number and its id.
+    pub fn add(&mut self, subscriber: Subscriber) -> Result<(u64, SubscriberId), Failure> {
         let id = id_of("subscriber_id", &subscriber.subscriber_id)?;
         if self.count >= SUBSCRIBERS_MAX {
-            return Err(full());
+            return Err(at_capacity());
         }
         let relay = match subscriber.relay {
             true => Some(Arc::new(Scope::new(subscriber.scope.iter().cloned())?)),
@@ -114,103 +121,106 @@ impl Subscribers {
         self.count += 1;
         self.changes += 1;
         self.last_number += 1;
-        let listed = Listed {
-            present: Present::of(id, &subscriber, None),
+        let listed = Direct {
+            present: Present::new(id, &subscriber, None),
             subscriber,
-            heard: Instant::now(),
-            left: false,
+            last_heard: Instant::now(),
+            has_left: false,
             relay,
-            others: BTreeMap::new(),
+            relayed: BTreeMap::new(),
         };
-        self.listed.insert(self.last_number, listed);
+        self.direct.insert(self.last_number, listed);
         Ok((self.last_number, id))
     }
 
-    /// Nobody is here, and all was said of those who were.
+    /// Whether there are no subscribers, and no departures remain to be reported.
     pub fn is_empty(&self) -> bool {
         let now = Instant::now();
-        self.listed.is_empty() && !self.left.values().any(|(_, until)| *until > now)
+        self.direct.is_empty() && !self.departures.values().any(|(_, until)| *until > now)
     }
 
-    pub fn remove(&mut self, place: u64) -> Gone {
-        let Some(listed) = self.listed.remove(&place) else {
+    pub fn remove(&mut self, membership: u64) -> Removed {
+        let Some(listed) = self.direct.remove(&membership) else {
             return Vec::new();
         };
-        self.count -= 1 + listed.others.len();
+        self.count -= 1 + listed.relayed.len();
         self.changes += 1;
         let own = SubscriberId::from_slice(&listed.subscriber.subscriber_id);
-        let own = own.map(|id| (id, listed.left.then_some(listed.subscriber)));
-        let others = listed.others.into_keys().map(|id| (id, None));
+        let own = own.map(|id| (id, listed.has_left.then_some(listed.subscriber)));
+        let others = listed.relayed.into_keys().map(|id| (id, None));
         others.chain(own).collect()
     }
 
-    pub fn change(&mut self, place: u64, change: impl FnOnce(&mut Subscriber)) {
-        let Some(Listed { subscriber, .. }) = self.listed.get_mut(&place) else {
+    pub fn update(&mut self, membership: u64, change: impl FnOnce(&mut Subscriber)) {
+        let Some(Direct { subscriber, .. }) = self.direct.get_mut(&membership) else {
             return;
         };
-        let (stood, rejected) = (moves::stand(subscriber), subscriber.rejected.clone());
+        let (before, rejected) = (moves::position_of(subscriber), subscriber.rejected.clone());
         change(subscriber);
-        let is_other = moves::stand(subscriber) != stood || subscriber.rejected != rejected;
-        self.changes += u64::from(is_other);
+        let changed = moves::position_of(subscriber) != before || subscriber.rejected != rejected;
+        self.changes += u64::from(changed);
     }
 
-    /// Another number than before: what is listed is different.
+    /// Returns a counter that changes whenever the listing does.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// It reported.
-    pub fn heard(&mut self, place: u64) {
-        if let Some(listed) = self.listed.get_mut(&place) {
-            listed.heard = Instant::now();
+    /// Records that the subscriber has reported.
+    pub fn mark_active(&mut self, membership: u64) {
+        if let Some(listed) = self.direct.get_mut(&membership) {
+            listed.last_heard = Instant::now();
         }
     }
 
-    /// The scope of the relay at this place, if that one is connected there.
-    pub fn relay_of(&self, place: u64, id: SubscriberId) -> Option<Arc<Scope>> {
-        let listed = self.listed.get(&place)?;
+    /// Returns the scope of the relay with this membership, if subscriber `id` is connected to that relay.
+    pub fn relay_of(&self, membership: u64, id: SubscriberId) -> Option<Arc<Scope>> {
+        let listed = self.direct.get(&membership)?;
         let relay = listed.relay.as_ref()?;
-        listed.others.contains_key(&id).then(|| relay.clone())
+        listed.relayed.contains_key(&id).then(|| relay.clone())
     }
 
-    /// It ended for good. Gives it as it was listed; `None`: it took no part in consent.
-    pub fn leave(&mut self, place: u64) -> Option<Subscriber> {
-        let listed = self.listed.get_mut(&place)?;
-        listed.left = true;
+    /// Records a departure, and returns the subscriber's last listing. Returns `None` if it took no part in consent.
+    pub fn leave(&mut self, membership: u64) -> Option<Subscriber> {
+        let listed = self.direct.get_mut(&membership)?;
+        listed.has_left = true;
         self.changes += 1;
         let (present, subscriber) = (listed.present.take()?, listed.subscriber.clone());
-        self.has_left(present.id, None);
+        self.record_departure(present.id, None);
         Some(subscriber)
     }
 
-    fn has_left(&mut self, id: SubscriberId, relay: Option<Arc<Scope>>) {
-        if self.left.len() < SUBSCRIBERS_MAX {
-            let until = Instant::now() + LEFT_FOR;
-            self.left.insert(id, (Left { id, relay }, until));
+    fn record_departure(&mut self, id: SubscriberId, relay: Option<Arc<Scope>>) {
+        if self.departures.len() < SUBSCRIBERS_MAX {
+            let until = Instant::now() + DEPARTURE_TTL;
+            self.departures.insert(id, (Departure { id, relay }, until));
         }
     }
 
-    /// Those that ended for good and are not here again, until [that was heard](Subscribers::heard_of).
-    pub fn left(&mut self) -> Vec<Left> {
-        if self.left.is_empty() {
+    /// Returns the unacknowledged departures of subscribers that have not reconnected.
+    pub fn departures(&mut self) -> Vec<Departure> {
+        if self.departures.is_empty() {
             return Vec::new();
         }
         let now = Instant::now();
-        let here = self.all_present().map(|(_, present)| present.id);
-        let here: BTreeSet<SubscriberId> = here.collect();
-        self.left
-            .retain(|id, (_, until)| *until > now && !here.contains(id));
-        self.left.values().map(|(left, _)| left.clone()).collect()
+        let connected = self.all_present().map(|(_, present)| present.id);
+        let connected: BTreeSet<SubscriberId> = connected.collect();
+        self.departures
+            .retain(|id, (_, until)| *until > now && !connected.contains(id));
+        self.departures
+            .values()
+            .map(|(left, _)| left.clone())
+            .collect()
     }
 
-    /// It was heard that this one ended.
-    pub fn heard_of(&mut self, left: SubscriberId) {
-        self.left.remove(&left);
+    /// Removes a departure that the primary has acknowledged.
+    pub fn ack_departure(&mut self, id: SubscriberId) {
+        self.departures.remove(&id);
     }
 
-    /// A relay says who is connected there.
-    pub fn on_others(&mut self, place: u64, others: Others) -> Result<Gone, Failure> {
-        let listed = self.listed.get_mut(&place);
+    /// Applies a relay's report of the subscribers that are connected to it.
+    pub fn on_others(&mut self, membership: u64, others: Others) -> Result<Removed, Failure> {
+        let listed = self.direct.get_mut(&membership);
         let Some((listed, relay)) = listed.and_then(|it| {
             let relay = it.relay.clone()?;
             Some((it, relay))
@@ -218,8 +228,8 @@ impl Subscribers {
             return Ok(Vec::new());
         };
         self.changes += 1;
-        let known = listed.others.values_mut();
-        moves::follow(known.map(|other| &mut other.subscriber), &others.moves);
+        let known = listed.relayed.values_mut();
+        moves::apply(known.map(|other| &mut other.subscriber), &others.moves);
         for other in others.changed {
             begin::check_listed(&other)?;
             let id = id_of("others.subscriber_id", &other.subscriber_id)?;
@@ -236,25 +246,25 @@ impl Subscribers {
                 relay_id,
                 ..other
             };
-            let present = Present::of(id, &subscriber, Some(&relay));
-            match listed.others.get_mut(&id) {
+            let present = Present::new(id, &subscriber, Some(&relay));
+            match listed.relayed.get_mut(&id) {
                 Some(known) => {
-                    let joins = |present: &Option<Present>| {
+                    let join_of = |present: &Option<Present>| {
                         present.as_ref().map(|present| present.join.clone())
                     };
-                    if joins(&known.present) != joins(&present) {
+                    if join_of(&known.present) != join_of(&present) {
                         known.present = present;
                     }
                     known.subscriber = subscriber;
                 }
-                None if self.count >= SUBSCRIBERS_MAX => return Err(full()),
+                None if self.count >= SUBSCRIBERS_MAX => return Err(at_capacity()),
                 None => {
                     self.count += 1;
-                    let other = Other {
+                    let other = Relayed {
                         subscriber,
                         present,
                     };
-                    listed.others.insert(id, other);
+                    listed.relayed.insert(id, other);
                 }
             }
         }
@@ -262,53 +272,53 @@ impl Subscribers {
             let ids = ids.iter().map(|id| id_of("others.gone", id));
             ids.collect::<Result<Vec<SubscriberId>, Failure>>()
         };
-        let (went, left) = (ids(&others.gone)?, ids(&others.left)?);
-        let mut gone = Gone::new();
-        for (number, id) in went.iter().chain(&left).enumerate() {
-            let other = listed.others.remove(id);
+        let (disconnected, left) = (ids(&others.gone)?, ids(&others.left)?);
+        let mut removed = Removed::new();
+        for (index, id) in disconnected.iter().chain(&left).enumerate() {
+            let other = listed.relayed.remove(id);
             self.count -= usize::from(other.is_some());
-            let other = other.filter(|_| number >= went.len());
-            gone.push((*id, other.map(|other| other.subscriber)));
+            let other = other.filter(|_| index >= disconnected.len());
+            removed.push((*id, other.map(|other| other.subscriber)));
         }
-        // It may have ended while the relay followed nobody: then it was never here.
+        // Departures of unknown subscribers count too: they may have left while the relay had no upstream server.
         for id in left {
-            self.has_left(id, Some(relay.clone()));
+            self.record_departure(id, Some(relay.clone()));
         }
-        Ok(gone)
+        Ok(removed)
     }
 
     fn all_present(&self) -> impl Iterator<Item = (Instant, &Present)> {
-        self.listed.values().flat_map(|listed| {
-            let others = listed.others.values().map(|other| &other.present);
+        self.direct.values().flat_map(|listed| {
+            let others = listed.relayed.values().map(|other| &other.present);
             let all = others.chain([&listed.present]).flatten();
-            all.map(|present| (listed.heard, present))
+            all.map(|present| (listed.last_heard, present))
         })
     }
 
-    /// Who takes part in consent and was heard of lately.
+    /// Returns the subscribers that take part in consent and have reported recently.
     pub fn present(&self) -> Vec<Present> {
-        let there = self.all_present().filter(|(heard, present)| {
+        let recent = self.all_present().filter(|(last_heard, present)| {
             let keep = Duration::from_millis(present.join.keep_ms.into());
-            heard.elapsed() < keep.max(REPORT_EVERY)
+            last_heard.elapsed() < keep.max(REPORT_EVERY)
         });
-        there.map(|(_, present)| present.clone()).collect()
+        recent.map(|(_, present)| present.clone()).collect()
     }
 
     pub fn list(&self) -> Vec<Subscriber> {
-        let mut shown = Vec::with_capacity(self.count);
-        for listed in self.listed.values().filter(|listed| !listed.left) {
-            let silent_ms = listed.heard.elapsed().as_millis() as u64;
-            shown.push(Subscriber {
+        let mut entries = Vec::with_capacity(self.count);
+        for listed in self.direct.values().filter(|listed| !listed.has_left) {
+            let silent_ms = listed.last_heard.elapsed().as_millis() as u64;
+            entries.push(Subscriber {
                 silent_ms,
                 ..listed.subscriber.clone()
             });
-            let others = listed.others.values().map(|other| Subscriber {
+            let others = listed.relayed.values().map(|other| Subscriber {
                 silent_ms: silent_ms + other.subscriber.silent_ms,
                 ..other.subscriber.clone()
             });
-            shown.extend(others);
+            entries.extend(others);
         }
-        shown
+        entries
     }
 }
 
@@ -333,73 +343,84 @@ mod tests {
         }
     }
 
-    /// With a relay of `a/`.
+    /// Returns a set with one relay whose scope is `a/`.
     fn with_relay() -> (Subscribers, u64, SubscriberId) {
         let mut subscribers = Subscribers::default();
         let relay = Subscriber {
             relay: true,
             ..subscriber(1, "a/", 60_000)
         };
-        let (place, own) = subscribers.enter(relay).unwrap();
-        (subscribers, place, own)
+        let (membership, own) = subscribers.add(relay).unwrap();
+        (subscribers, membership, own)
     }
 
     fn left(subscribers: &mut Subscribers) -> Vec<SubscriberId> {
-        subscribers.left().iter().map(|left| left.id).collect()
+        subscribers
+            .departures()
+            .iter()
+            .map(|left| left.id)
+            .collect()
     }
 
     #[test]
-    fn a_relay_speaks_for_those_in_its_scope_and_they_go_with_it() {
-        let (mut subscribers, place, own) = with_relay();
+    fn a_relay_represents_subscribers_in_its_scope_until_it_is_removed() {
+        let (mut subscribers, membership, own) = with_relay();
         for (wrong, field) in [
             (subscriber(2, "b/", 60_000), "others.scope"),
             (subscriber(2, "a/", 999), "keep_ms"),
         ] {
-            let refused = subscribers.on_others(place, others(vec![wrong], &[]));
+            let refused = subscribers.on_others(membership, others(vec![wrong], &[]));
             assert_eq!(refused.unwrap_err().metadata["field"], field);
         }
         let three = [(2, 60_000), (3, 0), (4, 60_000)];
         let three = three.map(|(id, keep_ms)| subscriber(id, "a/b", keep_ms));
-        let told = others(three.to_vec(), &[]);
-        subscribers.on_others(place, told.clone()).unwrap();
+        let report = others(three.to_vec(), &[]);
+        subscribers.on_others(membership, report.clone()).unwrap();
         let before = subscribers.present();
-        assert_eq!(before.len(), 2, "neither the relay nor who is not asked");
-        assert_eq!(subscribers.relay_of(place, before[0].id), before[0].relay);
-        assert!(before[0].relay.is_some() && subscribers.relay_of(place, own).is_none());
-        // Said again it is the same, so that nobody has to join anew.
-        subscribers.on_others(place, told).unwrap();
+        assert_eq!(
+            before.len(),
+            2,
+            "neither the relay nor the silent subscriber"
+        );
+        assert_eq!(
+            subscribers.relay_of(membership, before[0].id),
+            before[0].relay
+        );
+        assert!(before[0].relay.is_some() && subscribers.relay_of(membership, own).is_none());
+        // A repeated report keeps the join messages, so that no subscriber has to join again.
+        subscribers.on_others(membership, report).unwrap();
         let again = subscribers.present();
         assert!(Arc::ptr_eq(&before[0].join, &again[0].join));
         assert!(subscribers.list()[1].relay_id == own.to_bytes()[..]);
-        let gone = subscribers.on_others(place, others(Vec::new(), &[2]));
+        let gone = subscribers.on_others(membership, others(Vec::new(), &[2]));
         let gone = gone.unwrap().remove(0);
         assert!(gone.0 == before[0].id && gone.1.unwrap().scope == ["a/b"]);
         assert_eq!(left(&mut subscribers), [before[0].id]);
         assert_eq!((subscribers.list().len(), subscribers.count), (3, 3));
-        assert_eq!(subscribers.remove(place).len(), 3);
+        assert_eq!(subscribers.remove(membership).len(), 3);
         assert_eq!((subscribers.list().len(), subscribers.count), (0, 0));
     }
 
     #[test]
-    fn that_somebody_ended_is_said_until_it_was_heard_or_it_is_here_again() {
+    fn a_departure_is_reported_until_acked_or_the_subscriber_returns() {
         let mut subscribers = Subscribers::default();
         let web = || subscriber(7, "a/", 60_000);
-        let (place, id) = subscribers.enter(web()).unwrap();
-        assert_eq!(subscribers.leave(place), Some(web()));
-        assert_eq!(subscribers.leave(place), None);
+        let (membership, id) = subscribers.add(web()).unwrap();
+        assert_eq!(subscribers.leave(membership), Some(web()));
+        assert_eq!(subscribers.leave(membership), None);
         assert_eq!(
             (left(&mut subscribers), subscribers.list()),
             (vec![id], vec![])
         );
-        assert_eq!(subscribers.remove(place), [(id, Some(web()))]);
+        assert_eq!(subscribers.remove(membership), [(id, Some(web()))]);
         assert!(!subscribers.is_empty() && left(&mut subscribers) == [id]);
-        subscribers.heard_of(id);
+        subscribers.ack_departure(id);
         assert!(subscribers.is_empty());
 
-        // It starts again before its old stream ends.
-        let (old, _) = subscribers.enter(web()).unwrap();
+        // The subscriber restarts before its old stream ends.
+        let (old, _) = subscribers.add(web()).unwrap();
         subscribers.leave(old);
-        let (new, _) = subscribers.enter(web()).unwrap();
+        let (new, _) = subscribers.add(web()).unwrap();
         assert_eq!(left(&mut subscribers), []);
         assert_eq!(
             (subscribers.list().len(), subscribers.present().len()),
@@ -411,12 +432,12 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_may_say_late_who_ended() {
-        let (mut subscribers, place, _) = with_relay();
+    fn a_relay_may_report_the_departure_of_an_unknown_subscriber() {
+        let (mut subscribers, membership, _) = with_relay();
         subscribers
-            .on_others(place, others(Vec::new(), &[9]))
+            .on_others(membership, others(Vec::new(), &[9]))
             .unwrap();
-        let left = subscribers.left();
+        let left = subscribers.departures();
         assert!(left.len() == 1 && left[0].relay.is_some());
         assert_eq!(subscribers.count, 1);
     }

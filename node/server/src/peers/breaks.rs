@@ -1,10 +1,12 @@
-//! When a stream to a peer has broken often enough for a warning. A single break is normal: the peer may have restarted.
+//! Decides when a stream to a peer has broken often enough for a warning. A single break is normal: the peer may have
+//! restarted.
 
 use std::time::{Duration, Instant};
 
-/// A warning takes this many breaks with less than [`CALM`] between them, and there is at most one warning in that time.
+/// A warning needs this many breaks with less than [`QUIET_PERIOD`] between them. There is at most one warning per such
+/// period.
 const BREAKS_MIN: u32 = 3;
-const CALM: Duration = Duration::from_secs(60);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct Breaks {
@@ -16,7 +18,7 @@ pub struct Breaks {
 impl Breaks {
     /// Counts a break. Returns the number of breaks in a row if a warning is due.
     pub fn count(&mut self, now: Instant) -> Option<u32> {
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < CALM);
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < QUIET_PERIOD);
         let before = if is_recent(self.last) {
             self.in_a_row
         } else {

@@ -1,106 +1,107 @@
-//! The messages that wait for one peer, between the data threads and the peer's stream. The [`SendQueue`] decides what is sent next;
-//! the outbox decides when, so that messages for which nobody waits share a batch.
+//! The queue of messages for one peer, between the data threads and the peer's stream. The [`SendQueue`] decides what
+//! is sent next. The outbox decides when, so that non-urgent messages share a batch.
 
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
-use understudy_ports::clock;
-use understudy_ports::wire::peer;
 use understudy_proto::{ShardId, v1};
 use understudy_protocol::flow::{Batch, Label, SendQueue};
 use understudy_protocol::shard::message::Message;
+use understudy_runtime::clock;
+use understudy_wire::peer;
 
-/// How long a message waits for others for which nobody waits either. The pulses of all shards of a node, and the answers to
-/// them, so make one batch each, and under load the records of many writes, and what acknowledges them; a lease lasts a hundred
-/// times as long.
-pub const GATHER: Duration = Duration::from_millis(5);
-/// How often a node that stops says so to those for whom it has nothing else.
-const TELL_EVERY: Duration = Duration::from_millis(100);
+/// The time that a non-urgent message waits for others. The replication heartbeats (pulses) of all shards then form one
+/// batch, and so do their responses. Under load, the same goes for the records of many writes, and for their acks. A
+/// lease lasts a hundred times as long.
+pub const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// The interval at which a stopping node announces its stage on an otherwise idle stream.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub struct Outbox {
-    waiting: Mutex<Waiting>,
+    state: Mutex<OutboxState>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct OutboxState {
     queue: SendQueue<v1::PeerMessage>,
-    /// The queued messages are not to wait for further ones.
+    /// Whether the queued messages must be sent without waiting for more.
     urgent: bool,
-    /// A batch is due even if it has no messages.
-    must_tell: bool,
-    /// When the last batch was taken.
-    taken: Option<Instant>,
+    /// Whether a batch is due even without messages, to announce the shutdown stage.
+    must_announce: bool,
+    /// The time at which the last batch was taken.
+    taken_at: Option<Instant>,
 }
 
 impl Outbox {
-    /// `awaited`: somebody waits for the message.
+    /// Queues a message. `awaited` makes it urgent.
     pub fn push(&self, shard: ShardId, message: Message, awaited: bool) {
         let (label, is_records) = (Label::of(&message), matches!(message, Message::Records(_)));
         let message = peer::encode(shard, message);
         let bytes = message.encoded_len();
-        self.change(|waiting| {
-            // The record of a lone write waits for no others.
-            waiting.urgent |= awaited || is_records && waiting.has_rested(GATHER);
-            waiting.queue.push(shard, label, bytes, message);
+        self.update(|state| {
+            // Records on an idle stream are sent at once, so that a single write is not delayed.
+            state.urgent |= awaited || is_records && state.is_idle_for(BATCH_DELAY);
+            state.queue.push(shard, label, bytes, message);
         });
     }
 
-    /// A batch is to go soon, whatever it has; `now`: at once.
-    pub fn tell(&self, now: bool) {
-        self.change(|waiting| waiting.must_tell |= now || waiting.has_rested(TELL_EVERY));
+    /// Requests a batch, even an empty one, if `force` is set or the stream has been idle for `ANNOUNCE_INTERVAL`.
+    pub fn announce(&self, force: bool) {
+        self.update(|state| state.must_announce |= force || state.is_idle_for(ANNOUNCE_INTERVAL));
     }
 
     pub fn on_receipt(&self, number: u64) {
-        self.change(|waiting| waiting.queue.on_receipt(number, clock::now()));
+        self.update(|state| state.queue.on_receipt(number, clock::now()));
     }
 
+    /// Stops waiting for receipts, which a node of an older release does not send.
     pub fn disable_window(&self) {
-        self.change(|waiting| waiting.queue.disable_window());
+        self.update(|state| state.queue.disable_window());
     }
 
-    /// Drops all messages, and what was measured of the connection.
+    /// Drops all messages, and the flow-control state of the connection.
     pub fn reset(&self) {
-        *self.waiting.lock() = Waiting::default();
+        *self.state.lock() = OutboxState::default();
     }
 
     pub fn inspect<T>(&self, read: impl FnOnce(&SendQueue<v1::PeerMessage>) -> T) -> T {
-        read(&self.waiting.lock().queue)
+        read(&self.state.lock().queue)
     }
 
-    /// Waits until a batch can be sent, and up to `gather` longer while nobody waits for any of it.
-    pub async fn take(&self, gather: Duration) -> Batch<v1::PeerMessage> {
-        self.has_some().await;
-        // Either way there is a batch.
-        let _ = tokio::time::timeout(gather, self.wait_for(Waiting::is_due)).await;
-        let mut waiting = self.waiting.lock();
-        let batch = waiting.queue.take(clock::now());
-        // The rest has waited long enough.
-        waiting.urgent = !waiting.queue.is_empty();
-        (waiting.must_tell, waiting.taken) = (false, Some(Instant::now()));
+    /// Waits until a batch can be sent, and then up to `delay` longer while no message is urgent.
+    pub async fn take(&self, delay: Duration) -> Batch<v1::PeerMessage> {
+        self.wait_until_sendable().await;
+        // A batch is taken whether or not the wait times out.
+        let _ = tokio::time::timeout(delay, self.wait_for(OutboxState::is_due)).await;
+        let mut state = self.state.lock();
+        let batch = state.queue.take(clock::now());
+        // The remaining messages have already waited long enough.
+        state.urgent = !state.queue.is_empty();
+        (state.must_announce, state.taken_at) = (false, Some(Instant::now()));
         batch
     }
 
-    pub async fn has_some(&self) {
-        self.wait_for(Waiting::has_some).await;
+    pub async fn wait_until_sendable(&self) {
+        self.wait_for(OutboxState::is_sendable).await;
     }
 
-    /// Wakes the stream if the change matters to it.
-    fn change(&self, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = self.waiting.lock();
-        let before = (waiting.has_some(), waiting.is_due());
-        change(&mut waiting);
-        if before != (waiting.has_some(), waiting.is_due()) {
+    /// Applies a change, and wakes the stream if its wait conditions changed.
+    fn update(&self, change: impl FnOnce(&mut OutboxState)) {
+        let mut state = self.state.lock();
+        let before = (state.is_sendable(), state.is_due());
+        change(&mut state);
+        if before != (state.is_sendable(), state.is_due()) {
             self.changed.notify_one();
         }
     }
 
-    async fn wait_for(&self, holds: impl Fn(&Waiting) -> bool) {
+    async fn wait_for(&self, condition: impl Fn(&OutboxState) -> bool) {
         loop {
             let changed = self.changed.notified();
-            if holds(&self.waiting.lock()) {
+            if condition(&self.state.lock()) {
                 return;
             }
             changed.await;
@@ -108,17 +109,17 @@ impl Outbox {
     }
 }
 
-impl Waiting {
-    fn has_some(&self) -> bool {
-        self.must_tell || self.queue.can_send()
+impl OutboxState {
+    fn is_sendable(&self) -> bool {
+        self.must_announce || self.queue.can_send()
     }
 
     fn is_due(&self) -> bool {
-        self.must_tell || self.urgent
+        self.must_announce || self.urgent
     }
 
-    fn has_rested(&self, time: Duration) -> bool {
-        self.taken.is_none_or(|taken| taken.elapsed() >= time)
+    fn is_idle_for(&self, time: Duration) -> bool {
+        self.taken_at.is_none_or(|taken| taken.elapsed() >= time)
     }
 }
 
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pulses_go_together_or_with_the_first_message_that_somebody_waits_for() {
+    async fn pulses_are_batched_until_the_delay_or_an_urgent_message() {
         let outbox = Outbox::default();
         let mut taken = pin!(outbox.take(LONG));
         assert!(poll!(&mut taken).is_pending());
@@ -166,7 +167,7 @@ mod tests {
         }
         outbox.push(ShardId(4), awaited(), true);
         assert_eq!(shards(taken.await), [1, 2, 3, 4]);
-        // What nobody waits for does not wait for ever either.
+        // A non-urgent message is sent once the delay has passed.
         outbox.push(ShardId(5), pulse(), false);
         assert_eq!(shards(outbox.take(Duration::ZERO).await), [5]);
         outbox.push(ShardId(6), awaited(), true);
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_records_of_a_lone_write_wait_for_no_others() {
+    async fn records_on_an_idle_stream_are_sent_at_once() {
         let outbox = Outbox::default();
         outbox.push(ShardId(1), pulse(), false);
         let records = Message::Records(Records {

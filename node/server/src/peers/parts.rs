@@ -28,14 +28,15 @@ pub struct Joiner {
 }
 
 impl Splitter {
-    /// The piece as it is sent. Its range counts the bytes of the encoded message.
+    /// Converts a piece, which is the send queue's slice of a message, to its wire form: the whole message, or a part.
+    /// The piece's range refers to the bytes of the encoded message.
     pub fn encode(&mut self, piece: Piece<PeerMessage>) -> PeerMessage {
         let shard = piece.shard.0;
-        let begun = self.0.remove(&shard);
+        let in_progress = self.0.remove(&shard);
         let encoded = match piece.message {
             Some(message) if piece.range.len() == piece.message_bytes => return message,
             Some(message) => Bytes::from(message.encode_to_vec()),
-            None => begun.expect("the first piece had the message"),
+            None => in_progress.expect("the first piece had the message"),
         };
         let part = MessagePart {
             offset: piece.range.start as u64,
@@ -51,7 +52,7 @@ impl Splitter {
 }
 
 impl Joiner {
-    /// Returns a whole message, or `None` if more parts have to arrive.
+    /// Returns a complete message, or `None` if more parts have to arrive.
     pub fn join(&mut self, received: PeerMessage) -> Result<Option<PeerMessage>, Malformed> {
         let mut encoded = self.incomplete.remove(&received.shard).unwrap_or_default();
         self.bytes -= encoded.len();

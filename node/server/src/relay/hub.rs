@@ -1,9 +1,12 @@
-//! What comes from the server that a relay follows, and goes on to all its subscribers: newer states, and updates that wait for consent.
+//! The state of a relay. The hub receives two things from the upstream server, and passes them to the relay's
+//! subscribers: newer states of the namespace, and *offers*, which are updates that wait for the subscribers' consent.
+//! An offer is *open* until it is decided. The *feed* broadcasts both to the subscribers' streams.
 //!
-//! The subscription's thread tells it in the order of the log. It has the state for those who come, and decides nothing.
+//! The subscription's thread calls the hub in log order. The hub also serves the catch-ups of new subscribers. It makes
+//! no decisions.
 
 use crate::distribution::{
-    Advance, Decided, Feed, FreshUpTo, Offer, PART_BYTES, Piece, Source, SubscriberState, Waiting,
+    Advance, Decided, Feed, FreshUpTo, Offer, PART_BYTES, Piece, Source, SubscriberState, UpdateId,
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -16,105 +19,109 @@ use tokio::sync::{mpsc, watch};
 use understudy_client::subscriber::machine::Part;
 use understudy_client::subscriber::relay::RelayState;
 use understudy_client::subscriber::relaying::{Files, Kept, Own, Relaying, Saved};
-use understudy_ports::clock;
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::limits::{RELAYS_MAX, SHARED_UPDATE_BYTES_MAX};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::Object;
 use understudy_proto::v1::subscribe_request::Kind;
-use understudy_proto::v1::subscribe_response::{self as told, Begun};
+use understudy_proto::v1::subscribe_response::{self as response, Begun};
 use understudy_proto::{LogPosition, SubscriberId};
 use understudy_protocol::feed::Difference;
+use understudy_runtime::clock;
+use understudy_wire as wire;
 
-/// What is still open was offered again so long after the first state of a stream, behind which it comes.
-const OFFERED_WITHIN: Duration = Duration::from_secs(5);
-/// Parts of a state that wait for one subscriber, beside the next one.
+/// The time after a stream's first state within which the upstream server repeats all open offers. Offers not repeated
+/// by then count as decided.
+const REOFFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of catch-up parts queued per subscriber, besides the one being built.
 const PARTS_MAX: usize = 1;
 
-/// What a relay has for its subscribers.
+/// The cached state and the feed of a relay.
 #[derive(Debug, Default)]
 pub struct Hub {
     pub feed: Arc<Feed>,
-    held: Mutex<RelayState<Kept>>,
+    state: Mutex<RelayState<Kept>>,
     upstream: Mutex<Upstream>,
-    /// The way of its state: this relay, then those before it. Whoever follows it has to know that.
-    way: watch::Sender<Vec<Bytes>>,
-    /// To the server that is followed.
-    stream: watch::Sender<Option<Upwards>>,
+    /// The ids of the relays that the state passed through: this relay, then those upstream. Downstream relays need
+    /// them to detect cycles.
+    chain: watch::Sender<Vec<Bytes>>,
+    /// The current stream to the upstream server.
+    stream: watch::Sender<Option<UpstreamSender>>,
 }
 
-/// What is said there goes to a server that has answered.
+/// The sending side of a stream that the upstream server has accepted.
 #[derive(Clone, Debug)]
-pub struct Upwards {
-    pub say: mpsc::Sender<Kind>,
+pub struct UpstreamSender {
+    pub sender: mpsc::Sender<Kind>,
+    /// Whether the server accepts compressed reports of subscribers that advanced together.
     pub takes_moves: bool,
 }
 
 #[derive(Debug, Default)]
 struct Upstream {
     id: SubscriberId,
-    /// The ids of the cluster and of the namespace. `None`: nobody has told them yet.
-    of: Option<(Bytes, u64)>,
+    /// The ids of the cluster and of the namespace. `None` until they are known.
+    origin: Option<(Bytes, u64)>,
     files: Files,
-    /// Of a stream that no server has answered yet.
-    say: Option<mpsc::Sender<Kind>>,
-    fresh: Option<Instant>,
-    /// The update that makes the next state.
-    taken: Option<Decided>,
-    /// When the stream told its first state.
-    in_step: Option<Instant>,
-    /// What was open on the stream before, and was not offered again.
-    unheard: BTreeSet<Waiting>,
+    /// The sender of a new stream that no server has accepted yet.
+    sender: Option<mpsc::Sender<Kind>>,
+    /// The latest time at which the cached state is known to have been current.
+    fresh_at: Option<Instant>,
+    /// The accepted offer whose update produces the next state.
+    applied: Option<Decided>,
+    /// The time at which the current stream delivered its first state.
+    synced_at: Option<Instant>,
+    /// The offers that were open on the previous stream and were not repeated yet.
+    unconfirmed: BTreeSet<UpdateId>,
 }
 
-/// For the relay's service.
+/// Methods for the relay's service.
 impl Hub {
     pub fn id(&self) -> SubscriberId {
         self.upstream.lock().id
     }
 
-    /// The ids of the cluster and of the namespace, once there is a state of it.
-    pub fn of(&self) -> Option<(Bytes, u64)> {
-        let has_state = self.held.lock().at().is_some();
-        self.upstream.lock().of.clone().filter(|_| has_state)
+    /// Returns the ids of the cluster and of the namespace, once there is a cached state.
+    pub fn origin(&self) -> Option<(Bytes, u64)> {
+        let has_state = self.state.lock().at().is_some();
+        self.upstream.lock().origin.clone().filter(|_| has_state)
     }
 
     /// Whether the cached state has all objects of a scope.
     pub fn covers(&self, scope: &Scope) -> bool {
-        self.held.lock().covers(scope)
+        self.state.lock().covers(scope)
     }
 
-    /// Up to where the state is, and how old it is at most.
-    pub fn stands(&self) -> (Option<LogPosition>, Option<Duration>) {
-        let at = self.held.lock().at();
-        let fresh = self.upstream.lock().fresh;
+    /// Returns the state's log position and its maximum staleness.
+    pub fn position_and_age(&self) -> (Option<LogPosition>, Option<Duration>) {
+        let at = self.state.lock().at();
+        let fresh = self.upstream.lock().fresh_at;
         (at, fresh.map(|fresh| fresh.elapsed()))
     }
 
-    pub fn way(&self) -> watch::Receiver<Vec<Bytes>> {
-        self.way.subscribe()
+    pub fn chain(&self) -> watch::Receiver<Vec<Bytes>> {
+        self.chain.subscribe()
     }
 
-    pub fn stream(&self) -> watch::Receiver<Option<Upwards>> {
+    pub fn stream(&self) -> watch::Receiver<Option<UpstreamSender>> {
         self.stream.subscribe()
     }
 
-    fn passes(&self, id: SubscriberId, relays: &[Bytes]) {
+    fn set_chain(&self, id: SubscriberId, relays: &[Bytes]) {
         let own = Bytes::copy_from_slice(&id.to_bytes());
-        let way: Vec<Bytes> = [own].into_iter().chain(relays.iter().cloned()).collect();
-        self.way.send_if_modified(|known| {
-            let other = *known != way;
-            *known = way;
-            other
+        let chain: Vec<Bytes> = [own].into_iter().chain(relays.iter().cloned()).collect();
+        self.chain.send_if_modified(|known| {
+            let changed = *known != chain;
+            *known = chain;
+            changed
         });
     }
 
-    /// It changes no object.
-    fn tell(&self, opened: Vec<Arc<Offer>>, decided: Vec<Decided>) {
-        let held = self.held.lock();
-        let at = held.at().unwrap_or_default();
+    /// Publishes opened and decided offers in a step that changes no object.
+    fn publish_offers(&self, opened: Vec<Arc<Offer>>, decided: Vec<Decided>) {
+        let state = self.state.lock();
+        let at = state.at().unwrap_or_default();
         self.feed.advance(Advance {
             opened,
             decided,
@@ -127,29 +134,30 @@ impl Relaying for Hub {
     fn begins_with(&self, own: &Own) {
         let mut upstream = self.upstream.lock();
         upstream.id = own.id;
-        upstream.of.clone_from(&own.of);
+        upstream.origin.clone_from(&own.of);
         upstream.files = own.files.clone();
-        let known = Some(own.fresh_ms).filter(|fresh| *fresh > 0);
-        let age = known.map(|fresh| Duration::from_millis(clock::unix_ms().saturating_sub(fresh)));
-        upstream.fresh = age.and_then(|age| Instant::now().checked_sub(age));
+        let fresh_ms = Some(own.fresh_ms).filter(|fresh| *fresh > 0);
+        let age =
+            fresh_ms.map(|fresh| Duration::from_millis(clock::unix_ms().saturating_sub(fresh)));
+        upstream.fresh_at = age.and_then(|age| Instant::now().checked_sub(age));
         drop(upstream);
-        self.passes(own.id, &[]);
+        self.set_chain(own.id, &[]);
     }
 
-    fn begins(&self, say: mpsc::Sender<Kind>) {
+    fn begins(&self, sender: mpsc::Sender<Kind>) {
         let offers = self.feed.offers();
         let mut upstream = self.upstream.lock();
-        upstream.taken = None;
-        upstream.in_step = None;
-        upstream.unheard = offers.iter().map(|it| (it.update, it.opened)).collect();
-        upstream.say = Some(say);
+        upstream.applied = None;
+        upstream.synced_at = None;
+        upstream.unconfirmed = offers.iter().map(|it| (it.update, it.opened)).collect();
+        upstream.sender = Some(sender);
     }
 
     fn begun(&self, begun: &Begun) -> Result<(), String> {
         let id = self.id();
         if begun.relays.iter().any(|relay| relay[..] == id.to_bytes()) {
             return Err(
-                "its state comes through this relay itself, and relays in a ring have nothing new: change the setting follow"
+                "its state comes through this relay itself, and relays in a ring get no updates: change the setting follow"
                     .to_string(),
             );
         }
@@ -159,28 +167,31 @@ impl Relaying for Hub {
                 begun.relays.len()
             ));
         }
-        let say = {
+        let sender = {
             let mut upstream = self.upstream.lock();
-            upstream.of = Some((begun.cluster_id.clone(), begun.namespace_id));
-            upstream.say.take()
+            upstream.origin = Some((begun.cluster_id.clone(), begun.namespace_id));
+            upstream.sender.take()
         };
-        self.passes(id, &begun.relays);
-        if let Some(say) = say {
+        self.set_chain(id, &begun.relays);
+        if let Some(sender) = sender {
             let takes_moves = begun.takes_moves;
-            let upwards = Upwards { say, takes_moves };
-            self.stream.send_replace(Some(upwards));
+            let upstream_sender = UpstreamSender {
+                sender,
+                takes_moves,
+            };
+            self.stream.send_replace(Some(upstream_sender));
         }
         Ok(())
     }
 
-    fn offered(&self, offer: &told::Offer) {
+    fn offered(&self, offer: &response::Offer) {
         let Ok(update) = wire::to_request_id(offer.update.clone()) else {
             return;
         };
         let opened = wire::to_log_position(offer.opened);
-        self.upstream.lock().unheard.remove(&(update, opened));
-        // Offered again, it takes the place of the one that is known: a new primary gives more time. Who has it is not asked anew, and
-        // what was said to it is said on this stream.
+        self.upstream.lock().unconfirmed.remove(&(update, opened));
+        // A repeated offer replaces the known one, because a new primary grants more time. Subscribers that have the
+        // offer are not asked again, and their answers are resent on this stream.
         let put = offer.objects.iter().cloned();
         let put = put.map(|object| (object.key.clone(), Some(object)));
         let deleted = offer.deleted.iter().map(|key| (key.clone(), None));
@@ -191,11 +202,11 @@ impl Relaying for Hub {
             is_open: true,
             ..Offer::new((update, opened), left, objects)
         };
-        self.tell(vec![Arc::new(offer)], Vec::new());
-        self.feed.say_again_to(update);
+        self.publish_offers(vec![Arc::new(offer)], Vec::new());
+        self.feed.resend_for(update);
     }
 
-    fn settled(&self, settled: &told::Settled) {
+    fn settled(&self, settled: &response::Settled) {
         let Ok(update) = wire::to_request_id(settled.update.clone()) else {
             return;
         };
@@ -206,27 +217,27 @@ impl Relaying for Hub {
             at: wire::to_log_position(settled.through),
             applied: settled.taken,
         };
-        self.upstream.lock().unheard.remove(&(update, opened));
+        self.upstream.lock().unconfirmed.remove(&(update, opened));
         match settled.taken {
-            true => self.upstream.lock().taken = Some(decided),
-            false => self.tell(Vec::new(), vec![decided]),
+            true => self.upstream.lock().applied = Some(decided),
+            false => self.publish_offers(Vec::new(), vec![decided]),
         }
     }
 
     fn has(&self, saved: &Saved<Kept>, cut_off: bool) {
-        let step = self.held.lock().update(saved, cut_off);
-        let (fresh, decided, settled) = {
+        let step = self.state.lock().update(saved, cut_off);
+        let (fresh, decided, expired) = {
             let mut upstream = self.upstream.lock();
-            let in_step = *upstream.in_step.get_or_insert_with(Instant::now);
-            let settled = match in_step.elapsed() >= OFFERED_WITHIN {
-                true => std::mem::take(&mut upstream.unheard),
+            let synced_at = *upstream.synced_at.get_or_insert_with(Instant::now);
+            let expired = match synced_at.elapsed() >= REOFFER_TIMEOUT {
+                true => std::mem::take(&mut upstream.unconfirmed),
                 false => BTreeSet::new(),
             };
-            let decided = upstream.taken.take_if(|_| step.is_some());
-            (upstream.fresh, decided, settled)
+            let decided = upstream.applied.take_if(|_| step.is_some());
+            (upstream.fresh_at, decided, expired)
         };
         let at = saved.newest.at;
-        self.feed.stands(FreshUpTo { at, fresh });
+        self.feed.set_freshness(FreshUpTo { at, fresh });
         if let Some(step) = step {
             let differences = step.changes.and_then(differences);
             self.feed.advance(Advance {
@@ -234,43 +245,44 @@ impl Relaying for Hub {
                 ..Advance::between_states(step.from, step.to, differences)
             });
         }
-        let settled = settled.into_iter().map(|(update, opened)| Decided {
+        let expired = expired.into_iter().map(|(update, opened)| Decided {
             update,
             opened,
             at,
             applied: false,
         });
-        let settled: Vec<Decided> = settled.collect();
-        if !settled.is_empty() {
-            self.tell(Vec::new(), settled);
+        let expired: Vec<Decided> = expired.collect();
+        if !expired.is_empty() {
+            self.publish_offers(Vec::new(), expired);
         }
     }
 
     fn fresh(&self, at: Instant) {
         let mut upstream = self.upstream.lock();
-        upstream.fresh = upstream.fresh.max(Some(at));
+        upstream.fresh_at = upstream.fresh_at.max(Some(at));
     }
 }
 
-/// `None`: the changes are too large to keep in memory for all subscribers, or cannot be read.
+/// Converts the changes for the feed. Returns `None` if they are too large to keep in memory for all subscribers, or
+/// cannot be read.
 fn differences(changes: Vec<(Bytes, Option<Kept>)>) -> Option<Vec<Difference<Object>>> {
-    let size = |(key, kept): &(Bytes, Option<Kept>)| {
-        key.len() as u64 + kept.as_ref().map_or(0, Kept::bytes)
+    let size = |(key, object): &(Bytes, Option<Kept>)| {
+        key.len() as u64 + object.as_ref().map_or(0, Kept::bytes)
     };
     if changes.iter().map(size).sum::<u64>() > SHARED_UPDATE_BYTES_MAX as u64 {
         return None;
     }
-    let difference = |(key, kept): (Bytes, Option<Kept>)| match kept {
-        Some(kept) => Some((key, Some((kept.pair(), kept.wire().ok()?)))),
+    let difference = |(key, object): (Bytes, Option<Kept>)| match object {
+        Some(object) => Some((key, Some((object.pair(), object.wire().ok()?)))),
         None => Some((key, None)),
     };
     changes.into_iter().map(difference).collect()
 }
 
-/// May read large objects from the disk.
-fn to_update(part: Part<Kept>, cut_off: bool) -> io::Result<told::Update> {
-    let objects = part.objects.iter().map(|(_, kept)| kept.wire());
-    Ok(told::Update {
+/// Converts a part of a catch-up to its message. May read large objects from the disk.
+fn to_update(part: Part<Kept>, cut_off: bool) -> io::Result<response::Update> {
+    let objects = part.objects.iter().map(|(_, object)| object.wire());
+    Ok(response::Update {
         through: Some(wire::log_position(part.through)),
         objects: objects.collect::<io::Result<_>>()?,
         deleted: part.deleted,
@@ -287,29 +299,29 @@ impl Source for Hub {
         scope: &Scope,
         has: Option<&SubscriberState>,
     ) -> mpsc::Receiver<Result<Piece, Failure>> {
-        let (tell, told) = mpsc::channel(PARTS_MAX);
+        let (sender, receiver) = mpsc::channel(PARTS_MAX);
         let offers = self.feed.offers();
-        let waiting = offers.iter().map(|it| (it.update, it.opened)).collect();
+        let open_offers = offers.iter().map(|it| (it.update, it.opened)).collect();
         let has = has.map(|has| (has.at, &has.scope));
-        let Some(catch_up) = self.held.lock().catch_up(scope, has) else {
+        let Some(catch_up) = self.state.lock().catch_up(scope, has) else {
             // The channel is empty, so the send succeeds.
-            drop(tell.try_send(Ok(Piece::Behind)));
-            return told;
+            drop(sender.try_send(Ok(Piece::Behind)));
+            return receiver;
         };
         // Sending may read large objects from the disk, and waits for the subscriber.
         tokio::task::spawn_blocking(move || {
-            let (cut_off, mut waiting) = (catch_up.cut_off, Some(waiting));
+            let (cut_off, mut open_offers) = (catch_up.cut_off, Some(open_offers));
             catch_up.send(PART_BYTES as u64, |part| {
                 let piece = match to_update(part, cut_off) {
                     Ok(update) if update.more => Ok(Piece::Part(update)),
-                    Ok(update) => Ok(Piece::Last(update, waiting.take().unwrap_or_default())),
+                    Ok(update) => Ok(Piece::Last(update, open_offers.take().unwrap_or_default())),
                     Err(error) => Err(unreadable(&error)),
                 };
                 let is_readable = piece.is_ok();
-                tell.blocking_send(piece).is_ok() && is_readable
+                sender.blocking_send(piece).is_ok() && is_readable
             });
         });
-        told
+        receiver
     }
 
     fn file(
@@ -317,14 +329,14 @@ impl Source for Hub {
         key: &Bytes,
         hash: FileHash,
     ) -> BoxFuture<'static, Result<Option<LargeFile>, Failure>> {
-        let named = |object: &Object| LargeFile::of(object).filter(|file| file.hash == hash);
-        let kept = self.held.lock().object(key).cloned();
-        let in_state = kept.and_then(|kept| kept.wire().ok());
+        let matching = |object: &Object| LargeFile::of(object).filter(|file| file.hash == hash);
+        let cached = self.state.lock().object(key).cloned();
+        let in_state = cached.and_then(|cached| cached.wire().ok());
         let offers = self.feed.offers();
         let offered = offers.iter().flat_map(|offer| &offer.objects);
         let mut offered = offered.filter(|(other, _)| other == key);
-        let file = in_state.as_ref().and_then(named);
-        let file = file.or_else(|| offered.find_map(|(_, object)| named(object.as_ref()?)));
+        let file = in_state.as_ref().and_then(matching);
+        let file = file.or_else(|| offered.find_map(|(_, object)| matching(object.as_ref()?)));
         Box::pin(ready(Ok(file)))
     }
 

@@ -1,15 +1,17 @@
-//! A relay: it follows a distribution as every subscriber does, with the same cache, and serves others from that, also when it is cut off
-//! or started without the cluster.
+//! A relay: a caching proxy for a distribution. It subscribes like any other subscriber, with the same cache, and
+//! serves its own subscribers from that cache. It keeps serving while it is partitioned, or when it starts without the
+//! cluster.
 //!
-//! It owns nothing and decides nothing, so a site may run several. `hub` takes what comes and has it for all; the client's
-//! `subscriber::relay` decides what a subscriber lacks; `speaker` passes on who is subscribed here and what they answer; `service` is the port.
+//! A relay owns no data and decides nothing, so a site may run several. `hub` receives the upstream's messages and
+//! holds the state. The client's `subscriber::relay` computes what a subscriber lacks. `speaker` reports the local
+//! subscribers and their answers upstream. `service` is the gRPC service.
 
 mod hub;
 mod service;
 mod speaker;
 mod status;
 
-use crate::grants::{Followed, KeptBack, only_for};
+use crate::grants::{GrantsPoller, Withheld, only_for};
 use futures::future::BoxFuture;
 use hub::Hub;
 use service::RelayServer;
@@ -20,28 +22,28 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::service::{Routes, RoutesBuilder};
 use understudy_client::{Client, ClusterId, Error, Settings, Subscription};
-use understudy_ports::admin::{Admin, Readiness};
-use understudy_ports::config::RelayConfig;
-use understudy_ports::data_folder::{DataFolder, Role};
-use understudy_ports::identity::{MemberId, OwnId, ServerId};
-use understudy_ports::listening::{self, Listener};
-use understudy_ports::ports::{advertised, telling};
-use understudy_ports::process::{RoleError, Stop, stopper};
-use understudy_ports::reflection::add_standard_services;
-use understudy_ports::tls::{self, Tls};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{INTERNAL_MESSAGE_BYTES_MAX, PUBLIC_MESSAGE_BYTES_MAX};
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_server::DistributionServer;
+use understudy_runtime::admin::{Admin, Readiness};
+use understudy_runtime::config::RelayConfig;
+use understudy_runtime::data_dir::{DataDir, Role};
+use understudy_runtime::identity::{MemberId, OwnId, ServerId};
+use understudy_runtime::listening::{self, Listener};
+use understudy_runtime::ports::{advertised, with_fallback};
+use understudy_runtime::process::{RoleError, Stop, stopper};
+use understudy_runtime::reflection::add_standard_services;
+use understudy_runtime::tls::{self, Tls};
 
-/// How long open streams have to hear that the relay ends.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// The time that open streams get to deliver the relay's shutdown notice.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a relay is started with.
+/// The resources with which a relay starts.
 #[derive(Debug)]
-pub struct Started {
+pub struct Resources {
     pub public: Listener,
-    /// With which it asks others, and shows itself. `None`: in plain text.
+    /// The TLS identity for outgoing and incoming connections. `None` means plain text.
     pub tls: Option<Tls>,
     pub bound: SocketAddr,
     pub stop: Stop,
@@ -49,26 +51,26 @@ pub struct Started {
     pub admin: Admin,
 }
 
-/// Runs the relay until it is told to stop.
+/// Runs the relay until the stop signal.
 ///
-/// Boxed, so that its code is compiled here and not by whoever waits for it.
-pub fn run(config: RelayConfig, started: Started) -> BoxFuture<'static, Result<(), RoleError>> {
-    Box::pin(live(config, started))
+/// The future is boxed, so that its code is compiled in this crate and not in the caller's.
+pub fn run(config: RelayConfig, resources: Resources) -> BoxFuture<'static, Result<(), RoleError>> {
+    Box::pin(run_until_stopped(config, resources))
 }
 
-async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
-    let folder = DataFolder::open(&config.data_dir, Role::Relay)?;
-    tls::keep_revocations(started.tls.as_ref(), folder.path());
-    let wrong = |why: String| RoleError::Config(why);
-    let scope = config.prefixes().map_err(|why| wrong(why.message))?;
-    let Started {
+async fn run_until_stopped(config: RelayConfig, resources: Resources) -> Result<(), RoleError> {
+    let dir = DataDir::open(&config.data_dir, Role::Relay)?;
+    tls::persist_revocations(resources.tls.as_ref(), dir.path());
+    let invalid = |why: String| RoleError::Config(why);
+    let scope = config.prefixes().map_err(|why| invalid(why.message))?;
+    let Resources {
         public,
         tls,
         bound,
         stop,
         connections_max,
         admin,
-    } = started;
+    } = resources;
     let settings = Settings {
         tls: tls.clone(),
         site: config.site.clone(),
@@ -76,57 +78,59 @@ async fn live(config: RelayConfig, started: Started) -> Result<(), RoleError> {
     };
     let hub = Arc::new(Hub::default());
     status::register(&admin, &hub, &config.namespace);
-    let grants = follow_grants(&config, &scope, &public, &settings, &admin, folder.path()).await?;
-    let grants = grants.map(|followed| tokio::spawn(followed.follow()));
-    let mut speaking = tokio::spawn(speaker::run(hub.clone()));
-    let (servers, ended) = stopper();
+    let grants = follow_grants(&config, &scope, &public, &settings, &admin, dir.path()).await?;
+    let grants = grants.map(|poller| tokio::spawn(poller.follow()));
+    let mut reporting = tokio::spawn(speaker::run(hub.clone()));
+    let (servers, stop_signal) = stopper();
     let mut serving = tokio::spawn(listening::serve(
         listening::server(),
         routes(&config, &hub, scope.clone(), bound, &admin).await?,
-        public.identified(own_id(hub.clone())),
+        public.with_own_id(own_id(hub.clone())),
         connections_max,
-        ended,
+        stop_signal,
     ));
     admin.set_readiness(Readiness::NotReady(
-        "waits for a first state of the namespace".to_string(),
+        "waiting for the first state of the namespace".to_string(),
     ));
-    let subscription = subscription(&config, &scope, settings, folder.path());
+    let subscription = subscription(&config, &scope, settings, dir.path());
     let ended = tokio::select! {
         ended = follow(subscription.relaying(hub.clone()), &admin, &stop) => ended,
-        ended = &mut serving => Err(broke_off(&format!("its port is served no more: {ended:?}"))),
-        ended = &mut speaking => Err(broke_off(&format!("nobody speaks for its subscribers: {ended:?}"))),
+        ended = &mut serving => Err(task_ended(&format!("the server on its port stopped: {ended:?}"))),
+        ended = &mut reporting => Err(task_ended(&format!("the task that reports its subscribers stopped: {ended:?}"))),
     };
     admin.set_readiness(Readiness::NotReady("stopping".to_string()));
-    // Subscribers go to another server at once.
+    // Ending the feed sends the subscribers to another server at once.
     hub.feed.end(stopping());
-    let last_words = Duration::from_millis(config.shutdown_timeout_ms) / 4;
+    let drain_limit = Duration::from_millis(config.shutdown_timeout_ms) / 4;
     servers.stop();
-    let serves = !serving.is_finished();
-    if serves
-        && timeout(last_words.min(LAST_WORDS), &mut serving)
+    let is_serving = !serving.is_finished();
+    if is_serving
+        && timeout(drain_limit.min(DRAIN_TIMEOUT), &mut serving)
             .await
             .is_err()
     {
         serving.abort();
     }
-    speaking.abort();
+    reporting.abort();
     if let Some(grants) = grants {
         grants.abort();
     }
     ended
 }
 
-/// A relay belongs to the cluster whose data it has.
+/// Returns the relay's identity. A relay belongs to the cluster whose data it has.
 fn own_id(hub: Arc<Hub>) -> OwnId {
     OwnId::new(move || {
-        let cluster = hub.of().and_then(|(id, _)| ClusterId::from_slice(&id));
+        let cluster = hub.origin().and_then(|(id, _)| ClusterId::from_slice(&id));
         ServerId::new(cluster, MemberId::Relay)
     })
 }
 
-/// A bug: whoever started the relay starts it again.
-fn broke_off(why: &str) -> RoleError {
-    RoleError::Failed(format!("a part of the relay ended: {why}; start it again"))
+/// The error for a task that ended unexpectedly, which is a bug. The supervisor is expected to restart the relay.
+fn task_ended(why: &str) -> RoleError {
+    RoleError::Failed(format!(
+        "a relay task ended unexpectedly: {why}; restart the relay"
+    ))
 }
 
 fn stopping() -> Failure {
@@ -134,15 +138,16 @@ fn stopping() -> Failure {
     Failure::no(Reason::Stopping, why)
 }
 
-/// Who may have what here. `None`: the settings say it, or in plain text nobody is asked.
+/// Sets up authorization, and returns the poller for the cluster's grants. Returns `None` if the settings name the
+/// allowed clients, or if there is no TLS and thus no authorization.
 async fn follow_grants(
     config: &RelayConfig,
     scope: &Scope,
     public: &Listener,
     settings: &Settings,
     admin: &Admin,
-    folder: &Path,
-) -> Result<Option<Followed>, RoleError> {
+    dir: &Path,
+) -> Result<Option<GrantsPoller>, RoleError> {
     let access = public.access().clone();
     if settings.tls.is_none() {
         return Ok(None);
@@ -154,9 +159,9 @@ async fn follow_grants(
     let cluster_id = config.cluster_id.parse().ok();
     let client = Client::connect_pinned(&config.follow, settings.clone(), cluster_id).await;
     let client = client.map_err(|error| RoleError::Config(error.to_string()))?;
-    let (admin, kept_back) = (admin.clone(), KeptBack::Service);
-    let followed = Followed::new(client, access, admin, folder, kept_back);
-    Ok(Some(followed))
+    let (admin, withheld) = (admin.clone(), Withheld::Service);
+    let poller = GrantsPoller::new(client, access, admin, dir, withheld);
+    Ok(Some(poller))
 }
 
 async fn routes(
@@ -176,22 +181,22 @@ async fn routes(
             .max_encoding_message_size(INTERNAL_MESSAGE_BYTES_MAX),
     );
     let address = advertised(&config.advertise.inside, bound);
-    let here = format!(
+    let hint = format!(
         "{address} is the port of a relay, which serves subscribers of the namespace '{}' and nothing else; nodes answer for the data",
         config.namespace
     );
-    Ok(telling(routes.routes(), here))
+    Ok(with_fallback(routes.routes(), hint))
 }
 
 fn subscription(
     config: &RelayConfig,
     scope: &Scope,
     settings: Settings,
-    folder: &Path,
+    dir: &Path,
 ) -> Subscription {
     let subscription = Subscription::to(&config.namespace, &config.follow)
         .scope(scope.prefixes().iter().cloned())
-        .cache(folder.join("cache"))
+        .cache(dir.join("cache"))
         .settings(settings)
         .cluster_id(config.cluster_id.parse().ok());
     match config.name.as_str() {
@@ -200,19 +205,19 @@ fn subscription(
     }
 }
 
-/// Until the relay is to stop. An error: it can never begin.
+/// Follows the upstream server until the stop signal. Fails if the subscription can never start, or ends unexpectedly.
 async fn follow(subscription: Subscription, admin: &Admin, stop: &Stop) -> Result<(), RoleError> {
-    let waits = |error: &Error| admin.set_warning(status::FEED, error.to_string());
+    let on_retry = |error: &Error| admin.set_warning(status::FEED, error.to_string());
     let started = tokio::select! {
-        started = subscription.start_patiently(waits) => started,
+        started = subscription.start_patiently(on_retry) => started,
         () = stop.wait() => return Ok(()),
     };
     let subscriber = started.map_err(|error| match error {
-        Error::Invalid(_) => RoleError::FolderUnusable(error.to_string()),
+        Error::Invalid(_) => RoleError::DirUnusable(error.to_string()),
         _ => RoleError::Failed(error.to_string()),
     })?;
     tokio::select! {
-        error = status::watch(admin, &subscriber) => return Err(broke_off(&error.to_string())),
+        error = status::watch(admin, &subscriber) => return Err(task_ended(&error.to_string())),
         () = stop.wait() => {}
     }
     subscriber.leave().await;

@@ -7,9 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::access::who;
-use understudy_ports::config::{RelayConfig, is_unspecified};
-use understudy_ports::ports::advertised;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{SUBSCRIBERS_CATCHING_UP_MAX, SUBSCRIBERS_MAX};
 use understudy_proto::scope::Scope;
@@ -19,25 +16,30 @@ use understudy_proto::v1::subscribe_response::Begun;
 use understudy_proto::v1::{
     ListSubscribersRequest, ListSubscribersResponse, SubscribeRequest, TellRequest, TellResponse,
 };
+use understudy_runtime::access::principal_of;
+use understudy_runtime::config::{RelayConfig, is_unspecified};
+use understudy_runtime::ports::advertised;
 
-/// Subscribers of a list when the caller does not say.
+/// The default limit on the number of listed subscribers.
 const LISTED_DEFAULT: usize = 1_000;
 
 /// The service on a relay's public port.
 #[derive(Clone, Debug)]
 pub struct RelayServer {
     hub: Arc<Hub>,
-    turns: Arc<Semaphore>,
-    about: Arc<About>,
+    catch_up_permits: Arc<Semaphore>,
+    info: Arc<RelayInfo>,
 }
 
-/// What it serves, and where it is reached.
+/// The data that the relay serves, and its addresses.
 #[derive(Debug)]
-struct About {
+struct RelayInfo {
     namespace: String,
     scope: Scope,
     site: String,
+    /// The advertised address for callers at the relay's own site.
     inside: String,
+    /// The advertised address for callers at other sites.
     outside: String,
 }
 
@@ -49,7 +51,7 @@ impl RelayServer {
         bound: SocketAddr,
     ) -> RelayServer {
         let inside = advertised(&config.advertise.inside, bound);
-        let about = About {
+        let info = RelayInfo {
             namespace: config.namespace.clone(),
             scope,
             site: config.site.clone(),
@@ -61,45 +63,46 @@ impl RelayServer {
         };
         RelayServer {
             hub,
-            turns: Arc::new(Semaphore::new(SUBSCRIBERS_CATCHING_UP_MAX)),
-            about: Arc::new(about),
+            catch_up_permits: Arc::new(Semaphore::new(SUBSCRIBERS_CATCHING_UP_MAX)),
+            info: Arc::new(info),
         }
     }
 
-    /// Where it is reached by whoever is at that site. Subscribers of a relay are told of no node: those may be out of their reach, and are
-    /// not to be overrun when the relay ends.
+    /// Returns the relay's address for a caller at `site`. Node addresses are never returned: subscribers may be unable
+    /// to reach the nodes, and must not overrun them when the relay stops.
     fn addresses(&self, site: &str) -> Vec<String> {
-        let address = match site == self.about.site {
-            true => &self.about.inside,
-            false => &self.about.outside,
+        let address = match site == self.info.site {
+            true => &self.info.inside,
+            false => &self.info.outside,
         };
         let address = Some(address).filter(|address| !is_unspecified(address));
         address.cloned().into_iter().collect()
     }
 
-    fn check_namespace(&self, asked: &str) -> Result<(), Failure> {
-        let served = &self.about.namespace;
-        if asked == served {
+    fn check_namespace(&self, requested: &str) -> Result<(), Failure> {
+        let own_namespace = &self.info.namespace;
+        if requested == own_namespace {
             return Ok(());
         }
-        let why =
-            format!("this relay serves the namespace '{served}' and no other; ask another server");
+        let why = format!(
+            "this relay serves the namespace '{own_namespace}' and no other; ask another server"
+        );
         Err(Failure::no(Reason::PeerUnreachable, why))
     }
 
-    /// The scope of a subscriber, if the relay has all of it.
+    /// Returns the subscriber's scope, if the relay's scope covers it.
     fn scope(&self, begin: &Begin) -> Result<Scope, Failure> {
         let scope = Scope::new(begin.scope.clone())?;
-        if self.about.scope.covers(&scope) {
+        if self.info.scope.covers(&scope) {
             return Ok(scope);
         }
-        let own = self.about.scope.prefixes().iter();
-        let own: Vec<String> = own
+        let prefixes = self.info.scope.prefixes().iter();
+        let prefixes: Vec<String> = prefixes
             .map(|prefix| format!("'{}'", prefix.escape_ascii()))
             .collect();
         let why = format!(
-            "this relay has only what begins with {}; ask another server, or add to the scope in its settings",
-            own.join(", ")
+            "this relay has only keys that begin with {}; ask another server, or add to the scope in its settings",
+            prefixes.join(", ")
         );
         Err(Failure::no(Reason::PeerUnreachable, why))
     }
@@ -113,26 +116,28 @@ impl Distribution for RelayServer {
         &self,
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<SubscribeOut>, Status> {
-        let (_, begin, said) = begin::first(request).await?;
+        let (_, begin, incoming) = begin::receive(request).await?;
         self.check_namespace(&begin.namespace)?;
         let scope = self.scope(&begin)?;
-        let Some((cluster_id, namespace_id)) = self.hub.of() else {
+        let Some((cluster_id, namespace_id)) = self.hub.origin() else {
             let why =
-                "this relay has nothing yet, for no server gave it a first state; ask another one";
+                "this relay has nothing yet: it has not received a first state; try another server";
             return Err(Failure::no(Reason::Starting, why).into());
         };
         if !self.hub.covers(&scope) {
             let why = "this relay's scope was changed, and the relay has not received the added keys yet; ask another server";
             return Err(Failure::no(Reason::Starting, why).into());
         }
-        let has = begin.has.as_ref();
+        let resume_from = begin.has.as_ref();
         let (name, server) = (&begin.namespace, begin::Server::Relay);
-        let has = has.map(|has| begin::known(has, &cluster_id, namespace_id, name, server));
-        let has = has.transpose()?;
-        let role = Role::of(&begin);
-        let mut way = self.hub.way();
+        let resume_from = resume_from.map(|resume_from| {
+            begin::held_state(resume_from, &cluster_id, namespace_id, name, server)
+        });
+        let resume_from = resume_from.transpose()?;
+        let role = Role::from_begin(&begin);
+        let mut chain = self.hub.chain();
         let relays = match role {
-            Role::Relay => way.borrow_and_update().clone(),
+            Role::Relay => chain.borrow_and_update().clone(),
             _ => Vec::new(),
         };
         let begun = Begun {
@@ -142,36 +147,44 @@ impl Distribution for RelayServer {
             relays,
             takes_moves: true,
         };
-        let place = self.hub.feed.enter(begin::listed(begin, has.as_ref()))?;
+        let membership = self
+            .hub
+            .feed
+            .add(begin::to_entry(begin, resume_from.as_ref()))?;
         let subscriber = SubscriberStream {
             source: self.hub.clone(),
-            place,
-            turns: self.turns.clone(),
+            membership,
+            permits: self.catch_up_permits.clone(),
             role,
             scope,
-            has,
+            held: resume_from,
         };
-        // Whoever relays has to know whether it comes through itself.
-        let other_way = async move {
-            if role != Role::Relay || way.changed().await.is_err() {
+        // The chain is the list of relays between this relay and the cluster. When it changes, a downstream relay must
+        // reconnect, to check for a cycle again.
+        let chain_changed = async move {
+            if role != Role::Relay || chain.changed().await.is_err() {
                 pending::<()>().await;
             }
-            let why = "this relay follows another server now; begin another stream";
+            let why = "this relay follows another server now; open a new stream";
             Failure::no(Reason::Starting, why)
         };
-        Ok(Response::new(subscriber.start(begun, said, other_way)))
+        Ok(Response::new(subscriber.start(
+            begun,
+            incoming,
+            chain_changed,
+        )))
     }
 
-    /// Those who are connected here, or to relays that follow this one.
+    /// Lists the subscribers connected to this relay, or to relays downstream of it.
     async fn list_subscribers(
         &self,
         request: Request<ListSubscribersRequest>,
     ) -> Result<Response<ListSubscribersResponse>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check(&asked)?;
-        self.check_namespace(&asked.namespace)?;
-        let limit = match asked.limit as usize {
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check(&request)?;
+        self.check_namespace(&request.namespace)?;
+        let limit = match request.limit as usize {
             0 => LISTED_DEFAULT,
             limit => limit.min(SUBSCRIBERS_MAX),
         };
@@ -182,13 +195,13 @@ impl Distribution for RelayServer {
         Ok(Response::new(ListSubscribersResponse {
             subscribers,
             total,
-            newest: Some(understudy_ports::wire::log_position(newest)),
+            newest: Some(understudy_wire::log_position(newest)),
             ..ListSubscribersResponse::default()
         }))
     }
 
     async fn tell(&self, _: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
-        let why = "a relay decides nothing, and passes on only what its subscribers say on their streams; ask a node";
+        let why = "a relay only forwards messages from its subscribers' streams; send this call to a node";
         Err(Failure::no(Reason::Unimplemented, why).into())
     }
 }
@@ -198,21 +211,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subscribers_elsewhere_are_told_the_address_outside() {
+    fn subscribers_at_other_sites_get_the_outside_address() {
         let mut config = RelayConfig {
             site: "eu".to_string(),
             ..RelayConfig::default()
         };
-        let told = |config: &RelayConfig, site| {
+        let addresses = |config: &RelayConfig, site| {
             let (scope, bound) = (Scope::new(["".into()]), "0.0.0.0:7425".parse());
             let server = RelayServer::new(Arc::default(), config, scope.unwrap(), bound.unwrap());
             server.addresses(site)
         };
-        assert!(told(&config, "eu").is_empty(), "nobody reaches that");
+        assert!(
+            addresses(&config, "eu").is_empty(),
+            "0.0.0.0 is not advertised"
+        );
         config.advertise.inside = "10.1.0.5:7425".to_string();
-        assert_eq!(told(&config, "us"), ["10.1.0.5:7425"]);
+        assert_eq!(addresses(&config, "us"), ["10.1.0.5:7425"]);
         config.advertise.outside = "gate.example:9000".to_string();
-        assert_eq!(told(&config, "eu"), ["10.1.0.5:7425"]);
-        assert_eq!(told(&config, "us"), ["gate.example:9000"]);
+        assert_eq!(addresses(&config, "eu"), ["10.1.0.5:7425"]);
+        assert_eq!(addresses(&config, "us"), ["gate.example:9000"]);
     }
 }

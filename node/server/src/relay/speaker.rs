@@ -1,8 +1,8 @@
-//! What a relay says to the server that it follows: who is subscribed here, and what they answer to updates that wait for consent. Never
-//! an answer of its own.
+//! Reports a relay's subscribers to the upstream server, together with their answers. An answer accepts or rejects an
+//! update that waits for the subscribers' consent. A relay never gives an answer of its own.
 
-use super::hub::{Hub, Upwards};
-use crate::distribution::{Feed, Said, moves};
+use super::hub::{Hub, UpstreamSender};
+use crate::distribution::{Feed, ReceivedAnswer, moves};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,35 +12,36 @@ use understudy_proto::SubscriberId;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::subscribe_request::{Answer, Kind, Others};
 
-/// How often it is looked where subscribers stand. Who comes and goes is said at once.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Between two looks when many come and go.
-const PACE: Duration = Duration::from_millis(50);
-/// What was answered is said again so often, until the update is decided: a server that had no room for it did not say so.
-const SAY_AGAIN_EVERY: Duration = Duration::from_secs(20);
-/// Answers that are taken at once.
+/// The interval at which the subscribers' positions are checked. Connects and disconnects are reported at once.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay that batches connects and disconnects into one report.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// The interval at which answers are resent until the update is decided. A server with a full buffer drops answers
+/// silently.
+const RESEND_INTERVAL: Duration = Duration::from_secs(20);
+/// The maximum number of answers per batch.
 const ANSWERS_MAX: usize = 256;
-/// Subscribers in one message.
-const OTHERS_BYTES: usize = 256 * 1024;
+/// The size limit of the subscriber entries in one message.
+const REPORT_BYTES: usize = 256 * 1024;
 
-/// Nobody hears it any more.
-struct Ended;
+/// The upstream stream has ended.
+struct StreamEnded;
 
-/// For as long as the relay runs.
+/// Runs a `Reporter` on each upstream stream, for as long as the relay runs.
 pub async fn run(hub: Arc<Hub>) {
     let mut streams = hub.stream();
     loop {
         let stream = streams.borrow_and_update().clone();
-        if let Some(upwards) = stream {
-            let mut speaker = Speaker {
+        if let Some(upstream) = stream {
+            let mut reporter = Reporter {
                 feed: hub.feed.clone(),
-                upwards,
-                told: BTreeMap::new(),
-                ended: BTreeSet::new(),
-                changes: 0,
+                upstream,
+                reported: BTreeMap::new(),
+                late_reported: BTreeSet::new(),
+                change_count: 0,
             };
             tokio::select! {
-                Err(Ended) = speaker.speak() => {}
+                Err(StreamEnded) = reporter.run() => {}
                 _ = streams.changed() => streams.mark_changed(),
             }
         }
@@ -50,90 +51,97 @@ pub async fn run(hub: Arc<Hub>) {
     }
 }
 
-/// On one stream.
-struct Speaker {
+/// Reports on one upstream stream.
+struct Reporter {
     feed: Arc<Feed>,
-    upwards: Upwards,
-    /// Who is subscribed here, as it was said there.
-    told: BTreeMap<SubscriberId, Subscriber>,
-    /// Those among them that had ended before, and were named for what they had answered.
-    ended: BTreeSet<SubscriberId>,
-    /// [`Feed::changes`] when it was said.
-    changes: u64,
+    upstream: UpstreamSender,
+    /// The subscribers as they were last reported on this stream.
+    reported: BTreeMap<SubscriberId, Subscriber>,
+    /// The subscribers that were first reported after they had left, only so that the server accepts their answers.
+    late_reported: BTreeSet<SubscriberId>,
+    /// The value of [`Feed::changes`] at the last report.
+    change_count: u64,
 }
 
-impl Speaker {
-    async fn speak(&mut self) -> Result<(), Ended> {
-        // Whoever hears it has heard nothing yet.
-        self.feed.say_again();
-        self.say_others().await?;
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut again = interval(SAY_AGAIN_EVERY);
-        again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+impl Reporter {
+    async fn run(&mut self) -> Result<(), StreamEnded> {
+        // The server on a new stream may have none of the answers.
+        self.feed.resend_all();
+        self.report_changes().await?;
+        let mut poll = interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut resend = interval(RESEND_INTERVAL);
+        resend.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let feed = self.feed.clone();
         loop {
             tokio::select! {
                 answers = feed.answers(ANSWERS_MAX) => {
-                    self.say_answers(answers).await?;
-                    if !self.ended.is_empty() {
-                        self.say_others().await?;
+                    self.send_answers(answers).await?;
+                    if !self.late_reported.is_empty() {
+                        self.report_changes().await?;
                     }
                 }
                 () = feed.changed() => {
-                    sleep(PACE).await;
-                    self.say_others().await?;
+                    sleep(BATCH_DELAY).await;
+                    self.report_changes().await?;
                 }
-                _ = look.tick() => {
-                    if feed.changes() != self.changes {
-                        self.say_others().await?;
+                _ = poll.tick() => {
+                    if feed.changes() != self.change_count {
+                        self.report_changes().await?;
                     }
                 }
-                _ = again.tick() => feed.say_again(),
+                _ = resend.tick() => feed.resend_all(),
             }
         }
     }
 
-    async fn say(&self, kind: Kind) -> Result<(), Ended> {
-        self.upwards.say.send(kind).await.map_err(|_| Ended)
+    async fn send(&self, kind: Kind) -> Result<(), StreamEnded> {
+        self.upstream
+            .sender
+            .send(kind)
+            .await
+            .map_err(|_| StreamEnded)
     }
 
-    /// A server believes a relay only for those of whom it was told, also when they ended before.
-    async fn say_answers(&mut self, answers: Vec<Said>) -> Result<(), Ended> {
-        let is_told = |said: &Said| self.told.contains_key(&said.answer.subscriber);
-        if !answers.iter().all(is_told) {
-            let mut ended = self.feed.left_behind(&answers);
-            ended.retain(|id, _| !self.told.contains_key(id));
-            self.ended.extend(ended.keys());
-            self.tell_of(ended).await?;
-            self.say_present().await?;
+    /// Sends answers, after reporting their subscribers if needed. A server accepts relayed answers only for reported
+    /// subscribers, even if those have already left.
+    async fn send_answers(&mut self, answers: Vec<ReceivedAnswer>) -> Result<(), StreamEnded> {
+        let is_reported =
+            |received: &ReceivedAnswer| self.reported.contains_key(&received.answer.subscriber);
+        if !answers.iter().all(is_reported) {
+            let mut departed = self.feed.departed_authors(&answers);
+            departed.retain(|id, _| !self.reported.contains_key(id));
+            self.late_reported.extend(departed.keys());
+            self.report_entries(departed).await?;
+            self.report_present().await?;
         }
-        for said in &answers {
-            self.say(Kind::Answer(answer_of(said))).await?;
+        for received in &answers {
+            self.send(Kind::Answer(answer_of(received))).await?;
         }
-        // What does not arrive is said again on the next stream.
-        self.feed.sent(&answers);
+        // Answers that get lost are resent on the next stream.
+        self.feed.mark_sent(&answers);
         Ok(())
     }
 
-    /// What is different now.
-    async fn say_others(&mut self) -> Result<(), Ended> {
-        let mut left = self.left();
+    /// Reports all changes of the subscriber set since the last report.
+    async fn report_changes(&mut self) -> Result<(), StreamEnded> {
+        let mut left = self.departures();
         while !left.is_empty() {
-            // Nobody hears their last words behind that.
+            // Pending answers go first, because the server ignores a subscriber's answers after its departure.
             let answers = self.feed.answers_now(ANSWERS_MAX);
             if answers.is_empty() {
                 break;
             }
-            self.say_answers(answers).await?;
+            self.send_answers(answers).await?;
         }
-        let present = self.say_present().await?;
-        left.append(&mut self.ended);
+        let present = self.report_present().await?;
+        left.append(&mut self.late_reported);
         left.retain(|id| !present.contains(id));
-        // Who ended meanwhile has its last words first.
-        let later = self.left();
-        let stays = |id: &SubscriberId| present.contains(id) || later.contains(id);
-        let gone = self.told.keys();
+        // A subscriber that has left meanwhile stays reported until its answers were sent.
+        let newly_left = self.departures();
+        let stays = |id: &SubscriberId| present.contains(id) || newly_left.contains(id);
+        // The report distinguishes subscribers that left for good (`left`) from those that only disconnected (`gone`).
+        let gone = self.reported.keys();
         let gone = gone.filter(|id| !stays(id) && !left.contains(id));
         let bytes_of = |id: &SubscriberId| id.to_bytes().to_vec().into();
         let others = Others {
@@ -142,83 +150,87 @@ impl Speaker {
             ..Others::default()
         };
         if others != Others::default() {
-            self.say(Kind::Others(others)).await?;
+            self.send(Kind::Others(others)).await?;
         }
-        self.told.retain(|id, _| stays(id) && !left.contains(id));
-        left.into_iter().for_each(|id| self.feed.heard_of(id));
+        self.reported
+            .retain(|id, _| stays(id) && !left.contains(id));
+        left.into_iter().for_each(|id| self.feed.ack_departure(id));
         Ok(())
     }
 
-    /// Those that ended for good, as far as it was not said.
-    fn left(&self) -> BTreeSet<SubscriberId> {
-        let left = self.feed.left().into_iter();
+    /// Returns the subscribers whose departure was not reported yet.
+    fn departures(&self) -> BTreeSet<SubscriberId> {
+        let left = self.feed.departures().into_iter();
         left.map(|left| left.id).collect()
     }
 
-    /// Tells of those who are new, or stand elsewhere. Gives all that are here.
-    async fn say_present(&mut self) -> Result<BTreeSet<SubscriberId>, Ended> {
-        self.changes = self.feed.changes();
+    /// Reports the subscribers that are new or have changed. Returns the ids of all present subscribers.
+    async fn report_present(&mut self) -> Result<BTreeSet<SubscriberId>, StreamEnded> {
+        self.change_count = self.feed.changes();
         let (listed, _) = self.feed.list();
-        let mut here = BTreeMap::new();
-        for mut other in listed {
-            // It runs on there.
-            other.silent_ms = 0;
-            if let Some(id) = SubscriberId::from_slice(&other.subscriber_id) {
-                // One that moved from stream to stream may be here twice for a moment. The newest comes last.
-                here.insert(id, other);
+        let mut current = BTreeMap::new();
+        for mut entry in listed {
+            // The upstream server counts the silence time itself.
+            entry.silent_ms = 0;
+            if let Some(id) = SubscriberId::from_slice(&entry.subscriber_id) {
+                // A subscriber that has reconnected may be listed twice for a moment. The newest entry comes last.
+                current.insert(id, entry);
             }
         }
-        if self.upwards.takes_moves {
-            self.say_moves(&here).await?;
+        if self.upstream.takes_moves {
+            self.report_moves(&current).await?;
         }
-        let present = here.keys().copied().collect();
-        here.retain(|id, other| self.told.get(id) != Some(other));
-        self.tell_of(here).await?;
+        let present = current.keys().copied().collect();
+        current.retain(|id, entry| self.reported.get(id) != Some(entry));
+        self.report_entries(current).await?;
         Ok(present)
     }
 
-    /// Most go the same way at the same time.
-    async fn say_moves(&mut self, here: &BTreeMap<SubscriberId, Subscriber>) -> Result<(), Ended> {
-        let moved = moves::between(&self.told, here);
-        let Some(others) = moved.filter(|others| others.encoded_len() <= OTHERS_BYTES) else {
+    /// Reports, in compressed form, the subscribers that have advanced together.
+    async fn report_moves(
+        &mut self,
+        current: &BTreeMap<SubscriberId, Subscriber>,
+    ) -> Result<(), StreamEnded> {
+        let moved = moves::between(&self.reported, current);
+        let Some(others) = moved.filter(|others| others.encoded_len() <= REPORT_BYTES) else {
             return Ok(());
         };
-        moves::follow(self.told.values_mut(), &others.moves);
-        for other in &others.changed {
-            let id = SubscriberId::from_slice(&other.subscriber_id);
-            self.told.extend(id.map(|id| (id, other.clone())));
+        moves::apply(self.reported.values_mut(), &others.moves);
+        for entry in &others.changed {
+            let id = SubscriberId::from_slice(&entry.subscriber_id);
+            self.reported.extend(id.map(|id| (id, entry.clone())));
         }
-        self.say(Kind::Others(others)).await
+        self.send(Kind::Others(others)).await
     }
 
-    async fn tell_of(
+    async fn report_entries(
         &mut self,
         subscribers: impl IntoIterator<Item = (SubscriberId, Subscriber)>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), StreamEnded> {
         let (mut others, mut bytes) = (Others::default(), 0);
         for (id, subscriber) in subscribers {
             bytes += subscriber.encoded_len();
             others.changed.push(subscriber.clone());
-            self.told.insert(id, subscriber);
-            if bytes >= OTHERS_BYTES {
+            self.reported.insert(id, subscriber);
+            if bytes >= REPORT_BYTES {
                 let full = std::mem::take(&mut others);
-                self.say(Kind::Others(full)).await?;
+                self.send(Kind::Others(full)).await?;
                 bytes = 0;
             }
         }
         if !others.changed.is_empty() {
-            self.say(Kind::Others(others)).await?;
+            self.send(Kind::Others(others)).await?;
         }
         Ok(())
     }
 }
 
-fn answer_of(said: &Said) -> Answer {
-    let answer = &said.answer;
+fn answer_of(received: &ReceivedAnswer) -> Answer {
+    let answer = &received.answer;
     Answer {
         subscriber_id: answer.subscriber.to_bytes().to_vec().into(),
-        update: Some(understudy_ports::wire::request_id(answer.update)),
-        opened: Some(understudy_ports::wire::log_position(answer.opened)),
+        update: Some(understudy_wire::request_id(answer.update)),
+        opened: Some(understudy_wire::log_position(answer.opened)),
         accepted: answer.refusal.is_none(),
         reason: answer.refusal.clone().unwrap_or_default(),
     }

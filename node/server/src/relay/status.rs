@@ -1,4 +1,5 @@
-//! What a relay's admin port shows: where its state stands, who is subscribed, and why nothing new comes.
+//! The status page and metrics of a relay's admin port: the state's log position, the subscribers, and problems with
+//! the upstream server.
 
 use super::hub::Hub;
 use prometheus_client::collector::Collector;
@@ -9,31 +10,31 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::timeout;
 use understudy_client::{Error, Subscriber};
-use understudy_ports::admin::{Admin, Readiness};
+use understudy_runtime::admin::{Admin, Readiness};
 
-/// How often it is looked whether a server is followed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The condition that tells why nothing new comes.
+/// The interval at which the upstream connection's health is checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The name of the health condition that reports why no updates arrive.
 pub const FEED: &str = "feed";
 
 pub fn register(admin: &Admin, hub: &Arc<Hub>, namespace: &str) {
     let metrics = RelayMetrics(Arc::downgrade(hub));
     admin.register(|registry| registry.register_collector(Box::new(metrics)));
-    let (shown, namespace) = (Arc::downgrade(hub), namespace.to_string());
-    admin.set_status(move || match shown.upgrade() {
+    let (weak, namespace) = (Arc::downgrade(hub), namespace.to_string());
+    admin.set_status(move || match weak.upgrade() {
         Some(hub) => status(&hub, &namespace),
         None => json!({ "role": "relay", "state": "stopped" }),
     });
 }
 
 fn status(hub: &Hub, namespace: &str) -> Value {
-    let (at, age) = hub.stands();
+    let (position, age) = hub.position_and_age();
     let (subscribers, _) = hub.feed.list();
     json!({
         "role": "relay",
         "relay": hub.id().to_string(),
         "namespace": namespace,
-        "through": at.map(|at| json!({ "epoch": at.epoch.0, "version": at.version.0 })),
+        "through": position.map(|at| json!({ "epoch": at.epoch.0, "version": at.version.0 })),
         "age_ms": age.map(|age| age.as_millis() as u64),
         "subscribers": subscribers.iter().filter(|each| !each.relay).count(),
         "relays": subscribers.iter().filter(|each| each.relay).count(),
@@ -41,7 +42,8 @@ fn status(hub: &Hub, namespace: &str) -> Value {
     })
 }
 
-/// It serves from its first state on, however old that becomes. Returns why the subscription ended, which is a bug.
+/// Marks the relay as ready, which it stays however stale its state gets, and keeps the feed's health condition
+/// current. Returns only if the subscription ends, which is a bug.
 pub async fn watch(admin: &Admin, subscriber: &Subscriber) -> Error {
     admin.set_readiness(Readiness::Ready);
     loop {
@@ -49,20 +51,20 @@ pub async fn watch(admin: &Admin, subscriber: &Subscriber) -> Error {
             Some(why) => admin.set_warning(FEED, why.to_string()),
             None => admin.clear(FEED),
         }
-        let ended = async {
+        let failure = async {
             loop {
                 if let Err(error) = subscriber.changed().await {
                     return error;
                 }
             }
         };
-        if let Ok(error) = timeout(LOOK_EVERY, ended).await {
+        if let Ok(error) = timeout(POLL_INTERVAL, failure).await {
             return error;
         }
     }
 }
 
-/// Read when somebody asks; nothing is counted twice.
+/// Reads the hub's state at each scrape, so that nothing is counted twice.
 #[derive(Debug)]
 struct RelayMetrics(Weak<Hub>);
 
@@ -72,7 +74,7 @@ impl Collector for RelayMetrics {
             return Ok(());
         };
         let (subscribers, _) = hub.feed.list();
-        let (_, age) = hub.stands();
+        let (_, age) = hub.position_and_age();
         let mut gauges = vec![
             (
                 "relay_subscribers",

@@ -1,4 +1,4 @@
-//! What can be asked of a shard's thread, and what it tells of a copy.
+//! The commands that a shard's thread accepts, and the types of their results.
 
 use super::responder::{ReadResponder, Responder};
 use bytes::Bytes;
@@ -17,51 +17,52 @@ use understudy_protocol::shard::subscriber_call::{
 };
 use understudy_protocol::shard::{Freshness, LogView, ReadLevel, ScrubbedPage};
 use understudy_protocol::store::StoreChange;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_store::storage::Report as StoreReport;
 
-/// What a reader of the log or of ranges needs to know of a copy.
+/// The state of a replica that readers of the log or of key ranges need.
 #[derive(Clone, Debug)]
 pub struct ShardView {
     pub log: LogView,
     pub report: Report,
 }
 
-/// How fresh a read has to be, and whether it may wait for that.
+/// The freshness that a read requires, and whether it may wait for it.
 #[derive(Clone, Debug)]
 pub enum ReadMode {
-    /// Answered or refused at once.
+    /// The read is served or refused at once.
     Now(ReadLevel),
-    /// Waits until the copy is fresh enough, no longer than this.
+    /// The read waits until the replica is fresh enough, at most until the given deadline.
     Fresh(Freshness, Instant),
 }
 
-/// What a copy knows of a request by its id.
+/// The result of looking up a request id in a replica's dedup table.
 #[derive(Debug)]
 pub enum DedupLookup {
     Entry(Box<DedupEntry>),
-    /// It has no entry, and may have had one.
+    /// There is no entry, but an entry for the request may have existed and expired.
     Forgotten,
+    /// There is no entry, and none can have expired.
     Nothing,
 }
 
-/// A client's update on its way to the copy that is its shard's primary.
+/// A client's write on its way to the shard's primary.
 #[derive(Debug)]
 pub struct ClientWrite {
     pub request: Request,
     pub copies: u32,
     pub deadline: Instant,
-    /// It needs the consent of subscribers.
+    /// The consent that the write needs from subscribers, if any.
     pub consent: Option<Consent>,
-    /// Where it comes from, if that is to be counted.
+    /// The writer's site, if writes are counted by site.
     pub site: Option<Box<str>>,
 }
 
-/// What can be asked of a thread.
+/// A request to a data thread.
 pub(super) enum Command {
     Assign {
         shard: ShardId,
-        row: Assignment,
+        assignment: Assignment,
     },
     Write {
         shard: ShardId,
@@ -71,7 +72,7 @@ pub(super) enum Command {
     Read {
         shard: ShardId,
         keys: Vec<Bytes>,
-        wanted: ReadMode,
+        mode: ReadMode,
         responder: ReadResponder,
     },
     Message {
@@ -79,57 +80,62 @@ pub(super) enum Command {
         from: NodeId,
         message: Message,
     },
-    /// What subscribers say to the primary of a distribution.
+    /// Passes a subscriber's message to the primary of a distribution.
     Subscriber {
         shard: ShardId,
-        asks: SubscriberRequest,
+        request: SubscriberRequest,
         reply: oneshot::Sender<Result<SubscriberReply, Failure>>,
     },
-    /// Who subscribes there, and what waits for consent.
+    /// Reports a distribution's subscribers, and its updates that wait for consent.
     Distribution {
         shard: ShardId,
         reply: oneshot::Sender<Result<DistributionReport, Failure>>,
     },
-    /// A dropped reply says that there is no such copy.
+    /// Seals a replica against earlier epochs. The reply is dropped if there is no such replica.
     Seal {
-        wanted: control::Claim,
-        /// As in [`Seal`](understudy_protocol::shard::effect::Seal).
-        grace: Option<Length>,
+        claim: control::Claim,
+        /// The time that a restarted replica waits before it can be sealed, because it has forgotten which leases it
+        /// granted as a witness. `None` if no wait is needed.
+        grace: Option<CoreDuration>,
         reply: oneshot::Sender<SealedCopy>,
     },
-    /// A dropped reply says that this process is not meant.
+    /// Hands over the primary role. The reply is dropped if the hand-over is not meant for this process.
     HandOver {
-        wanted: control::HandOver,
-        give_up_at: Instant,
+        hand_over: control::HandOver,
+        deadline: Instant,
         reply: oneshot::Sender<SealedCopy>,
     },
     Delete {
         shard: ShardId,
         revision: Revision,
     },
+    /// Returns the state of a replica's log.
     View {
         shard: ShardId,
-        /// `None`: nobody reads it. A person wants to know what there is.
+        /// The read level that the replica must be able to serve. `None` is for inspection by the operator.
         level: Option<ReadLevel>,
         reply: oneshot::Sender<Result<ShardView, Failure>>,
     },
+    /// Looks up a request's dedup entry.
     Dedup {
         shard: ShardId,
         id: RequestId,
         reply: oneshot::Sender<Result<DedupLookup, Failure>>,
     },
+    /// Subscribes to changes of the end of a replica's log.
     Follow {
         shard: ShardId,
         reply: oneshot::Sender<Result<watch::Receiver<LogView>, Failure>>,
     },
+    /// Returns the status report of every replica on the thread.
     Reports {
         reply: oneshot::Sender<Vec<(ShardId, Report)>>,
     },
-    /// How many primaries here have logged what a copy that follows lacks.
+    /// Counts the local primaries with records that a following replica still lacks.
     AheadOfCopies {
         reply: oneshot::Sender<usize>,
     },
-    /// A dropped reply says that there is no such copy.
+    /// Compares one page of objects between the replicas. The reply is dropped if there is no such replica.
     Scrub {
         shard: ShardId,
         after: Option<Bytes>,
@@ -137,12 +143,14 @@ pub(super) enum Command {
         deadline: Instant,
         reply: oneshot::Sender<Result<ScrubbedPage, Failure>>,
     },
-    /// Changes what the store has of a shard that no row names here, together; answered when that is durable.
+    /// Atomically changes the stored data of a shard that is not assigned to this node. Replies once the changes are
+    /// durable.
     Restore {
         shard: ShardId,
         changes: Vec<StoreChange>,
         reply: oneshot::Sender<Result<(), Failure>>,
     },
-    Stored(StoreReport),
+    /// A notification from the store: batches became durable, or its state changed.
+    StoreReport(StoreReport),
     Stop,
 }

@@ -1,4 +1,4 @@
-//! What the copies of a node did, counted since the process began, and what a person should hear of it.
+//! Counters of the replicas' activity since the process started, and the related log lines for the operator.
 
 use super::command::ReadMode;
 use super::usage::Usage;
@@ -9,7 +9,7 @@ use understudy_protocol::shard::effect::Difference;
 use understudy_protocol::shard::message::{Reconciliation, ReconciliationKind};
 use understudy_protocol::shard::{Freshness, ReadAnswer, ReadLevel};
 
-/// Everything that is counted.
+/// All counters of a node's replicas.
 #[derive(Debug, Default)]
 pub struct Counts {
     pub orphans: OrphanCounts,
@@ -19,35 +19,39 @@ pub struct Counts {
     pub usage: Usage,
 }
 
-/// What became of orphans at the primaries here.
+/// The outcomes of orphans (writes that a failover cut off) at this node's primaries.
 #[derive(Debug, Default)]
 pub struct OrphanCounts {
-    /// Recorded again, with their changes.
+    /// Orphans that were recorded again with their changes.
     pub applied: AtomicU64,
-    /// Recorded again as the failed outcomes that they are.
+    /// Failed requests whose outcome was recorded again.
     pub outcome_only: AtomicU64,
     pub conflicts: AtomicU64,
-    /// By the namespace's policy.
+    /// Orphans discarded under the namespace's conflict policy.
     pub discarded: AtomicU64,
 }
 
 impl OrphanCounts {
-    pub fn note(&self, shard: ShardId, orphan: Reconciliation) {
-        let Reconciliation { pair, kind, stands } = orphan;
+    pub fn record(&self, shard: ShardId, decision: Reconciliation) {
+        let Reconciliation {
+            pair,
+            kind,
+            outcome_at: stands,
+        } = decision;
         let counter = match kind {
-            // Asked again, it is found again.
+            // An earlier record already decided this orphan, which was counted then.
             ReconciliationKind::Stands => return,
             ReconciliationKind::Applied => &self.applied,
             ReconciliationKind::OutcomeOnly => &self.outcome_only,
             ReconciliationKind::Conflict(reason) => {
-                if is_told(&self.conflicts) {
-                    tracing::warn!(%shard, %pair, %stands, reason = reason.as_str(), "what a failover cut off is a conflict: understudy conflicts list");
+                if should_log(&self.conflicts) {
+                    tracing::warn!(%shard, %pair, %stands, reason = reason.as_str(), "a write that a failover cut off became a conflict; see: understudy conflicts list");
                 }
                 &self.conflicts
             }
             ReconciliationKind::Discarded => {
-                if is_told(&self.discarded) {
-                    tracing::warn!(%shard, %pair, %stands, "what a failover cut off is discarded, as the namespace's policy says");
+                if should_log(&self.discarded) {
+                    tracing::warn!(%shard, %pair, %stands, "a write that a failover cut off was discarded under the namespace's conflict policy");
                 }
                 &self.discarded
             }
@@ -56,25 +60,26 @@ impl OrphanCounts {
     }
 }
 
-/// The first, the second, the fourth and so on: a failover may cut off a hundred thousand, and all of them are counted.
-fn is_told(so_far: &AtomicU64) -> bool {
-    (so_far.load(Relaxed) + 1).is_power_of_two()
+/// Whether the next event is logged: the 1st, 2nd, 4th and so on. A failover may cut off a hundred thousand writes, all
+/// of which are counted.
+fn should_log(counter: &AtomicU64) -> bool {
+    (counter.load(Relaxed) + 1).is_power_of_two()
 }
 
-/// The reads that copies here answered, by level, and those that they could not.
+/// The reads that local replicas served, by level, and the reads that they refused.
 #[derive(Debug, Default)]
 pub struct ReadCounts {
     pub primary: AtomicU64,
     pub session: AtomicU64,
     pub bounded: AtomicU64,
     pub any: AtomicU64,
-    /// The copy did not become fresh enough until the deadline.
+    /// Reads whose replica did not become fresh enough by the deadline.
     pub behind: AtomicU64,
-    /// A failover cut off what the session saw.
+    /// Session reads whose token a failover had cut off.
     pub forked: AtomicU64,
 }
 
-/// How a read was asked for.
+/// The level of a read, without its parameters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadKind {
     Primary,
@@ -84,8 +89,8 @@ pub enum ReadKind {
 }
 
 impl From<&ReadMode> for ReadKind {
-    fn from(wanted: &ReadMode) -> ReadKind {
-        match wanted {
+    fn from(mode: &ReadMode) -> ReadKind {
+        match mode {
             ReadMode::Now(ReadLevel::Primary) => ReadKind::Primary,
             ReadMode::Now(ReadLevel::Any) => ReadKind::Any,
             ReadMode::Fresh(Freshness::Session(_), _) => ReadKind::Session,
@@ -95,56 +100,56 @@ impl From<&ReadMode> for ReadKind {
 }
 
 impl ReadCounts {
-    pub fn note(&self, asked: ReadKind, answer: &Result<ReadAnswer, Failure>) {
-        let counter = match (answer.as_ref().map_err(|failure| failure.reason), asked) {
+    pub fn record(&self, kind: ReadKind, answer: &Result<ReadAnswer, Failure>) {
+        let counter = match (answer.as_ref().map_err(|failure| failure.reason), kind) {
             (Ok(_), ReadKind::Primary) => &self.primary,
             (Ok(_), ReadKind::Session) => &self.session,
             (Ok(_), ReadKind::Bounded) => &self.bounded,
             (Ok(_), ReadKind::Any) => &self.any,
             (Err(Reason::CopyBehind), _) => &self.behind,
             (Err(Reason::Forked), _) => &self.forked,
-            // Whoever asks is sent elsewhere, and is counted there.
+            // The caller retries at another node, where the read is counted.
             (Err(_), _) => return,
         };
         counter.fetch_add(1, Relaxed);
     }
 }
 
-/// What copies here found otherwise than their primaries sent it.
+/// The differences that local replicas found between their own state and their primary's.
 #[derive(Debug, Default)]
 pub struct MismatchCounts {
-    /// Operations that came to another record here; the copy then got whole records.
+    /// Replicated operations that produced a different record here. The replica then received full records.
     pub mismatches: AtomicU64,
-    /// Objects whose place the primary's took.
-    pub mended: AtomicU64,
+    /// Objects that were replaced by the primary's version.
+    pub repaired: AtomicU64,
 }
 
 impl MismatchCounts {
-    pub fn note(&self, shard: ShardId, pair: LogPosition, what: &Difference) {
-        let counter = match what {
-            Difference::NotTaken => {
-                tracing::warn!(%shard, %pair, "an operation comes to another record at this copy, which asks for whole records: compare the copies with understudy cluster verify");
+    pub fn record(&self, shard: ShardId, pair: LogPosition, difference: &Difference) {
+        let counter = match difference {
+            Difference::Rejected => {
+                tracing::warn!(%shard, %pair, "replication mismatch: an operation produced a different record at this copy; requesting full records. Compare the copies with understudy cluster verify");
                 &self.mismatches
             }
-            Difference::Mended(key) => {
+            Difference::Repaired(key) => {
                 let key = key.escape_ascii();
-                tracing::warn!(%shard, %pair, %key, "an object was another at this copy; the primary's took its place");
-                &self.mended
+                tracing::warn!(%shard, %pair, %key, "replication mismatch: an object differed at this copy and was replaced by the primary's");
+                &self.repaired
             }
         };
         counter.fetch_add(1, Relaxed);
     }
 }
 
-/// What scrubs compared, begun by whomever.
+/// The totals of all scrubs (comparisons of replicas), whether periodic or requested.
 #[derive(Debug, Default)]
 pub struct ScrubCounts {
-    /// Objects of primaries here.
+    /// The compared objects of local primaries.
     pub objects: AtomicU64,
     pub bytes: AtomicU64,
-    /// Objects that a copy had otherwise.
+    /// Objects that differed at a replica.
     pub differing: AtomicU64,
-    /// Of a whole shard.
+    /// Completed passes over a whole shard.
     pub passes: AtomicU64,
 }
 
@@ -161,10 +166,10 @@ mod tests {
             Instant::ZERO,
         ));
         let refused = |reason| Err(Failure::no(reason, "no"));
-        served.note(session, &refused(Reason::CopyBehind));
-        served.note(session, &refused(Reason::Forked));
-        served.note(session, &refused(Reason::Forked));
-        served.note(session, &refused(Reason::NotPrimary));
+        served.record(session, &refused(Reason::CopyBehind));
+        served.record(session, &refused(Reason::Forked));
+        served.record(session, &refused(Reason::Forked));
+        served.record(session, &refused(Reason::NotPrimary));
         let answer = || {
             Ok(ReadAnswer {
                 objects: Vec::new(),
@@ -178,8 +183,8 @@ mod tests {
             (ReadKind::Bounded, 5),
             (ReadKind::from(&ReadMode::Now(ReadLevel::Any)), 6),
         ];
-        for (asked, times) in all {
-            (0..times).for_each(|_| served.note(asked, &answer()));
+        for (kind, times) in all {
+            (0..times).for_each(|_| served.record(kind, &answer()));
         }
         let ReadCounts {
             primary,

@@ -1,8 +1,10 @@
-//! What steps the copies of one data thread: take what waits, step, carry out the effects. What is decided is decided in
-//! `protocol::copies`, which the simulator's processes drive as well.
+//! The event loop of one data thread, which owns the replicas of some of the node's shards. Each iteration takes the
+//! queued commands, *steps* the replicas (feeds them one input), and carries out the effects that they return: store
+//! batches, messages and responses. All decisions are made in `protocol::copies`, which the simulator drives too.
 //!
-//! All batches of one turn are written together, by this thread while the disk is quick, and all messages to a peer go together. The
-//! thread's connections are read between two turns, and a turn that has much to do lets them in now and then.
+//! All store batches of one iteration are written together, by this thread while the disk is fast. All messages to one
+//! peer are sent together. The thread also serves network connections, which are read between iterations. A long
+//! iteration is therefore divided into time *slices*, and yields after each.
 
 mod commands;
 mod effects;
@@ -26,7 +28,6 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Sleep, sleep};
-use understudy_ports::clock;
 use understudy_proto::ShardId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::copies::{Copies, StepOutput};
@@ -34,20 +35,22 @@ use understudy_protocol::shard::effect::{Caller, Context, Input, SealedCopy};
 use understudy_protocol::shard::subscriber_call::SubscriberReply;
 use understudy_protocol::shard::{LogView, Replica, ScrubbedPage};
 use understudy_protocol::store::{Batch, StoreError};
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::clock;
 use understudy_store::storage::{Report as StoreReport, Sink, State, Submitter, Writer};
 
-/// How often a thread lets time pass for those of its replicas that wait for something.
-const TICK: Length = Length::from_millis(10);
-/// How long it sleeps at most when none does: that it turns is part of the node's progress, without which there is no lease.
-const REST: Length = Length::from_millis(100);
-/// After how long a turn lets the thread's connections in, and lets go what it came to so far. Shorter slices would cut into many syncs
-/// what one could write.
-const SLICE: Length = Length::from_millis(10);
+/// The minimum interval between ticks, which fire the replicas' timers.
+const TICK: CoreDuration = CoreDuration::from_millis(10);
+/// The longest sleep of an idle data thread. The loop has to keep running: a node whose data thread stalls sends no
+/// heartbeats, and loses its leases.
+const IDLE_SLEEP_MAX: CoreDuration = CoreDuration::from_millis(100);
+/// The time after which an iteration flushes its batches and yields to the thread's connections. Shorter slices would
+/// split one sync into many.
+const SLICE: CoreDuration = CoreDuration::from_millis(10);
 
-/// Who waits for an effect that bears a caller.
+/// A caller that waits for a replica's response. The replica knows the caller only by a number, `Caller`.
 enum PendingReply {
-    /// With the site that it comes from, if that is to be counted, and when it came.
+    /// A write, with its site if writes are counted by site, and its arrival time.
     Write(Responder, Option<Box<str>>, Instant),
     Seal(oneshot::Sender<SealedCopy>),
     Read(ReadResponder, ReadKind),
@@ -57,44 +60,54 @@ enum PendingReply {
 
 pub(super) struct Driver {
     environment: Environment,
+    /// The handle through which this thread submits batches to the store.
     submitter: Submitter,
     mailbox: Arc<Mailbox<Command>>,
-    turned: Arc<AtomicU64>,
-    copies: Copies,
-    followers: BTreeMap<ShardId, watch::Sender<LogView>>,
-    waiting: FxHashMap<u64, PendingReply>,
-    next_caller: u64,
-    store: State,
-    /// Empty between two steps.
+    /// The start time of the latest slice, which shows the heartbeat task that this thread is making progress.
+    progress: Arc<AtomicU64>,
+    /// The state machines of this thread's replicas.
+    replicas: Copies,
+    /// The channels that notify local readers when a shard's log has grown.
+    log_watchers: BTreeMap<ShardId, watch::Sender<LogView>>,
+    /// The callers that wait for a response, by `Caller` number.
+    pending: FxHashMap<u64, PendingReply>,
+    last_caller: u64,
+    /// Whether the store accepts writes, is full or has failed.
+    store_state: State,
+    /// The effects of a step, and its notices (news for the managers). The buffer is reused, and is empty between
+    /// steps.
     out: StepOutput,
+    /// The store batches that the next `flush` writes.
     batches: Vec<Batch>,
-    /// Somebody waits for one of the batches.
-    awaited: bool,
-    /// Copies whose primary waits for what it sent them last, and so for their acknowledgements.
-    hurried: HashSet<ShardId>,
+    /// Whether a caller or a peer waits for one of `batches`.
+    sync_awaited: bool,
+    /// The shards whose remote primary waits for this replica's ack, which therefore must be sent without delay.
+    urgent_acks: HashSet<ShardId>,
     next_tick: Instant,
-    /// When this turn, or this slice of it, began.
-    began: Instant,
-    /// When the last command was done: for what is only counted.
+    /// The start of the current iteration or slice.
+    slice_start: Instant,
+    /// The time at which the last command finished. Only for statistics.
     now: Instant,
-    /// Who waits for batches of restored shards, by their numbers.
+    /// The callers that wait for batches of a restore from backup, by shard and batch number.
     restoring: BTreeMap<(ShardId, u64), oneshot::Sender<Result<(), Failure>>>,
-    last_restored: u64,
+    /// The number of restore batches so far, from which each gets its batch number.
+    restore_count: u64,
     traced: TracedWrites,
 }
 
-/// Whoever waits for an answer that never comes is told so.
+/// Closing the mailbox drops the queued commands, which fails their callers.
 impl Drop for Driver {
     fn drop(&mut self) {
         self.mailbox.close();
     }
 }
 
+/// Delivers the store's reports to the thread as commands.
 struct ToMailbox(Arc<Mailbox<Command>>);
 
 impl Sink for ToMailbox {
     fn report(&self, report: StoreReport) {
-        self.0.push(Command::Stored(report));
+        self.0.push(Command::StoreReport(report));
     }
 }
 
@@ -103,56 +116,57 @@ impl Driver {
         environment: Environment,
         writer: &Writer,
         mailbox: Arc<Mailbox<Command>>,
-        turned: Arc<AtomicU64>,
+        progress: Arc<AtomicU64>,
     ) -> Driver {
         Driver {
             submitter: writer.submitter(ToMailbox(mailbox.clone())),
-            copies: Copies::new(environment.me, environment.settings.clone()),
+            replicas: Copies::new(environment.me, environment.settings.clone()),
             environment,
             mailbox,
-            turned,
-            followers: BTreeMap::new(),
-            waiting: FxHashMap::default(),
-            next_caller: 0,
-            store: State::Writing,
+            progress,
+            log_watchers: BTreeMap::new(),
+            pending: FxHashMap::default(),
+            last_caller: 0,
+            store_state: State::Writing,
             out: StepOutput::default(),
             batches: Vec::new(),
-            awaited: false,
-            hurried: HashSet::new(),
+            sync_awaited: false,
+            urgent_acks: HashSet::new(),
             next_tick: Instant::ZERO,
-            began: Instant::ZERO,
+            slice_start: Instant::ZERO,
             now: Instant::ZERO,
             restoring: BTreeMap::new(),
-            last_restored: 0,
+            restore_count: 0,
             traced: TracedWrites::default(),
         }
     }
 
-    /// Opens the copy of a shard as the store has it, perhaps empty.
+    /// Opens a shard's replica from the store. The replica may be empty.
     pub fn open(&mut self, shard: ShardId) -> Result<(), StoreError> {
         let saved = self.environment.database.open_shard(shard)?;
-        self.copies.open(shard, saved, clock::now());
+        self.replicas.open(shard, saved, clock::now());
         if let Some(error) = self.environment.damaged.get(&shard) {
             let error = error.clone();
-            self.copies.found_damaged(shard, error, clock::now());
+            self.replicas.mark_damaged(shard, error, clock::now());
         }
         Ok(())
     }
 
-    /// Until it is told to stop.
+    /// Runs until a `Stop` command.
     pub async fn run(mut self) {
         let mut commands = Vec::new();
-        let mut rest = pin!(sleep(Duration::ZERO));
+        let mut timer = pin!(sleep(Duration::ZERO));
         let mut stop = false;
         while !stop {
-            self.next_commands(&mut commands, rest.as_mut()).await;
+            self.next_commands(&mut commands, timer.as_mut()).await;
             self.begin_slice();
             stop = self.handle_all(&mut commands).await;
             if clock::now() >= self.next_tick {
                 self.tick().await;
             }
-            if self.awaited && !stop {
-                // This thread may wait for the sync. Answers and records go out before it, and what has come meanwhile shares it.
+            if self.sync_awaited && !stop {
+                // This thread may block on the sync. Yielding first lets responses and records go out, and lets newly
+                // arrived writes share the sync.
                 yield_now().await;
                 self.mailbox.take(&mut commands);
                 stop = self.handle_all(&mut commands).await;
@@ -161,37 +175,38 @@ impl Driver {
         }
     }
 
-    /// True: one of them is to stop.
+    /// Handles the commands. Returns true if one of them was `Stop`.
     async fn handle_all(&mut self, commands: &mut Vec<Command>) -> bool {
         let mut stop = false;
         for command in commands.drain(..) {
             stop |= matches!(command, Command::Stop);
             self.handle(command);
-            self.let_others_in().await;
+            self.yield_if_due().await;
         }
         stop
     }
 
-    /// Everything that waits, or nothing when it is time to look at the copies.
-    async fn next_commands(&self, into: &mut Vec<Command>, mut rest: Pin<&mut Sleep>) {
-        let length = self.rest();
-        let mut rests = false;
+    /// Waits for commands and takes all of them. Takes none if a tick becomes due first.
+    async fn next_commands(&self, into: &mut Vec<Command>, mut timer: Pin<&mut Sleep>) {
+        let idle = self.idle_time();
+        let mut armed = false;
         poll_fn(|context| {
             if self.mailbox.poll_take(context, into).is_ready() {
                 return Poll::Ready(());
             }
-            if !std::mem::replace(&mut rests, true) {
-                rest.as_mut().reset(tokio::time::Instant::now() + length);
+            if !std::mem::replace(&mut armed, true) {
+                timer.as_mut().reset(tokio::time::Instant::now() + idle);
             }
-            rest.as_mut().poll(context)
+            timer.as_mut().poll(context)
         })
         .await;
     }
 
-    /// A turn goes on as long as it has to, but nobody on the thread waits for all of it.
-    async fn let_others_in(&mut self) {
+    /// Flushes and yields if the current slice is used up, so that a long iteration does not block the thread's other
+    /// tasks.
+    async fn yield_if_due(&mut self) {
         self.now = clock::now();
-        if self.now.since(self.began) >= SLICE {
+        if self.now.since(self.slice_start) >= SLICE {
             self.flush();
             yield_now().await;
             self.begin_slice();
@@ -199,75 +214,80 @@ impl Driver {
     }
 
     fn begin_slice(&mut self) {
-        self.began = clock::now();
-        self.now = self.began;
-        self.turned.store(self.began.0, Relaxed);
+        self.slice_start = clock::now();
+        self.now = self.slice_start;
+        self.progress.store(self.slice_start.0, Relaxed);
     }
 
-    /// How long nothing is to be done unless something arrives.
-    fn rest(&self) -> Duration {
+    /// Returns how long the thread may sleep unless a command arrives.
+    fn idle_time(&self) -> Duration {
         let now = clock::now();
-        let wanted = self.copies.next_tick().unwrap_or(now + REST);
-        let length = wanted.max(self.next_tick).since(now);
-        Duration::from_micros(length.min(REST).0)
+        let due = self.replicas.next_tick().unwrap_or(now + IDLE_SLEEP_MAX);
+        let duration = due.max(self.next_tick).since(now);
+        Duration::from_micros(duration.min(IDLE_SLEEP_MAX).0)
     }
 
+    /// Fires the replicas' due timers and does the periodic work.
     async fn tick(&mut self) {
         let now = clock::now();
-        let interval = lock(&self.environment.control).interval();
-        self.copies.set_interval(interval);
-        for shard in self.copies.take_due(now) {
+        // `control` is the node's state towards the managers: its lease, and the news for its next heartbeat.
+        let heartbeat = lock(&self.environment.control).interval();
+        self.replicas.set_interval(heartbeat);
+        for shard in self.replicas.take_due(now) {
             self.step(shard, Input::Tick);
-            self.let_others_in().await;
+            self.yield_if_due().await;
         }
-        self.open_again(now);
+        self.reopen_failed(now);
         self.traced.forget_old(now);
-        self.copies.reports(&mut self.out.notices);
-        self.give_notices();
-        for shares in self.copies.writers(now) {
-            lock(&self.environment.control).writers(shares);
+        // Report the replicas whose status has changed.
+        self.replicas.take_reports(&mut self.out.notices);
+        self.flush_notices();
+        // Pass on each site's share of the writes, so that the managers can move a primary near its writers.
+        for write_stats in self.replicas.take_writer_stats(now) {
+            lock(&self.environment.control).set_writers(write_stats);
         }
-        // A tick of thousands of shards takes long. Half of the thread's time stays for requests.
-        let ended = clock::now();
-        self.next_tick = (now + TICK).max(ended + ended.since(now));
+        // A tick of thousands of shards takes long. At least half of the thread's time is left for requests.
+        let tick_end = clock::now();
+        self.next_tick = (now + TICK).max(tick_end + tick_end.since(now));
     }
 
-    /// Takes up copies that could not go on, as the disk has them.
-    fn open_again(&mut self, now: Instant) {
-        for shard in self.copies.to_open_again(now) {
+    /// Reopens failed replicas from their state on disk.
+    fn reopen_failed(&mut self, now: Instant) {
+        for shard in self.replicas.due_for_reopen(now) {
             let saved = self.environment.database.open_shard(shard);
             if let Err(error) = &saved {
-                tracing::warn!(%shard, %error, "the disk does not tell where a copy stands that could not go on");
+                tracing::warn!(%shard, %error, "cannot reopen a failed copy: reading its state from disk failed");
             }
-            if let Some(row) = self.copies.open_again(shard, saved, now) {
-                tracing::info!(%shard, "a copy that could not go on is opened again, and is to begin anew with a full copy");
-                self.step(shard, Input::Assignment(row));
+            if let Some(assignment) = self.replicas.reopen(shard, saved, now) {
+                tracing::info!(%shard, "reopened a failed copy; it will be rebuilt with a full copy");
+                self.step(shard, Input::Assignment(assignment));
             }
         }
     }
 
-    fn caller(&mut self, waiting: PendingReply) -> Caller {
-        self.next_caller += 1;
-        self.waiting.insert(self.next_caller, waiting);
-        Caller(self.next_caller)
+    fn register_caller(&mut self, reply: PendingReply) -> Caller {
+        self.last_caller += 1;
+        self.pending.insert(self.last_caller, reply);
+        Caller(self.last_caller)
     }
 
-    fn unknown(&self, shard: ShardId) -> Option<Failure> {
-        let here = self.copies.get(shard).is_some();
-        (!here).then(|| {
+    fn no_replica_failure(&self, shard: ShardId) -> Option<Failure> {
+        let has_replica = self.replicas.get(shard).is_some();
+        (!has_replica).then(|| {
             Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
                 .with("shard", shard.to_string())
         })
     }
 
     fn replica(&self, shard: ShardId) -> Result<&Replica, Failure> {
-        self.copies
-            .get(shard)
-            .ok_or_else(|| self.unknown(shard).expect("it is not here"))
+        self.replicas.get(shard).ok_or_else(|| {
+            self.no_replica_failure(shard)
+                .expect("the replica is missing")
+        })
     }
 
-    fn with_context<T>(&self, act: impl FnOnce(&Context<'_>) -> T) -> T {
+    fn with_context<T>(&self, action: impl FnOnce(&Context<'_>) -> T) -> T {
         let lease = ControlLease(&self.environment.control);
-        act(&context(&self.environment, &lease))
+        action(&context(&self.environment, &lease))
     }
 }

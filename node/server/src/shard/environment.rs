@@ -1,4 +1,4 @@
-//! What a shard's thread has of the rest of the node, and what of it a step of a copy sees.
+//! The node's resources that a data thread uses, and the context that a replica's step gets from them.
 
 use super::counts::Counts;
 use super::pace::NodePace;
@@ -7,39 +7,40 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use understudy_etcd::EtcdFunctions;
-use understudy_ports::clock;
 use understudy_proto::{Epoch, ProcessId, ShardId};
 use understudy_protocol::control::NodeControl;
 use understudy_protocol::control::message::Condition;
 use understudy_protocol::shard::Settings;
 use understudy_protocol::shard::effect::{Clients, Context, Lease};
 use understudy_protocol::store::StoreError;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::clock;
 use understudy_store::storage::Database;
 
-/// Told of a copy that can no longer go on.
+/// The callback for a replica that has failed.
 pub type OnBroken = Arc<dyn Fn(ShardId, &StoreError) + Send + Sync>;
 
-/// What a thread shares with the rest of the node.
+/// The state that a data thread shares with the rest of the node.
 #[derive(Clone)]
 pub struct Environment {
     pub me: ProcessId,
     pub settings: Settings,
     pub database: Arc<Database>,
+    /// The node's state towards the managers: its lease, and the news for its next heartbeat.
     pub control: Arc<Mutex<NodeControl>>,
-    /// Wakes the heartbeats when the control was told what should not wait for the next one.
-    pub urgent: Arc<Notify>,
+    /// Wakes the heartbeat task when `control` has news that must not wait for the next heartbeat.
+    pub wake_heartbeat: Arc<Notify>,
     pub clients: Arc<dyn Clients + Send + Sync>,
     pub peers: Arc<Peers>,
     pub pace: Arc<NodePace>,
-    /// Called once for each copy that can no longer go on.
-    pub broken: OnBroken,
-    /// Copies that the check at start found damaged.
+    /// Called once for each replica that fails.
+    pub on_broken: OnBroken,
+    /// The replicas that the startup check found damaged.
     pub damaged: Arc<BTreeMap<ShardId, StoreError>>,
     pub counts: Arc<Counts>,
 }
 
-/// The lease as the node's control has it.
+/// The `Lease` implementation that queries the node's control.
 pub(super) struct ControlLease<'a>(pub &'a Mutex<NodeControl>);
 
 impl Lease for ControlLease<'_> {
@@ -47,11 +48,11 @@ impl Lease for ControlLease<'_> {
         lock(self.0).holds(shard, epoch, now)
     }
 
-    fn beacon(&self, now: Instant) -> Option<Length> {
-        lock(self.0).beacon(now)
+    fn beacon_lease(&self, now: Instant) -> Option<CoreDuration> {
+        lock(self.0).beacon_lease(now)
     }
 
-    fn retired(&self) -> bool {
+    fn is_retired(&self) -> bool {
         lock(self.0).is_retired()
     }
 }
@@ -60,7 +61,7 @@ pub(super) fn lock(control: &Mutex<NodeControl>) -> MutexGuard<'_, NodeControl> 
     control.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is said of a node whose store takes writes.
+/// Returns the condition to report for a node whose store accepts writes.
 pub fn condition(database: &Database) -> Condition {
     match database.damage() {
         None => Condition::Serving,
@@ -68,7 +69,7 @@ pub fn condition(database: &Database) -> Condition {
     }
 }
 
-/// What a step of a copy sees of the node at this moment.
+/// Returns the context for one step of a replica, with the current time.
 pub(super) fn context<'a>(
     environment: &'a Environment,
     lease: &'a ControlLease<'a>,

@@ -1,6 +1,8 @@
-//! The way in to a node's shards: each shard lives on one data thread, and everything for it goes into that thread's mailbox.
+//! The interface to a node's shards. Each shard lives on one data thread, and all its commands go through that thread's
+//! mailbox.
 //!
-//! Nothing here decides anything. A write that reached the mailbox is finished whatever becomes of the call.
+//! `ShardHost` only queues commands, and the replicas decide. A write that has reached the mailbox completes even if
+//! its call is cancelled.
 
 use super::command::{ClientWrite, Command, DedupLookup, ReadMode, ShardView};
 use super::driver::Driver;
@@ -15,7 +17,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
-use understudy_ports::clock;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
 use understudy_proto::{NodeId, RequestId, Revision, ShardId};
@@ -29,10 +30,11 @@ use understudy_protocol::shard::subscriber_call::{
 use understudy_protocol::shard::{LogView, ReadLevel, ScrubbedPage};
 use understudy_protocol::store::{StoreChange, StoreError};
 use understudy_protocol::time::{Duration, Instant};
+use understudy_runtime::clock;
 use understudy_store::panics::Panics;
 use understudy_store::storage::Writer;
 
-/// How much longer than the copies a page may take.
+/// The time that the comparison of one page of objects (a scrub) may take beyond the replicas' deadline.
 const SCRUB_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The data threads of one node.
@@ -41,52 +43,56 @@ pub struct ShardHost {
     panics: Panics,
 }
 
-/// Everything for its shards goes into its mailbox.
+/// One data thread, and the mailbox for the commands of its shards.
 struct ShardThread {
     mailbox: Arc<Mailbox<Command>>,
-    /// When the thread last turned, on the node's clock in microseconds.
-    turned: Arc<AtomicU64>,
+    /// The time at which the thread last made progress, in microseconds on the node's clock.
+    progress: Arc<AtomicU64>,
     runtime: Handle,
     handle: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl ShardHost {
-    /// Opens every shard that the store holds, and lets the threads run.
+    /// Opens every shard in the store, and starts the threads.
     pub fn start(
         data_threads: Vec<DataThread>,
         environment: Environment,
         writer: &Writer,
     ) -> Result<ShardHost, StoreError> {
-        let present = environment.database.shards()?;
-        let threads = data_threads.len();
-        let mut started = Vec::with_capacity(threads);
+        let stored = environment.database.shards()?;
+        let count = data_threads.len();
+        let mut started = Vec::with_capacity(count);
         let panics = Panics::default();
         for (index, data_thread) in data_threads.into_iter().enumerate() {
             let mailbox = Arc::new(Mailbox::new());
-            let turned = Arc::new(AtomicU64::new(0));
-            let mut driver =
-                Driver::new(environment.clone(), writer, mailbox.clone(), turned.clone());
-            for shard in present
+            let progress = Arc::new(AtomicU64::new(0));
+            let mut driver = Driver::new(
+                environment.clone(),
+                writer,
+                mailbox.clone(),
+                progress.clone(),
+            );
+            for shard in stored
                 .iter()
-                .filter(|shard| thread_of(**shard, threads) == index)
+                .filter(|shard| thread_of(**shard, count) == index)
             {
                 match driver.open(*shard) {
-                    // It is known to be damaged so that it cannot be opened; the others are served.
+                    // This replica is known to be damaged. The other shards are still served.
                     Err(_) if environment.damaged.contains_key(shard) => {}
                     opened => opened?,
                 }
             }
-            let (watched, runtime) = (panics.watch(), data_thread.handle());
+            let (panic_guard, runtime) = (panics.watch(), data_thread.handle());
             let handle = std::thread::Builder::new()
                 .name(format!("data-{index}"))
                 .spawn(move || {
-                    let _watched = watched;
+                    let _guard = panic_guard;
                     data_thread.run(driver.run());
                 })
                 .map_err(|error| StoreError::Io(format!("cannot start a data thread: {error}")))?;
             started.push(ShardThread {
                 mailbox,
-                turned,
+                progress,
                 runtime,
                 handle: Mutex::new(Some(handle)),
             });
@@ -97,12 +103,12 @@ impl ShardHost {
         })
     }
 
-    /// Whether a thread has panicked: its shards are not served any more.
+    /// Whether a thread has panicked, so that its shards are no longer served.
     pub fn panicked(&self) -> bool {
         self.panics.happened()
     }
 
-    /// Where tasks are spawned onto each of the threads.
+    /// Returns the runtime handles of the threads.
     pub fn runtimes(&self) -> Vec<Handle> {
         let threads = self.threads.iter();
         threads.map(|thread| thread.runtime.clone()).collect()
@@ -112,18 +118,18 @@ impl ShardHost {
         &self.threads[thread_of(shard, self.threads.len())].mailbox
     }
 
-    /// When the slowest of the threads last turned.
-    pub fn last_turn(&self) -> Instant {
+    /// Returns the time at which the slowest thread last made progress.
+    pub fn last_progress(&self) -> Instant {
         Instant(
             self.threads
                 .iter()
-                .map(|thread| thread.turned.load(Relaxed))
+                .map(|thread| thread.progress.load(Relaxed))
                 .min()
                 .unwrap_or(0),
         )
     }
 
-    /// Hands a client's update over; the responder gets the answer.
+    /// Queues a client's write. `responder` receives the result.
     pub fn write(&self, shard: ShardId, write: ClientWrite, responder: Responder) {
         let command = Command::Write {
             shard,
@@ -137,17 +143,11 @@ impl ShardHost {
         }
     }
 
-    pub fn read(
-        &self,
-        shard: ShardId,
-        keys: Vec<Bytes>,
-        wanted: ReadMode,
-        responder: ReadResponder,
-    ) {
+    pub fn read(&self, shard: ShardId, keys: Vec<Bytes>, mode: ReadMode, responder: ReadResponder) {
         let command = Command::Read {
             shard,
             keys,
-            wanted,
+            mode,
             responder,
         };
         if let Err(Command::Read { responder, .. }) =
@@ -157,10 +157,10 @@ impl ShardHost {
         }
     }
 
-    /// Checks that the copy may be read at that level, and tells where its log is.
+    /// Checks that the replica can be read at that level, and returns the state of its log.
     pub async fn view(&self, shard: ShardId, level: ReadLevel) -> Result<ShardView, Failure> {
         let level = Some(level);
-        self.ask(shard, |reply| Command::View {
+        self.call(shard, |reply| Command::View {
             shard,
             level,
             reply,
@@ -168,10 +168,11 @@ impl ShardHost {
         .await?
     }
 
-    /// The same of a copy that nobody may read, because it joins: a person may choose it all the same.
+    /// Like `view`, but also for a joining replica that is not readable yet. The operator may still choose to promote
+    /// it.
     pub async fn view_contents(&self, shard: ShardId) -> Result<ShardView, Failure> {
         let level = None;
-        self.ask(shard, |reply| Command::View {
+        self.call(shard, |reply| Command::View {
             shard,
             level,
             reply,
@@ -179,44 +180,49 @@ impl ShardHost {
         .await?
     }
 
-    /// What the copy, whatever its role, durably knows of a request.
+    /// Looks up a request in the replica's durable dedup table, whatever the replica's role.
     pub async fn dedup(&self, shard: ShardId, id: RequestId) -> Result<DedupLookup, Failure> {
-        self.ask(shard, |reply| Command::Dedup { shard, id, reply })
+        self.call(shard, |reply| Command::Dedup { shard, id, reply })
             .await?
     }
 
-    /// Follows how far the copy's log is durable.
+    /// Subscribes to the durable end of the replica's log.
     pub async fn follow(&self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
-        self.ask(shard, |reply| Command::Follow { shard, reply })
+        self.call(shard, |reply| Command::Follow { shard, reply })
             .await?
     }
 
-    /// What subscribers say to the primary of a distribution, if that is here.
+    /// Passes a subscriber's message to the local primary of a distribution.
     pub async fn subscriber(
         &self,
         shard: ShardId,
-        asks: SubscriberRequest,
+        request: SubscriberRequest,
     ) -> Result<SubscriberReply, Failure> {
-        self.ask(shard, |reply| Command::Subscriber { shard, asks, reply })
-            .await?
+        self.call(shard, |reply| Command::Subscriber {
+            shard,
+            request,
+            reply,
+        })
+        .await?
     }
 
-    /// Who subscribes there and what waits for consent, from the primary, if that is here.
+    /// Returns the subscribers, and the updates that wait for their consent, from the local primary of a distribution.
     pub async fn distribution(&self, shard: ShardId) -> Result<DistributionReport, Failure> {
-        self.ask(shard, |reply| Command::Distribution { shard, reply })
+        self.call(shard, |reply| Command::Distribution { shard, reply })
             .await?
     }
 
-    /// Compares a page of objects with those of the other copies; whoever did not answer in time was not compared.
+    /// Compares a page of objects with the other replicas. A replica that does not respond in time counts as not
+    /// compared.
     pub async fn scrub(
         &self,
         shard: ShardId,
         after: Option<Bytes>,
         bytes_max: usize,
-        limit: std::time::Duration,
+        timeout: std::time::Duration,
     ) -> Result<ScrubbedPage, Failure> {
         let (reply, answer) = oneshot::channel();
-        let deadline = clock::now() + Duration(limit.as_micros() as u64);
+        let deadline = clock::now() + Duration(timeout.as_micros() as u64);
         self.mailbox(shard).push(Command::Scrub {
             shard,
             after,
@@ -224,22 +230,23 @@ impl ShardHost {
             deadline,
             reply,
         });
-        let none = |_| {
+        let no_replica = |_| {
             Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
                 .with("shard", shard.to_string())
         };
-        // A little more than the copies have: a page that is never answered must not hold up those of other shards.
-        let answer = tokio::time::timeout(limit + SCRUB_GRACE, answer).await;
-        let late = |_| {
+        // The timeout slightly exceeds the replicas' deadline. A page that never completes must not block the scrubs of
+        // other shards.
+        let answer = tokio::time::timeout(timeout + SCRUB_GRACE, answer).await;
+        let timed_out = |_| {
             Failure::no(
                 Reason::DeadlinePassed,
-                "the shard's thread did not compare in time",
+                "the shard's thread did not finish the comparison in time",
             )
         };
-        answer.map_err(late)?.map_err(none)?
+        answer.map_err(timed_out)?.map_err(no_replica)?
     }
 
-    /// What every copy here says of itself.
+    /// Returns the status report of every local replica.
     pub async fn reports(&self) -> Vec<(ShardId, Report)> {
         let mut all = Vec::new();
         for thread in &self.threads {
@@ -251,7 +258,7 @@ impl ShardHost {
         all
     }
 
-    /// How many primaries here have logged what a copy that follows lacks.
+    /// Counts the local primaries with records that a following replica still lacks.
     pub async fn ahead_of_copies(&self) -> usize {
         let mut ahead = 0;
         for thread in &self.threads {
@@ -262,8 +269,9 @@ impl ShardHost {
         ahead
     }
 
-    pub fn assign(&self, shard: ShardId, row: Assignment) {
-        self.mailbox(shard).push(Command::Assign { shard, row });
+    pub fn assign(&self, shard: ShardId, assignment: Assignment) {
+        self.mailbox(shard)
+            .push(Command::Assign { shard, assignment });
     }
 
     pub fn delete(&self, shard: ShardId, revision: Revision) {
@@ -271,7 +279,7 @@ impl ShardHost {
             .push(Command::Delete { shard, revision });
     }
 
-    /// What came together is handled together.
+    /// Queues a batch of messages from a peer, so that each thread handles its share in one iteration.
     pub fn deliver(&self, from: NodeId, messages: Vec<(ShardId, Message)>) {
         let mut by_thread: Vec<Vec<Command>> = self.threads.iter().map(|_| Vec::new()).collect();
         for (shard, message) in messages {
@@ -283,16 +291,16 @@ impl ShardHost {
         }
         for (thread, commands) in self.threads.iter().zip(by_thread) {
             if !commands.is_empty() {
-                // A full mailbox loses messages, as a network does; whoever waits asks again.
+                // A full mailbox drops messages, as a network may. A replica that waits for one retries.
                 thread.mailbox.extend_bounded(commands, SHARD_MAILBOX_MAX);
             }
         }
     }
 
-    /// `None`: the node has no such copy.
-    pub async fn seal(&self, wanted: Claim, grace: Option<Duration>) -> Option<SealedCopy> {
-        self.ask(wanted.shard, |reply| Command::Seal {
-            wanted,
+    /// Seals a replica against earlier epochs. Returns `None` if the node has no such replica.
+    pub async fn seal(&self, claim: Claim, grace: Option<Duration>) -> Option<SealedCopy> {
+        self.call(claim.shard, |reply| Command::Seal {
+            claim,
             grace,
             reply,
         })
@@ -300,20 +308,20 @@ impl ShardHost {
         .ok()
     }
 
-    /// `None`: this process is not meant, or not any more.
-    pub async fn hand_over(&self, wanted: HandOver, give_up_at: Instant) -> Option<SealedCopy> {
-        self.ask(wanted.shard, |reply| Command::HandOver {
-            wanted,
-            give_up_at,
+    /// Hands over the primary role. Returns `None` if the hand-over is not, or no longer, meant for this process.
+    pub async fn hand_over(&self, hand_over: HandOver, deadline: Instant) -> Option<SealedCopy> {
+        self.call(hand_over.shard, |reply| Command::HandOver {
+            hand_over,
+            deadline,
             reply,
         })
         .await
         .ok()
     }
 
-    /// Changes what the store has of a shard that no row names here. Durable when it returns.
+    /// Changes the stored data of a shard that is not assigned to this node. The changes are durable on return.
     pub async fn restore(&self, shard: ShardId, changes: Vec<StoreChange>) -> Result<(), Failure> {
-        self.ask(shard, |reply| Command::Restore {
+        self.call(shard, |reply| Command::Restore {
             shard,
             changes,
             reply,
@@ -321,7 +329,7 @@ impl ShardHost {
         .await?
     }
 
-    async fn ask<T>(
+    async fn call<T>(
         &self,
         shard: ShardId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
@@ -333,18 +341,18 @@ impl ShardHost {
             .map_err(|_| Failure::unknown(Reason::Stopping, "this node is stopping; ask another"))
     }
 
-    /// Ends the threads, and their connections with them, once everything that waits is handled. What comes later is answered by nobody.
+    /// Stops the threads and their connections, after the queued commands are handled. Later commands get no response.
     pub fn stop(&self) {
         for thread in &self.threads {
             thread.mailbox.push(Command::Stop);
         }
         for thread in &self.threads {
             let handle = thread.handle.lock().take();
-            // The last one who knew this host may have been a task of such a thread.
+            // The last reference to this host may be dropped on a data thread, which cannot join itself.
             if let Some(handle) =
                 handle.filter(|it| it.thread().id() != std::thread::current().id())
             {
-                // A panic there was already told by its own message.
+                // A panic on that thread was already logged.
                 let _ = handle.join();
             }
         }
@@ -364,6 +372,6 @@ fn thread_of(shard: ShardId, threads: usize) -> usize {
 fn overloaded() -> Failure {
     Failure::no(
         Reason::Overloaded,
-        "too many requests wait for this shard; ask again a little later",
+        "too many requests are queued for this shard; retry later",
     )
 }

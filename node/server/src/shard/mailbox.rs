@@ -1,23 +1,25 @@
-//! What waits for one data thread's copies. Taken all at once, so that what came together is handled, written and answered together.
+//! The command queue of one data thread. The reader takes all items at once, so that commands that arrived together are
+//! handled, written and acknowledged together.
 //!
-//! Whoever has a place to answer to is told of the end by that place: what waits when the reader ends, and what comes later, is dropped.
+//! When the reader ends, queued and later items are dropped. Their senders notice that through the dropped reply
+//! channels.
 
 use parking_lot::Mutex;
 use std::task::{Context, Poll, Waker};
 
-/// Many writers, one reader.
-pub(super) struct Mailbox<T>(Mutex<Waiting<T>>);
+/// A queue with many writers and one reader.
+pub(super) struct Mailbox<T>(Mutex<Queue<T>>);
 
-struct Waiting<T> {
+struct Queue<T> {
     items: Vec<T>,
-    /// The reader, while it waits for the first.
+    /// The reader's waker, while it waits for an item.
     reader: Option<Waker>,
     closed: bool,
 }
 
 impl<T> Mailbox<T> {
     pub fn new() -> Mailbox<T> {
-        Mailbox(Mutex::new(Waiting {
+        Mailbox(Mutex::new(Queue {
             items: Vec::new(),
             reader: None,
             closed: false,
@@ -25,65 +27,65 @@ impl<T> Mailbox<T> {
     }
 
     pub fn push(&self, item: T) {
-        // Without a bound there is room.
+        // An unbounded push cannot fail.
         let _ = self.push_bounded(item, usize::MAX);
     }
 
-    /// Takes the item unless so many wait already; then it is given back.
+    /// Queues the item, or returns it if `limit` items are already queued.
     pub fn push_bounded(&self, item: T, limit: usize) -> Result<(), T> {
-        let mut waiting = self.0.lock();
-        if waiting.closed {
-            drop(waiting);
+        let mut queue = self.0.lock();
+        if queue.closed {
+            drop(queue);
             drop(item);
             return Ok(());
         }
-        if waiting.items.len() >= limit {
+        if queue.items.len() >= limit {
             return Err(item);
         }
-        waiting.items.push(item);
-        let reader = waiting.reader.take();
-        drop(waiting);
+        queue.items.push(item);
+        let reader = queue.reader.take();
+        drop(queue);
         wake(reader);
         Ok(())
     }
 
-    /// Takes the items in order, as many as there is room for, and wakes the reader but once.
+    /// Queues the items in order up to `limit`, and drops the rest. Wakes the reader only once.
     pub fn extend_bounded(&self, items: Vec<T>, limit: usize) {
-        let mut waiting = self.0.lock();
-        if waiting.closed || items.is_empty() {
+        let mut queue = self.0.lock();
+        if queue.closed || items.is_empty() {
             return;
         }
-        let room = limit.saturating_sub(waiting.items.len());
-        waiting.items.extend(items.into_iter().take(room));
-        let reader = waiting.reader.take();
-        drop(waiting);
+        let free = limit.saturating_sub(queue.items.len());
+        queue.items.extend(items.into_iter().take(free));
+        let reader = queue.reader.take();
+        drop(queue);
         wake(reader);
     }
 
-    /// For the reader: everything that waits, in order. `into` is empty.
+    /// Moves all queued items into `into`, which must be empty. Returns `Pending` if there are none.
     pub fn poll_take(&self, context: &Context<'_>, into: &mut Vec<T>) -> Poll<()> {
-        let mut waiting = self.0.lock();
-        if waiting.items.is_empty() {
-            waiting.reader = Some(context.waker().clone());
+        let mut queue = self.0.lock();
+        if queue.items.is_empty() {
+            queue.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        // Both keep their memory for the next time.
-        std::mem::swap(&mut waiting.items, into);
+        // Swapping keeps both allocations for reuse.
+        std::mem::swap(&mut queue.items, into);
         Poll::Ready(())
     }
 
-    /// The same without waiting for the first.
+    /// Like `poll_take`, but does not wait for an item.
     pub fn take(&self, into: &mut Vec<T>) {
         std::mem::swap(&mut self.0.lock().items, into);
     }
 
-    /// Nobody reads any more.
+    /// Marks the reader as gone, and drops the queued items.
     pub fn close(&self) {
-        let mut waiting = self.0.lock();
-        waiting.closed = true;
-        let left = std::mem::take(&mut waiting.items);
-        drop(waiting);
-        drop(left);
+        let mut queue = self.0.lock();
+        queue.closed = true;
+        let dropped = std::mem::take(&mut queue.items);
+        drop(queue);
+        drop(dropped);
     }
 }
 
@@ -100,13 +102,13 @@ mod tests {
 
     fn taken<T>(mailbox: &Mailbox<T>) -> Vec<T> {
         let mut taken = Vec::new();
-        let nobody = Context::from_waker(Waker::noop());
-        let _ = mailbox.poll_take(&nobody, &mut taken);
+        let context = Context::from_waker(Waker::noop());
+        let _ = mailbox.poll_take(&context, &mut taken);
         taken
     }
 
     #[test]
-    fn what_there_is_no_room_for_is_lost_and_the_rest_keeps_its_order() {
+    fn items_beyond_the_limit_are_dropped_and_order_is_kept() {
         let mailbox = Mailbox::new();
         mailbox.extend_bounded(vec![1, 2], 4);
         mailbox.extend_bounded(vec![3, 4, 5], 4);
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_for_a_reader_that_ended() {
+    fn a_closed_mailbox_drops_all_items() {
         let (mailbox, item) = (Mailbox::new(), Arc::new(()));
         mailbox.push(item.clone());
         mailbox.close();

@@ -1,8 +1,10 @@
-//! The shards of a node: threads that drive the pure replicas, and the way in for everybody else.
+//! The shards of a node: the data threads that drive the pure replica state machines, and the interface to those
+//! threads.
 //!
-//! `host` is the way in, `command` what can be asked, `mailbox` what waits for a thread. `driver` is the loop of one (its twin is the
-//! simulator's host), `environment` what that has of the node, `responder` who waits for an answer, `counts` what is counted, `traced`
-//! what traces tell of a write, `usage` what clients ask for.
+//! `host` is that interface, `command` defines the requests to a thread, and `mailbox` queues them. `driver` is a
+//! thread's loop, whose counterpart in the simulator is the simulated host. `environment` holds the node's resources
+//! that a driver uses. `responder` returns responses to callers. `counts` and `usage` hold statistics, and `traced`
+//! adds spans to traced writes.
 
 mod command;
 mod counts;

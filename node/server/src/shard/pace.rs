@@ -1,39 +1,42 @@
-//! The pace of full copies and the state of the send queues, shared by all data threads of a node.
+//! The rate limit for full copies and the state of the send queues, shared by all data threads of a node.
 
 use crate::peers::Peers;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use understudy_ports::clock;
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::pace::CopyPace;
 use understudy_protocol::shard::effect::{Bulk, InTransit, Pace};
 use understudy_protocol::time::Instant;
+use understudy_runtime::clock;
 
-/// What the node may still send, over all its shards.
+/// The node's send budget, across all its shards.
 pub struct NodePace {
-    copies: Mutex<CopyPace>,
+    copy_rate: Mutex<CopyPace>,
     peers: Arc<Peers>,
 }
 
 impl NodePace {
-    /// Zero: without a bound.
+    /// A rate of zero means unlimited.
     pub fn new(bytes_per_second: u64, peers: Arc<Peers>) -> NodePace {
         let copies = Mutex::new(CopyPace::new(bytes_per_second, clock::now()));
-        NodePace { copies, peers }
+        NodePace {
+            copy_rate: copies,
+            peers,
+        }
     }
 }
 
 impl Pace for NodePace {
-    fn may_copy(&self, now: Instant) -> bool {
-        self.copies.lock().may_copy(now)
+    fn may_send_chunk(&self, now: Instant) -> bool {
+        self.copy_rate.lock().try_copy(now)
     }
 
-    fn copied(&self, bytes: u64, now: Instant) {
-        self.copies.lock().copied(bytes, now);
+    fn on_chunk_sent(&self, bytes: u64, now: Instant) {
+        self.copy_rate.lock().spend(bytes, now);
     }
 
-    fn has_room(&self, to: NodeId, bulk: Bulk) -> bool {
-        self.peers.has_room(to, bulk)
+    fn has_capacity(&self, to: NodeId, bulk: Bulk) -> bool {
+        self.peers.has_capacity(to, bulk)
     }
 
     fn in_transit(&self, to: NodeId, shard: ShardId) -> Option<InTransit> {

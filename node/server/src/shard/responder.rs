@@ -1,40 +1,42 @@
-//! Who waits for the answer of a write or a read: one call, or one item of a stream.
+//! Returns the result of a write or a read to its caller, which is a unary call or one item of a stream.
 //!
-//! A stream's answers gather in its sink until the connection takes them all; nothing is made per answer.
+//! A stream's responses collect in its sink until the connection takes them all. There is no channel or task per
+//! response.
 
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
-use understudy_ports::share::{Call, Unsent};
-use understudy_ports::traces::{Kind, Place, Span, Value};
 use understudy_proto::ShardId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::shard::ReadAnswer;
 use understudy_protocol::shard::effect::WriteAnswer;
+use understudy_runtime::share::{Call, Unsent};
+use understudy_runtime::traces::{Kind, Span, SpanHandle, Value};
 
-/// Who waits for a write.
+/// The recipient of a write's result.
 #[derive(Debug)]
 pub enum Responder {
-    Call(oneshot::Sender<Result<WriteAnswer, Failure>>),
+    /// A unary RPC.
+    Unary(oneshot::Sender<Result<WriteAnswer, Failure>>),
     Stream(StreamSlot),
-    /// One of them, for a write that is traced.
+    /// Wraps another responder for a traced write.
     Traced(Box<Traced>),
 }
 
 #[derive(Debug)]
 pub struct Traced {
     responder: Responder,
-    /// Of the write at this node.
+    /// The span of the write on this node.
     span: Arc<Span>,
-    /// Until the shard's thread takes the write up.
+    /// The span for the time in the mailbox, which ends when the shard's thread takes the write.
     queued: Option<Span>,
 }
 
-/// Who waits for a read.
+/// The recipient of a read's result.
 #[derive(Debug)]
 pub enum ReadResponder {
-    Call(oneshot::Sender<Result<ReadAnswer, Failure>>),
+    Unary(oneshot::Sender<Result<ReadAnswer, Failure>>),
     Stream(StreamSlot),
 }
 
@@ -44,13 +46,13 @@ pub struct StreamSlot {
     pub sink: Arc<StreamSink>,
     pub tag: u64,
     pub shard: ShardId,
-    /// How many copies a write asked for.
+    /// The number of secondaries that a write requested.
     pub copies: u32,
-    /// The keys of the operations or of the read, for those whose answers name them.
+    /// The keys of the operations or of the read, if the response has to name them.
     pub keys: Vec<Bytes>,
 }
 
-/// An answer on its way into a stream.
+/// A response that is queued for a stream.
 #[derive(Debug)]
 pub struct StreamReply {
     pub tag: u64,
@@ -58,13 +60,13 @@ pub struct StreamReply {
     pub copies: u32,
     pub keys: Vec<Bytes>,
     pub kind: StreamReplyKind,
-    /// Counts it among what its client does not read.
+    /// Counts the response against its client's limit of unread bytes.
     pub unsent: Option<Unsent>,
 }
 
 impl StreamReply {
-    /// That says all by itself.
-    pub fn of(tag: u64, shard: ShardId, kind: StreamReplyKind) -> StreamReply {
+    /// Creates a reply that needs no keys or other details of its request.
+    pub fn new(tag: u64, shard: ShardId, kind: StreamReplyKind) -> StreamReply {
         StreamReply {
             tag,
             shard,
@@ -81,81 +83,81 @@ pub enum StreamReplyKind {
     Executed(WriteAnswer),
     Read(ReadAnswer),
     Failed(Failure),
-    /// Answered by another node.
+    /// The response of another node, to which the item was forwarded.
     Forwarded(Box<understudy_proto::v1::stream_answer::Kind>),
 }
 
-/// Where the answers of one stream gather.
+/// Collects the responses of one stream.
 #[derive(Debug, Default)]
 pub struct StreamSink {
-    gathered: Mutex<Gathered>,
-    /// Counts the stream among its client's, until its last request has run.
+    state: Mutex<SinkState>,
+    /// Counts the stream against its client's limits until its last request has run.
     pub call: Option<Arc<Call>>,
 }
 
 #[derive(Debug, Default)]
-struct Gathered {
+struct SinkState {
     replies: Vec<StreamReply>,
-    /// Whoever sends them, while there is none.
-    sender: Option<Waker>,
+    /// The waker of the sending task, while it waits for a reply.
+    waker: Option<Waker>,
     finished: bool,
 }
 
 impl StreamSink {
-    pub fn of(call: Option<Arc<Call>>) -> StreamSink {
+    pub fn new(call: Option<Arc<Call>>) -> StreamSink {
         StreamSink {
             call,
             ..StreamSink::default()
         }
     }
 
-    /// Whether its client may have another answer of so many bytes.
-    pub fn hold(&self, bytes: usize) -> Result<Option<Unsent>, Failure> {
+    /// Counts a response of `bytes` bytes against the client's limit. Fails if the limit is exceeded.
+    pub fn reserve(&self, bytes: usize) -> Result<Option<Unsent>, Failure> {
         match &self.call {
-            Some(call) => call.answer_one(bytes),
+            Some(call) => call.add_stream_item(bytes),
             None => Ok(None),
         }
     }
 
     pub fn push(&self, reply: StreamReply) {
-        self.change(|gathered| gathered.replies.push(reply));
+        self.update(|state| state.replies.push(reply));
     }
 
-    /// No answer will come any more.
+    /// Marks the end of the responses.
     pub fn finish(&self) {
-        self.change(|gathered| gathered.finished = true);
+        self.update(|state| state.finished = true);
     }
 
-    /// All answers that gathered. `None`: that was the last one.
+    /// Takes all collected replies. Returns `None` after the last one.
     pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Vec<StreamReply>>> {
-        let mut gathered = self.gathered.lock().unwrap_or_else(PoisonError::into_inner);
-        if !gathered.replies.is_empty() {
-            return Poll::Ready(Some(std::mem::take(&mut gathered.replies)));
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if !state.replies.is_empty() {
+            return Poll::Ready(Some(std::mem::take(&mut state.replies)));
         }
-        if gathered.finished {
+        if state.finished {
             return Poll::Ready(None);
         }
-        gathered.sender = Some(cx.waker().clone());
+        state.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
-    fn change(&self, change: impl FnOnce(&mut Gathered)) {
-        let mut gathered = self.gathered.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut gathered);
-        let sender = gathered.sender.take();
-        drop(gathered);
-        if let Some(sender) = sender {
-            sender.wake();
+    fn update(&self, change: impl FnOnce(&mut SinkState)) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state);
+        let waker = state.waker.take();
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 }
 
 impl StreamSlot {
     pub fn reply(self, kind: StreamReplyKind) {
-        self.reply_held(kind, None);
+        self.reply_counted(kind, None);
     }
 
-    fn reply_held(self, kind: StreamReplyKind, unsent: Option<Unsent>) {
+    fn reply_counted(self, kind: StreamReplyKind, unsent: Option<Unsent>) {
         let reply = StreamReply {
             tag: self.tag,
             shard: self.shard,
@@ -169,38 +171,39 @@ impl StreamSlot {
 }
 
 impl Responder {
-    /// The answer ends the span, unless somebody else holds it.
+    /// Attaches a span. Sending the result ends the span, unless another reference to it exists.
     pub fn traced(self, span: Option<Arc<Span>>) -> Responder {
         let Some(span) = span else { return self };
         Responder::Traced(Box::new(Traced {
             responder: self,
-            queued: Some(span.place().begin("queue", Kind::Internal)),
+            queued: Some(span.handle().begin("queue", Kind::Internal)),
             span,
         }))
     }
 
-    /// The shard's thread has the write now. `None`: it is not traced.
-    pub fn taken_up(&mut self) -> Option<Place> {
+    /// Ends the queue span when the shard's thread takes the write. Returns the parent for further spans, or `None` if
+    /// the write is not traced.
+    pub fn on_dequeued(&mut self) -> Option<SpanHandle> {
         let Responder::Traced(traced) = self else {
             return None;
         };
         traced.queued = None;
-        Some(traced.span.place().clone())
+        Some(traced.span.handle().clone())
     }
 
-    /// A call that nobody waits for any more is no error: the write is finished all the same.
+    /// Sends the result. A caller that is gone is not an error, because the write has completed anyway.
     pub fn send(self, answer: Result<WriteAnswer, Failure>) {
         match self {
-            Responder::Call(call) => drop(call.send(answer)),
+            Responder::Unary(call) => drop(call.send(answer)),
             Responder::Traced(traced) => {
                 let Traced {
                     responder, span, ..
                 } = *traced;
                 match &answer {
                     Ok(answer) => {
-                        span.tell("understudy.pair", Value::Text(answer.pair.to_string()))
+                        span.set_attribute("understudy.pair", Value::Text(answer.pair.to_string()))
                     }
-                    // Whoever asked passes it on.
+                    // This does not fail the span, because the caller forwards the write to the primary.
                     Err(failure) if failure.reason == Reason::NotPrimary => {}
                     Err(failure) => span.fail(failure.reason.as_str()),
                 }
@@ -217,14 +220,16 @@ impl Responder {
 impl ReadResponder {
     pub fn send(self, answer: Result<ReadAnswer, Failure>) {
         match self {
-            ReadResponder::Call(call) => drop(call.send(answer)),
+            ReadResponder::Unary(call) => drop(call.send(answer)),
             ReadResponder::Stream(slot) => {
-                let held = answer.and_then(|answer| {
-                    let unsent = slot.sink.hold(size_of(&answer))?;
+                let reserved = answer.and_then(|answer| {
+                    let unsent = slot.sink.reserve(size_of(&answer))?;
                     Ok((answer, unsent))
                 });
-                match held {
-                    Ok((answer, unsent)) => slot.reply_held(StreamReplyKind::Read(answer), unsent),
+                match reserved {
+                    Ok((answer, unsent)) => {
+                        slot.reply_counted(StreamReplyKind::Read(answer), unsent)
+                    }
                     Err(failure) => slot.reply(StreamReplyKind::Failed(failure)),
                 }
             }

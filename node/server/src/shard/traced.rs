@@ -1,46 +1,49 @@
-//! What a shard's thread adds to the traces of writes: how long the store took to sync a record, and each copy to have it.
+//! Adds spans to traced writes on a shard's thread: the time that the store took to sync the record, and the time that
+//! each replica took to acknowledge it.
 //!
-//! It sees what the thread carries out anyway, and changes nothing. While no write is traced each look is one comparison.
+//! The tracker only observes the thread's effects, and changes nothing. While no write is traced, each hook costs one
+//! comparison.
 
 use std::collections::VecDeque;
-use understudy_ports::clock;
-use understudy_ports::traces::{Kind, Place, Span, Value};
 use understudy_proto::{LogPosition, NodeId, ShardId};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::{Batch, StoreChange};
 use understudy_protocol::time::{Duration, Instant};
+use understudy_runtime::clock;
+use understudy_runtime::traces::{Kind, Span, SpanHandle, Value};
 
-/// Of one thread; for a further one the oldest is given up.
-const FOLLOWED_MAX: usize = 256;
-/// A copy that has not acknowledged a record by then is given up in its trace.
-const PATIENCE: Duration = Duration::from_millis(10_000);
-/// In a lazy namespace a record is sent after its sync, and not to all copies at once.
+/// The maximum number of tracked writes per thread. A further write evicts the oldest.
+const TRACKED_MAX: usize = 256;
+/// The time after which the spans of an unacknowledged record are marked as failed.
+const TIMEOUT: Duration = Duration::from_millis(10_000);
+/// The minimum time for which a write is tracked. A namespace with lazy replication may send a record only after the
+/// local sync, and to each replica at a different time.
 const LINGER: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct TracedWrites {
-    /// Of the write that runs now.
-    running: Option<Place>,
-    /// The oldest first.
-    followed: VecDeque<Followed>,
+    /// The parent span of the write that is being stepped, if it is traced.
+    current: Option<SpanHandle>,
+    /// The tracked writes, oldest first.
+    tracked: VecDeque<TrackedWrite>,
 }
 
-/// A record on its way to the disks.
-struct Followed {
-    place: Place,
+/// A traced record that is not yet durable on all replicas.
+struct TrackedWrite {
+    parent: SpanHandle,
     shard: ShardId,
-    /// Of its batch.
-    number: u64,
-    pair: LogPosition,
+    /// The number of the record's store batch.
+    batch_number: u64,
+    position: LogPosition,
     since: Instant,
-    /// Until it is durable here.
+    /// The span that ends when the record is durable locally.
     sync: Option<Span>,
-    /// Until it is durable there.
+    /// The spans that end when the record is durable on each secondary.
     copies: Vec<(NodeId, Span)>,
 }
 
-impl Followed {
-    fn give_up(&self, why: &str) {
+impl TrackedWrite {
+    fn fail_spans(&self, why: &str) {
         let copies = self.copies.iter().map(|(_, copy)| copy);
         for span in copies.chain(&self.sync) {
             span.fail(why);
@@ -49,84 +52,84 @@ impl Followed {
 }
 
 impl TracedWrites {
-    /// What is stored from now on comes of this write. `None`: of one that is not traced.
-    pub fn begin(&mut self, write: Option<Place>) {
-        self.running = write;
+    /// Sets the write to which the next stored batch belongs. `None` means an untraced write.
+    pub fn set_current(&mut self, write: Option<SpanHandle>) {
+        self.current = write;
     }
 
-    pub fn stored(&mut self, batch: &Batch) {
-        let Some(place) = self.running.take() else {
+    pub fn on_persist(&mut self, batch: &Batch) {
+        let Some(parent) = self.current.take() else {
             return;
         };
         let record = batch.changes.iter().find_map(|change| match change {
-            StoreChange::AppendRecord { record, .. } => Some(record.pair),
+            StoreChange::AppendRecord { record, .. } => Some(record.position),
             _ => None,
         });
-        let Some(pair) = record else { return };
-        if self.followed.len() >= FOLLOWED_MAX
-            && let Some(oldest) = self.followed.pop_front()
+        let Some(position) = record else { return };
+        if self.tracked.len() >= TRACKED_MAX
+            && let Some(oldest) = self.tracked.pop_front()
         {
-            // A copy that does not answer hides nothing of later writes.
-            oldest.give_up("not followed any more: too many later writes are traced");
+            // Evicting the oldest keeps an unresponsive replica from blocking the tracing of later writes.
+            oldest.fail_spans("not followed any more: too many later writes are traced");
         }
-        self.followed.push_back(Followed {
-            sync: Some(place.begin("sync", Kind::Internal)),
-            place,
+        self.tracked.push_back(TrackedWrite {
+            sync: Some(parent.begin("sync", Kind::Internal)),
+            parent,
             shard: batch.shard,
-            number: batch.number,
-            pair,
+            batch_number: batch.number,
+            position,
             since: clock::now(),
             copies: Vec::new(),
         });
     }
 
-    /// The shard's batches are durable up to that one.
-    pub fn synced(&mut self, shard: ShardId, number: u64) {
-        for write in &mut self.followed {
-            if write.shard == shard && write.number <= number {
+    /// Ends the sync spans of the shard's batches up to `number`, which are durable.
+    pub fn on_synced(&mut self, shard: ShardId, number: u64) {
+        for write in &mut self.tracked {
+            if write.shard == shard && write.batch_number <= number {
                 write.sync = None;
             }
         }
     }
 
-    pub fn sent(&mut self, shard: ShardId, to: NodeId, message: &Message) {
-        if self.followed.is_empty() {
+    pub fn on_sent(&mut self, shard: ShardId, to: NodeId, message: &Message) {
+        if self.tracked.is_empty() {
             return;
         }
         let Message::Records(sent) = message else {
             return;
         };
-        for write in self.followed.iter_mut().filter(|w| w.shard == shard) {
-            let is_in = sent.records.iter().any(|r| r.pair() == write.pair);
-            if is_in && write.copies.iter().all(|(copy, _)| *copy != to) {
-                let span = write.place.begin("copy", Kind::Client);
-                span.tell("understudy.node", Value::Number(to.0));
+        for write in self.tracked.iter_mut().filter(|w| w.shard == shard) {
+            let is_sent = sent.records.iter().any(|r| r.position() == write.position);
+            if is_sent && write.copies.iter().all(|(copy, _)| *copy != to) {
+                let span = write.parent.begin("copy", Kind::Client);
+                span.set_attribute("understudy.node", Value::Number(to.0));
                 write.copies.push((to, span));
             }
         }
     }
 
-    pub fn heard(&mut self, shard: ShardId, from: NodeId, message: &Message) {
-        if self.followed.is_empty() {
+    pub fn on_received(&mut self, shard: ShardId, from: NodeId, message: &Message) {
+        if self.tracked.is_empty() {
             return;
         }
         let Message::Ack(ack) = message else { return };
-        for write in &mut self.followed {
-            if write.shard == shard && write.pair <= ack.position {
+        for write in &mut self.tracked {
+            if write.shard == shard && write.position <= ack.position {
                 write.copies.retain(|(copy, _)| *copy != from);
             }
         }
     }
 
-    /// What is durable everywhere, and was given a moment to be sent to further copies, or waited for too long.
+    /// Stops tracking writes that have timed out, or that are durable everywhere and older than `LINGER`.
     pub fn forget_old(&mut self, now: Instant) {
-        self.followed.retain(|write| {
+        self.tracked.retain(|write| {
             let age = now.since(write.since);
-            let late = age >= PATIENCE;
-            if late {
-                write.give_up("not durable in time");
+            let timed_out = age >= TIMEOUT;
+            if timed_out {
+                write.fail_spans("not durable in time");
             }
-            !late && (age < LINGER || write.sync.is_some() || !write.copies.is_empty())
+            !timed_out && (age < LINGER || write.sync.is_some() || !write.copies.is_empty())
         });
     }
 }

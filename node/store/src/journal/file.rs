@@ -1,4 +1,4 @@
-//! One file of the journal as it is written: in whole blocks, round the page cache, and over room that was written before.
+//! Writes one journal file: in whole blocks, with direct I/O, and into space that was written before.
 //!
 //! Some file systems have no direct I/O, and others need a larger alignment than a block of the journal. They reject the `open`, or only
 //! a later write. In both cases the file continues with buffered writes, which the same sync makes durable. The kernel then rewrites
@@ -12,26 +12,27 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// The most that one call writes, and by which a file grows ahead of its frames. Less at first, so that a store at rest stays small.
-const PIECE_BYTES: usize = 1 << 20;
+/// The maximum size of one write call, and of the step by which a file is pre-extended. The first steps are smaller, so
+/// that an idle store stays small.
+const CHUNK_BYTES: usize = 1 << 20;
 const FIRST_STEP_BYTES: u64 = 64 << 10;
 
 pub(super) struct JournalFile {
     output: Output,
-    /// All of it was written at some time.
+    /// The file's length. Every byte up to here has been written at some time.
     length: u64,
-    /// A block longer than a piece: a direct write begins at an address that is a multiple of it.
-    memory: Vec<u8>,
+    /// One block longer than a chunk, because a direct write needs a block-aligned address.
+    buffer: Vec<u8>,
 }
 
 impl JournalFile {
-    /// `block_bytes`: as in [`super::Settings`].
+    /// Opens the file. For `block_bytes` see [`super::Settings`].
     pub fn open(path: &Path, block_bytes: Option<u64>) -> io::Result<JournalFile> {
         let output = Output::open(path, block_bytes)?;
         Ok(JournalFile {
             length: output.file.metadata()?.len(),
             output,
-            memory: vec![0; PIECE_BYTES + BLOCK_BYTES],
+            buffer: vec![0; CHUNK_BYTES + BLOCK_BYTES],
         })
     }
 
@@ -39,55 +40,55 @@ impl JournalFile {
         self.length
     }
 
-    /// Writes the parts behind each other from the beginning of a block, and zeros to the end of one. Durable when it returns.
+    /// Writes the concatenated parts at a block-aligned offset, pads them with zeros to a whole block, and syncs.
     pub fn write_synced(&mut self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let end = self.write(offset, parts)?;
         if end > self.length {
             self.length = end;
-            // For a large frame the zeros would cost more than they save.
-            if end - offset < PIECE_BYTES as u64 / 8 {
+            // For a large frame, pre-extending would cost more than it saves.
+            if end - offset < CHUNK_BYTES as u64 / 8 {
                 self.grow()?;
             }
         }
         self.output.file.sync_data()
     }
 
-    /// Gives where it ends.
+    /// Writes the padded parts, and returns the offset of their end.
     fn write(&mut self, mut offset: u64, parts: &[&[u8]]) -> io::Result<u64> {
-        let piece = aligned(&mut self.memory);
+        let chunk = aligned(&mut self.buffer);
         let mut filled = 0;
         for mut part in parts.iter().copied() {
             while !part.is_empty() {
-                if filled == PIECE_BYTES {
-                    self.output.write_all_at(piece, offset)?;
-                    (offset, filled) = (offset + PIECE_BYTES as u64, 0);
+                if filled == CHUNK_BYTES {
+                    self.output.write_all_at(chunk, offset)?;
+                    (offset, filled) = (offset + CHUNK_BYTES as u64, 0);
                 }
-                let (now, rest) = part.split_at(part.len().min(PIECE_BYTES - filled));
-                piece[filled..filled + now.len()].copy_from_slice(now);
-                (part, filled) = (rest, filled + now.len());
+                let (head, rest) = part.split_at(part.len().min(CHUNK_BYTES - filled));
+                chunk[filled..filled + head.len()].copy_from_slice(head);
+                (part, filled) = (rest, filled + head.len());
             }
         }
         let blocks = filled.next_multiple_of(BLOCK_BYTES);
-        piece[filled..blocks].fill(0);
-        self.output.write_all_at(&piece[..blocks], offset)?;
+        chunk[filled..blocks].fill(0);
+        self.output.write_all_at(&chunk[..blocks], offset)?;
         Ok(offset + blocks as u64)
     }
 
-    /// Zeros for the next frames to be written over, if the disk has room for them.
+    /// Pre-extends the file with zeros for the next frames to overwrite, if the disk has space.
     fn grow(&mut self) -> io::Result<()> {
-        let step = self.length.clamp(FIRST_STEP_BYTES, PIECE_BYTES as u64);
-        let zeros = &mut aligned(&mut self.memory)[..step as usize];
+        let step = self.length.clamp(FIRST_STEP_BYTES, CHUNK_BYTES as u64);
+        let zeros = &mut aligned(&mut self.buffer)[..step as usize];
         zeros.fill(0);
         match self.output.write_all_at(zeros, self.length) {
             Ok(()) => self.length += step,
-            Err(error) if crate::wal::is_for_want_of_room(&error) => {}
+            Err(error) if crate::wal::is_out_of_space(&error) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Lets go of what it has beyond that length.
-    pub fn cut(&mut self, length: u64) -> io::Result<()> {
+    /// Truncates the file if it is longer than `length`.
+    pub fn truncate(&mut self, length: u64) -> io::Result<()> {
         let length = length.next_multiple_of(BLOCK_BYTES as u64);
         if self.length > length {
             self.output.file.set_len(length)?;
@@ -149,7 +150,7 @@ fn rejects_direct_io(error: &io::Error) -> bool {
 fn aligned(memory: &mut [u8]) -> &mut [u8] {
     let address = memory.as_ptr().addr();
     let from = address.next_multiple_of(BLOCK_BYTES) - address;
-    &mut memory[from..from + PIECE_BYTES]
+    &mut memory[from..from + CHUNK_BYTES]
 }
 
 impl fmt::Debug for JournalFile {

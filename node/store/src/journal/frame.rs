@@ -1,11 +1,13 @@
-//! The bytes of a frame, and of the mark that says where one begins.
+//! The encoding of journal frames, and of the checkpoint that points to a frame.
 //!
 //! ```text
-//! frame   number (8) | length (4) | crc32c of the payload (4) | crc32c of the salt and of these three (4) | payload | zeros to a whole block
-//! mark    salt (8) | number (8) | file (1) | offset (8)
+//! frame       number (8) | length (4) | crc32c of the payload (4) | crc32c of the salt and these three (4) | payload |
+//! zero padding
+//! checkpoint  salt (8) | number (8) | file (1) | offset (8)
 //! ```
 //!
-//! Numbers are big-endian. The salt is drawn for each journal, so that neither a user's value nor another store's file passes for a frame.
+//! Numbers are big-endian, and frames are padded to whole blocks. Each journal has a random salt, so that neither a
+//! user's value nor another store's file can be mistaken for a frame.
 
 use bytes::{Buf, BufMut};
 use ring::rand::{SystemRandom, generate};
@@ -13,28 +15,29 @@ use std::io;
 
 /// The alignment of frames, which is part of the format. Most disks accept direct writes of this size; `file.rs` handles the others.
 pub const BLOCK_BYTES: usize = 4096;
-pub(super) const HEAD_BYTES: usize = 20;
-const MARK_BYTES: usize = 25;
+pub(super) const HEADER_BYTES: usize = 20;
+const CHECKPOINT_BYTES: usize = 25;
 
 type Salt = [u8; 8];
 
-/// Where a frame begins, or will, unless it is the first of the other file.
+/// A position in the journal. The frame with this number starts here, or else at the start of the other file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Mark {
+pub struct Checkpoint {
     pub(super) salt: Salt,
-    /// From 1 on.
+    /// The frame number, starting at 1.
     pub(super) number: u64,
     /// 0 or 1.
     pub(super) file: usize,
     pub(super) offset: u64,
 }
 
-impl Mark {
-    /// Of a new journal.
-    pub(super) fn first() -> io::Result<Mark> {
+impl Checkpoint {
+    /// Returns the start of a new journal, with a new salt.
+    pub(super) fn first() -> io::Result<Checkpoint> {
         let salt = generate(&SystemRandom::new());
-        let salt = salt.map_err(|_| io::Error::other("the system gives no random numbers"))?;
-        Ok(Mark {
+        let salt =
+            salt.map_err(|_| io::Error::other("the system's random number generator failed"))?;
+        Ok(Checkpoint {
             salt: salt.expose(),
             number: 1,
             file: 0,
@@ -42,25 +45,25 @@ impl Mark {
         })
     }
 
-    /// That frame stands here.
-    pub(super) fn after(self, head: &Head) -> Mark {
-        Mark {
+    /// Returns the position after the frame with this header.
+    pub(super) fn after(self, head: &Header) -> Checkpoint {
+        Checkpoint {
             number: self.number + 1,
             offset: self.offset + head.frame_bytes(),
             ..self
         }
     }
 
-    pub(super) fn in_other_file(self) -> Mark {
-        Mark {
+    pub(super) fn in_other_file(self) -> Checkpoint {
+        Checkpoint {
             file: 1 - self.file,
             offset: 0,
             ..self
         }
     }
 
-    pub fn encode(&self) -> [u8; MARK_BYTES] {
-        let mut bytes = [0; MARK_BYTES];
+    pub fn encode(&self) -> [u8; CHECKPOINT_BYTES] {
+        let mut bytes = [0; CHECKPOINT_BYTES];
         let mut out = &mut bytes[..];
         out.put_slice(&self.salt);
         out.put_u64(self.number);
@@ -69,52 +72,53 @@ impl Mark {
         bytes
     }
 
-    /// `None`: that is no mark.
-    pub fn decode(bytes: &[u8]) -> Option<Mark> {
+    /// Returns `None` if the bytes are not a valid checkpoint.
+    pub fn decode(bytes: &[u8]) -> Option<Checkpoint> {
         let (salt, mut rest) = bytes.split_first_chunk()?;
-        if bytes.len() != MARK_BYTES {
+        if bytes.len() != CHECKPOINT_BYTES {
             return None;
         }
-        let mark = Mark {
+        let decoded = Checkpoint {
             salt: *salt,
             number: rest.get_u64(),
             file: usize::from(rest.get_u8()),
             offset: rest.get_u64(),
         };
-        let counts = |number: u64| i64::try_from(number).is_ok();
-        let is_placed = mark.file < 2 && mark.offset.is_multiple_of(BLOCK_BYTES as u64);
-        (is_placed && counts(mark.offset) && mark.number > 0 && counts(mark.number)).then_some(mark)
+        let fits = |number: u64| i64::try_from(number).is_ok();
+        let is_valid = decoded.file < 2 && decoded.offset.is_multiple_of(BLOCK_BYTES as u64);
+        (is_valid && fits(decoded.offset) && decoded.number > 0 && fits(decoded.number))
+            .then_some(decoded)
     }
 }
 
-/// What a frame begins with.
+/// The header of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Head {
+pub(super) struct Header {
     pub number: u64,
     pub length: u32,
     checksum: u32,
 }
 
-impl Head {
-    pub fn of(number: u64, payload: &[u8]) -> io::Result<Head> {
-        Ok(Head {
+impl Header {
+    pub fn new(number: u64, payload: &[u8]) -> io::Result<Header> {
+        Ok(Header {
             number,
             length: u32::try_from(payload.len()).map_err(io::Error::other)?,
             checksum: crc32c::crc32c(payload),
         })
     }
 
-    pub fn is_of(&self, payload: &[u8]) -> bool {
-        Head::of(self.number, payload).is_ok_and(|head| head == *self)
+    pub fn matches(&self, payload: &[u8]) -> bool {
+        Header::new(self.number, payload).is_ok_and(|head| head == *self)
     }
 
     fn frame_bytes(&self) -> u64 {
-        (HEAD_BYTES as u64 + u64::from(self.length)).next_multiple_of(BLOCK_BYTES as u64)
+        (HEADER_BYTES as u64 + u64::from(self.length)).next_multiple_of(BLOCK_BYTES as u64)
     }
 
-    pub fn encode(&self, salt: Salt) -> [u8; HEAD_BYTES] {
-        let mut bytes = [0; HEAD_BYTES];
-        let (fields, mut checksum) = bytes.split_at_mut(HEAD_BYTES - 4);
+    pub fn encode(&self, salt: Salt) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
+        let (fields, mut checksum) = bytes.split_at_mut(HEADER_BYTES - 4);
         let mut out = &mut *fields;
         out.put_u64(self.number);
         out.put_u32(self.length);
@@ -123,11 +127,11 @@ impl Head {
         bytes
     }
 
-    /// What a block begins with. `None`: no frame of this journal.
-    pub fn decode(block: &[u8], salt: Salt) -> Option<Head> {
-        let bytes: &[u8; HEAD_BYTES] = block.first_chunk()?;
+    /// Decodes the header at the start of a block. Returns `None` if no frame of this journal starts there.
+    pub fn decode(block: &[u8], salt: Salt) -> Option<Header> {
+        let bytes: &[u8; HEADER_BYTES] = block.first_chunk()?;
         let mut rest = &bytes[..];
-        let head = Head {
+        let head = Header {
             number: rest.get_u64(),
             length: rest.get_u32(),
             checksum: rest.get_u32(),

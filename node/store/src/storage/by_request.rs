@@ -1,7 +1,8 @@
-//! Something for each request id, in the order of the ids.
+//! An ordered map keyed by request id.
 //!
-//! Clients count their requests up, and let go of the oldest ones first. So each client has a queue: what is new goes to its end, and what is
-//! let go leaves its front, without a search. Other orders work, too, and cost a move of what stands behind.
+//! Clients number their requests upwards and release the oldest first. So each client has a queue: new entries go to
+//! the back, and released ones leave from the front, without a search. Other orders also work, but shift the following
+//! entries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -9,7 +10,7 @@ use understudy_proto::{ClientId, RequestId, Sequence};
 
 #[derive(Debug)]
 pub struct ByRequest<T> {
-    /// None of them is empty.
+    /// No queue is empty.
     clients: BTreeMap<ClientId, VecDeque<(Sequence, T)>>,
     length: usize,
 }
@@ -23,7 +24,7 @@ impl<T> Default for ByRequest<T> {
     }
 }
 
-fn place<T>(queue: &VecDeque<(Sequence, T)>, sequence: Sequence) -> Result<usize, usize> {
+fn search<T>(queue: &VecDeque<(Sequence, T)>, sequence: Sequence) -> Result<usize, usize> {
     match queue.back() {
         Some((last, _)) if *last < sequence => Err(queue.len()),
         _ => queue.binary_search_by_key(&sequence, |(at, _)| *at),
@@ -37,15 +38,15 @@ impl<T> ByRequest<T> {
 
     pub fn get(&self, id: RequestId) -> Option<&T> {
         let queue = self.clients.get(&id.client)?;
-        let at = place(queue, id.sequence).ok()?;
+        let at = search(queue, id.sequence).ok()?;
         Some(&queue[at].1)
     }
 
-    /// What stood there before.
+    /// Inserts a value, and returns the one that it replaced.
     pub fn insert(&mut self, id: RequestId, new: T) -> Option<T> {
         let one = || VecDeque::with_capacity(1);
         let queue = self.clients.entry(id.client).or_insert_with(one);
-        match place(queue, id.sequence) {
+        match search(queue, id.sequence) {
             Ok(at) => Some(std::mem::replace(&mut queue[at].1, new)),
             Err(at) => {
                 queue.insert(at, (id.sequence, new));
@@ -57,7 +58,7 @@ impl<T> ByRequest<T> {
 
     pub fn remove(&mut self, id: RequestId) -> Option<T> {
         let queue = self.clients.get_mut(&id.client)?;
-        let at = place(queue, id.sequence).ok()?;
+        let at = search(queue, id.sequence).ok()?;
         let (_, removed) = queue.remove(at)?;
         self.length -= 1;
         if queue.is_empty() {
@@ -66,10 +67,10 @@ impl<T> ByRequest<T> {
         Some(removed)
     }
 
-    pub fn retain(&mut self, mut stays: impl FnMut(&T) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         let mut length = 0;
         self.clients.retain(|_, queue| {
-            queue.retain(|(_, each)| stays(each));
+            queue.retain(|(_, each)| keep(each));
             length += queue.len();
             !queue.is_empty()
         });
@@ -89,7 +90,7 @@ impl<T> ByRequest<T> {
         })
     }
 
-    /// Those after one id, and up to another.
+    /// Returns the entries after `after`, up to and including `upto`.
     pub fn after(
         &self,
         after: Option<RequestId>,
@@ -97,8 +98,8 @@ impl<T> ByRequest<T> {
     ) -> impl Iterator<Item = (RequestId, &T)> {
         let from = after.map_or(Bound::Unbounded, |id| Bound::Included(id.client));
         let to = upto.map_or(Bound::Unbounded, |id| Bound::Included(id.client));
-        let nothing = matches!((after, upto), (Some(after), Some(upto)) if upto <= after);
-        let clients = match nothing {
+        let is_empty = matches!((after, upto), (Some(after), Some(upto)) if upto <= after);
+        let clients = match is_empty {
             true => None,
             false => Some(self.clients.range((from, to))),
         };
@@ -116,12 +117,12 @@ impl<T> ByRequest<T> {
                 client: *client,
                 sequence,
             };
-            let told = queue.range(first.min(end)..end);
-            told.map(move |(sequence, each)| (id(*sequence), each))
+            let range = queue.range(first.min(end)..end);
+            range.map(move |(sequence, each)| (id(*sequence), each))
         })
     }
 
-    /// The last one of a client.
+    /// Returns the client's highest sequence number.
     pub fn last_of(&self, client: ClientId) -> Option<Sequence> {
         let (last, _) = self.clients.get(&client)?.back()?;
         Some(*last)
@@ -139,16 +140,15 @@ mod tests {
         }
     }
 
-    /// In any order it is what a map is.
     #[test]
-    fn it_has_what_a_map_has() {
-        let (mut queues, mut map, mut dice) = (ByRequest::default(), BTreeMap::new(), 7_u64);
+    fn behaves_like_a_btree_map_in_any_order() {
+        let (mut queues, mut map, mut rng) = (ByRequest::default(), BTreeMap::new(), 7_u64);
         for step in 0..20_000_u64 {
-            dice = dice
+            rng = rng
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            let some = id(u128::from(dice >> 33) % 5, (dice >> 40) % 50);
-            match (dice >> 50) % 8 {
+            let some = id(u128::from(rng >> 33) % 5, (rng >> 40) % 50);
+            match (rng >> 50) % 8 {
                 0..4 => assert_eq!(queues.insert(some, step), map.insert(some, step)),
                 4..7 => assert_eq!(queues.remove(some), map.remove(&some)),
                 _ if step % 100 == 0 => {
@@ -160,10 +160,10 @@ mod tests {
             assert_eq!(queues.get(some), map.get(&some));
             assert_eq!(queues.len(), map.len());
             if step % 50 == 0 {
-                let upto = id(3, (dice >> 44) % 50);
+                let upto = id(3, (rng >> 44) % 50);
                 let between = map.iter().filter(|(at, _)| **at > some && **at <= upto);
-                let told = queues.after(Some(some), Some(upto));
-                assert!(told.eq(between.map(|(at, each)| (*at, each))));
+                let range = queues.after(Some(some), Some(upto));
+                assert!(range.eq(between.map(|(at, each)| (*at, each))));
                 assert!(queues.iter().eq(map.iter().map(|(at, each)| (*at, each))));
                 let of_client = map.range(id(2, 0)..=id(2, u64::MAX)).next_back();
                 let last = of_client.map(|(at, _)| at.sequence);

@@ -1,4 +1,5 @@
-//! What a round does to the stored keys, in order: for the journal or RocksDB as a batch, and for `deferred` as it is.
+//! The ordered key changes of one round (group commit). They go to the journal or RocksDB as a `WriteBatch`, and
+//! unconverted to the write buffer in `deferred`.
 
 use super::keys::{Family, KeyRange};
 use super::open::Database;
@@ -6,7 +7,7 @@ use bytes::Bytes;
 use rocksdb::WriteBatch;
 use smallvec::SmallVec;
 
-/// All but the longer keys of objects need no memory of their own.
+/// A stored key. Only long object keys need a heap allocation.
 pub(super) type Key = SmallVec<[u8; 36]>;
 
 /// Values up to this length are copied by [`Changes::packed`].
@@ -14,9 +15,9 @@ pub(super) const PACKED_BYTES_MAX: usize = 4 * 1024;
 
 #[derive(Clone, Debug)]
 pub(super) enum Change {
-    /// `None`: it is deleted.
+    /// Sets a key, or deletes it if the value is `None`.
     Key(Key, Option<Bytes>),
-    /// All of these are deleted. They are of one shard.
+    /// Deletes a range of keys within one shard.
     Range(Box<KeyRange>),
 }
 
@@ -63,15 +64,16 @@ impl Changes {
         self.0.iter()
     }
 
-    /// With all short values in one piece of memory. A record may be a small part of a message, and would keep all of it.
+    /// Copies all short values into one allocation. A record may be a small slice of a network message, and would keep
+    /// the whole message alive.
     pub fn packed(mut self) -> impl Iterator<Item = (Family, Change)> {
-        let mut all = Vec::with_capacity(self.short_values().map(|value| value.len()).sum());
+        let mut buffer = Vec::with_capacity(self.short_values().map(|value| value.len()).sum());
         for value in self.short_values() {
-            all.extend_from_slice(value);
+            buffer.extend_from_slice(value);
         }
-        let mut all = Bytes::from(all);
+        let mut buffer = Bytes::from(buffer);
         for value in self.short_values() {
-            *value = all.split_to(value.len());
+            *value = buffer.split_to(value.len());
         }
         self.0.into_iter()
     }
@@ -84,8 +86,8 @@ impl Changes {
     }
 }
 
-/// What an entry of RocksDB's batch takes beside its key and value, at most.
-const ENTRY_HEAD_BYTES: usize = 12;
+/// The maximum overhead of a `WriteBatch` entry in addition to its key and value.
+const ENTRY_OVERHEAD: usize = 12;
 
 impl Database {
     pub(super) fn batch_of(&self, changes: &Changes) -> WriteBatch {
@@ -93,8 +95,8 @@ impl Database {
             Change::Key(key, value) => key.len() + value.as_ref().map_or(0, Bytes::len),
             Change::Range(range) => range.from.len() + range.to.len(),
         });
-        let bytes: usize = bytes.map(|bytes| bytes + ENTRY_HEAD_BYTES).sum();
-        let mut out = WriteBatch::with_capacity_bytes(bytes + ENTRY_HEAD_BYTES);
+        let bytes: usize = bytes.map(|bytes| bytes + ENTRY_OVERHEAD).sum();
+        let mut out = WriteBatch::with_capacity_bytes(bytes + ENTRY_OVERHEAD);
         let families = Family::ALL.map(|family| self.family(family));
         for (family, change) in changes.iter() {
             let family = families[*family as usize];

@@ -1,4 +1,4 @@
-//! From the protocol's batches to the changes of stored keys.
+//! Translates the protocol's batches into changes of stored keys, and commits them as one *round* (group commit).
 
 use super::changes::Changes;
 use super::dedup_memtable::DedupFlush;
@@ -15,16 +15,16 @@ use understudy_protocol::object::{Component, Object};
 use understudy_protocol::outcome::{OpResult, Outcome};
 use understudy_protocol::store::{Batch, Orphan, Staged, StoreChange, Stored};
 
-/// About how many bytes a batch puts into a round; what it removes costs next to nothing.
+/// Estimates the bytes that a batch adds to a round. Deletions cost almost nothing.
 pub(super) fn weight(batch: &Batch) -> usize {
-    batch.changes.iter().map(change_weight).sum::<usize>() + CHANGE_HEAD
+    batch.changes.iter().map(change_weight).sum::<usize>() + CHANGE_OVERHEAD
 }
 
-/// Key and head of an entry in the write-ahead log, about.
-const CHANGE_HEAD: usize = 64;
+/// The approximate size of the key and header of an entry in the write-ahead log.
+const CHANGE_OVERHEAD: usize = 64;
 
 fn change_weight(change: &StoreChange) -> usize {
-    CHANGE_HEAD
+    CHANGE_OVERHEAD
         + match change {
             StoreChange::AppendRecord { record, .. }
             | StoreChange::MoveToOrphans { record, .. } => record.bytes.len(),
@@ -61,68 +61,71 @@ fn object_weight(object: &Object) -> usize {
 }
 
 impl Database {
-    /// Whether the primary of the shard is here: then what is written of it is read again soon.
-    pub fn serves(&self, shard: ShardId, is_primary: bool) {
+    /// Records whether the shard's primary is on this node. If so, written objects are cached, because they are soon
+    /// read again.
+    pub fn set_primary(&self, shard: ShardId, is_primary: bool) {
         match is_primary {
-            true => self.recent_objects.serve(shard),
-            false => self.recent_objects.serve_no_more(shard),
+            true => self.recent_objects.enable(shard),
+            false => self.recent_objects.disable(shard),
         }
     }
 
-    /// Writes the batches as one, durable when it returns. Without batches it writes the probe.
+    /// Writes the batches atomically and syncs them. Without batches, writes a probe that tests the disk.
     pub(super) fn write_synced<'a>(
         &self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
     ) -> Result<(), WriteFailure> {
         let count = batches.clone().map(|batch| batch.changes.len()).sum();
         let mut out = Changes::with_capacity(count);
-        let tells = self.feature_level().has(Feature::EntriesInLog);
-        let dedup_flush = self.dedup_memtable.dedup_flush(batches.clone(), tells);
+        let may_defer = self.feature_level().has(Feature::EntriesInLog);
+        let dedup_flush = self.dedup_memtable.plan_flush(batches.clone(), may_defer);
         put_dedup_flush(&dedup_flush, &mut out);
-        let (mut objects, mut drops) = (Vec::new(), false);
+        let (mut objects, mut has_drop) = (Vec::new(), false);
         for batch in batches.clone() {
-            let entries = dedup_flush.writes_entries(batch.shard);
+            let with_dedup = dedup_flush.writes_entries(batch.shard);
             for change in &batch.changes {
-                if entries || !matches!(change, StoreChange::PutDedup { .. }) {
+                if with_dedup || !matches!(change, StoreChange::PutDedup { .. }) {
                     put_change(batch.shard, change, &mut objects, &mut out);
                 }
-                drops |= matches!(
+                has_drop |= matches!(
                     change,
                     StoreChange::DropGeneration { .. } | StoreChange::DropCopy
                 );
             }
         }
-        let risen = self.put_level(&mut out);
-        self.sync(out, risen.unwrap_or(self.feature_level()))?;
-        if let Some(risen) = risen {
-            self.level_is_kept(risen);
+        let new_level = self.put_level(&mut out);
+        self.sync(out, new_level.unwrap_or(self.feature_level()))?;
+        if let Some(new_level) = new_level {
+            self.set_durable_level(new_level);
         }
-        match drops {
+        match has_drop {
             true => {
-                // Also of what was put before it was dropped.
+                // This also evicts objects that this round wrote before the drop.
                 self.recent_objects.clear();
                 self.dropped.store(true, Relaxed);
             }
             false => self.recent_objects.put(objects.into_iter()),
         }
-        self.dedup_memtable.done(dedup_flush, batches);
+        self.dedup_memtable.on_durable(dedup_flush, batches);
         Ok(())
     }
 
-    /// Whether copies were dropped since this was asked last, and their remains may leave the memory: not on a disk without room.
-    pub(super) fn takes_dropped(&self) -> bool {
+    /// Returns and clears the flag that replicas were dropped, so that the caller flushes their remains. The flag stays
+    /// set while the disk lacks the space for that.
+    pub(super) fn take_dropped(&self) -> bool {
         self.dropped.load(Relaxed)
             && self.fits(self.compaction_bytes)
             && self.dropped.swap(false, Relaxed)
     }
 
-    /// Writes what the check at start repairs, durable when it returns. Only before there is a [`super::Writer`].
+    /// Writes and syncs a repair from the startup check. Only allowed before a [`super::Writer`] exists.
     pub fn repair(&self, batch: &Batch) -> Result<(), WriteFailure> {
         self.write_synced(std::iter::once(batch))
     }
 }
 
-/// The entries that a round flushes, and the marks that it moves.
+/// Adds the dedup entries that the round flushes, and the new dedup marks (the log versions up to which entries are
+/// flushed).
 fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
     for ((shard, generation), entries) in &dedup_flush.flushed {
         for (id, entry) in entries {
@@ -132,23 +135,23 @@ fn put_dedup_flush(dedup_flush: &DedupFlush, out: &mut Changes) {
     }
     for ((shard, generation), mark) in &dedup_flush.marks {
         let mark = mark.map(|mark| Bytes::from_iter(mark.0.to_be_bytes()));
-        out.set(Family::Meta, &keys::mark(*shard, *generation), mark);
+        out.set(Family::Meta, &keys::dedup_mark(*shard, *generation), mark);
     }
 }
 
-/// The families in which a generation has keys.
+/// The column families in which a generation (one set of a replica's objects, log and dedup entries) has keys.
 const CONTENTS: [Family; 3] = [Family::Objects, Family::Log, Family::Dedup];
 
-/// `objects`: takes what is written of them.
+/// Adds the key changes for one `StoreChange` to `out`, and the written objects to `objects`.
 fn put_change(
     shard: ShardId,
     change: &StoreChange,
-    objects: &mut Vec<recent_objects::Stored>,
+    objects: &mut Vec<recent_objects::WrittenObject>,
     out: &mut Changes,
 ) {
     match change {
         StoreChange::AppendRecord { generation, record } => {
-            let key = keys::record(shard, *generation, record.pair.version);
+            let key = keys::record(shard, *generation, record.position.version);
             out.put(Family::Log, &key, record.bytes.clone());
         }
         StoreChange::PutObject {
@@ -175,9 +178,9 @@ fn put_change(
             record,
             epoch_starts,
         } => {
-            let from = keys::record(shard, *generation, record.pair.version);
+            let from = keys::record(shard, *generation, record.position.version);
             out.delete(Family::Log, &from);
-            let to = keys::orphan(shard, record.pair);
+            let to = keys::orphan(shard, record.position);
             let orphan = Orphan {
                 record: record.clone(),
                 epoch_starts: epoch_starts.clone(),
@@ -188,7 +191,7 @@ fn put_change(
             generation,
             version,
         } => out.delete(Family::Log, &keys::record(shard, *generation, *version)),
-        StoreChange::DropOrphan { pair } => {
+        StoreChange::DropOrphan { position: pair } => {
             out.delete(Family::Orphans, &keys::orphan(shard, *pair));
         }
         StoreChange::TrimLog { generation, upto } => {

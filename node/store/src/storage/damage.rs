@@ -1,39 +1,39 @@
-//! A store that is damaged and goes on: the note of it, and what is done otherwise from then on.
+//! The damage marker of a store that keeps serving although it has a corrupt block.
 //!
-//! When RocksDB sorts files into each other and finds a block that is not what it wrote, it takes no writes any more, and would
-//! come to the same end after each start. So a store with a note is never compacted. Then it takes writes again, and only who
-//! reads the block meets it. It is no place to stay: what is deleted keeps its room, and reads and writes get slower. When the
-//! store may go is decided elsewhere (`data_node/damage.rs`).
+//! When a compaction finds a corrupt block, RocksDB rejects all writes, and would do so again after each restart. So a
+//! store with the marker is never compacted. It then accepts writes again, and only reads of that block fail. This
+//! state is temporary: deleted data keeps its space, and reads and writes get slower. `data_node/damage.rs` decides
+//! when the store can be discarded.
 
 use super::open::Database;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-/// In the store's own folder, so that it goes where the store goes.
-const NOTE: &str = "DAMAGED";
+/// The marker file. It is in the store's own directory, so that it moves with the store.
+const MARKER: &str = "DAMAGED";
 
-/// What the note says, if there is one.
-pub(super) fn noted(store: &Path) -> io::Result<Option<String>> {
-    match fs::read(store.join(NOTE)) {
-        Ok(why) => Ok(Some(String::from_utf8_lossy(&why).trim().to_string())),
+/// Returns the text of the marker, if there is one.
+pub(super) fn read_marker(store: &Path) -> io::Result<Option<String>> {
+    match fs::read(store.join(MARKER)) {
+        Ok(reason) => Ok(Some(String::from_utf8_lossy(&reason).trim().to_string())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 impl Database {
-    /// What is damaged, as it was noted before this process opened the store.
+    /// Returns the description of the damage that was recorded before this process opened the store.
     pub fn damage(&self) -> Option<&str> {
         self.damage.as_deref()
     }
 
-    /// Notes durably that the store is damaged; it holds from the next start on.
-    pub fn note_damage(&self, why: &str) -> io::Result<()> {
-        let mut note = File::create(self.folder.join(NOTE))?;
-        writeln!(note, "{why}")?;
-        note.sync_all()?;
-        File::open(&self.folder)?.sync_all()
+    /// Durably marks the store as damaged. Takes effect at the next open.
+    pub fn mark_damaged(&self, reason: &str) -> io::Result<()> {
+        let mut marker = File::create(self.dir.join(MARKER))?;
+        writeln!(marker, "{reason}")?;
+        marker.sync_all()?;
+        File::open(&self.dir)?.sync_all()
     }
 }
 
@@ -42,13 +42,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_is_damaged_when_a_note_says_so_whatever_it_says() {
+    fn any_marker_file_marks_the_store_as_damaged() {
         let store = tempfile::tempdir().unwrap();
-        assert_eq!(noted(store.path()).unwrap(), None);
-        fs::write(store.path().join(NOTE), "a block\n").unwrap();
-        assert_eq!(noted(store.path()).unwrap().as_deref(), Some("a block"));
-        // The process ended before it had written more.
-        fs::write(store.path().join(NOTE), "").unwrap();
-        assert_eq!(noted(store.path()).unwrap().as_deref(), Some(""));
+        assert_eq!(read_marker(store.path()).unwrap(), None);
+        fs::write(store.path().join(MARKER), "a block\n").unwrap();
+        assert_eq!(
+            read_marker(store.path()).unwrap().as_deref(),
+            Some("a block")
+        );
+        // The process ended before it wrote the text.
+        fs::write(store.path().join(MARKER), "").unwrap();
+        assert_eq!(read_marker(store.path()).unwrap().as_deref(), Some(""));
     }
 }

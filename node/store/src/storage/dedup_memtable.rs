@@ -1,13 +1,16 @@
-//! Dedup entries that only the log tells so far.
+//! Keeps recent dedup entries in memory instead of writing them to RocksDB.
 //!
-//! A record tells the entry of its request, so nothing is lost when the entry is not written besides. It stays in memory, and
-//! most entries leave it before they were ever written, because their client marked the answer. A key in the store, the
-//! *mark*, says from where on the log is read again when the store is opened; without one the family `dedup` has everything.
-//! An entry is *flushed* when it is written there: with a batch of its copy once the mark lies far behind, and at once before
-//! anything but new records of the live generation changes entries.
+//! A request's dedup entry can be derived from its log record, so it need not be written separately. Most entries are
+//! deleted before they are ever written, because the client has confirmed the response. A stored key, the *mark*, gives
+//! the log version after which a start replays the records to rebuild the entries. That part of the log is the *tail*.
+//! Without a mark, the `dedup` family has all entries.
 //!
-//! A record that cannot be read again takes only its own entries with it. Its copy is damaged then, but may be the only one and serve, and
-//! a request that it does not know would run again.
+//! An entry is *flushed* when it is written to that column family. A replica's entries are flushed together with one of
+//! its batches once the tail is too long. They are also flushed just before any change of entries that does not come
+//! from new records of the *live generation*, the set of data that the replica currently serves.
+//!
+//! Replay skips an unreadable record, and loses only that record's entries. The replica is then damaged, but may be the
+//! only one and keep serving. Every lost entry would then let a repeated request run again.
 
 mod tail;
 
@@ -19,14 +22,15 @@ use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Batch, Generation, StoreChange, StoreError};
 
-/// How much is left to the logs. Beyond it entries are flushed.
+/// The limits beyond which entries are flushed.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    /// Of one copy, after its mark. Under load most entries are let go before so many others came, and so are never written.
+    /// The maximum records in one replica's tail. Under load most entries are deleted within this many records, and are
+    /// never written.
     records: u64,
-    /// The entries of all copies in memory.
+    /// The maximum memory for the entries of all replicas.
     entry_bytes: usize,
-    /// The records of all copies after their marks: what a start reads again.
+    /// The maximum bytes in all tails, which a start has to replay.
     log_bytes: usize,
 }
 
@@ -36,11 +40,11 @@ const LIMITS: Limits = Limits {
     log_bytes: 128 * 1024 * 1024,
 };
 
-/// An outcome may hold what was read. Beyond so many bytes it is flushed at once.
+/// An entry with a larger outcome is flushed at once. Outcomes can contain values that the request read.
 const OUTCOME_BYTES_MAX: usize = 1_024;
 
-pub type GenerationOf = (ShardId, Generation);
-/// Entries to be written, or removed.
+pub type ShardGeneration = (ShardId, Generation);
+/// Entries to write, or to delete if `None`.
 type Entries = Vec<(RequestId, Option<DedupEntry>)>;
 
 #[derive(Debug, Default)]
@@ -49,27 +53,27 @@ pub struct DedupMemtable(RwLock<Tails>);
 #[derive(Debug)]
 struct Tails {
     limits: Limits,
-    /// The generation that each copy's meta names. Without one it is the first.
+    /// The live generation of each replica, from its metadata. The default is the first generation.
     live: HashMap<ShardId, Generation>,
-    of: BTreeMap<ShardId, Tail>,
-    /// Their tails have entries of records up to the mark, which the next round flushes.
+    by_shard: BTreeMap<ShardId, Tail>,
+    /// The shards whose tails hold unflushed entries from at or before the mark. The next round flushes them.
     overdue: BTreeSet<ShardId>,
-    /// Of all of them.
+    /// The totals over all tails.
     entry_bytes: usize,
     log_bytes: usize,
 }
 
-/// What a round writes of entries, and what has to be noted once it is durable.
+/// The plan for the dedup entries of one round (group commit). Passed to `on_durable` after the round's sync.
 #[derive(Debug, Default)]
 pub struct DedupFlush {
-    /// Of no shard entries are left to the log.
+    /// True if all shards write their entries directly.
     all_direct: bool,
-    /// Shards whose batches write their entries themselves; what was not flushed of them is flushed before.
+    /// The shards whose batches write their entries directly. Their unflushed entries are flushed first.
     direct: BTreeSet<ShardId>,
-    /// To be written before the batches.
-    pub flushed: Vec<(GenerationOf, Entries)>,
-    /// Marks to be put, or removed.
-    pub marks: Vec<(GenerationOf, Option<Version>)>,
+    /// The entries to write before the batches.
+    pub flushed: Vec<(ShardGeneration, Entries)>,
+    /// The marks to write, or to delete if `None`.
+    pub marks: Vec<(ShardGeneration, Option<Version>)>,
 }
 
 impl Default for Tails {
@@ -77,7 +81,7 @@ impl Default for Tails {
         Tails {
             limits: LIMITS,
             live: HashMap::new(),
-            of: BTreeMap::new(),
+            by_shard: BTreeMap::new(),
             overdue: BTreeSet::new(),
             entry_bytes: 0,
             log_bytes: 0,
@@ -86,105 +90,113 @@ impl Default for Tails {
 }
 
 impl DedupFlush {
-    /// Whether the entries of a batch of this shard are written with it.
+    /// Whether this shard's batches write their entries directly.
     pub fn writes_entries(&self, shard: ShardId) -> bool {
         self.all_direct || self.direct.contains(&shard)
     }
 
     fn flush(&mut self, shard: ShardId, tail: &Tail, upto: Version, mark: Option<Version>) {
-        let of = (shard, tail.generation);
-        let entries = tail.entries.iter().filter(|(_, told)| told.at <= upto);
-        let entries = entries.map(|(id, told)| (id, told.entry.clone()));
-        self.flushed.push((of, entries.collect()));
-        self.marks.push((of, mark));
+        let replica = (shard, tail.generation);
+        let entries = tail
+            .entries
+            .iter()
+            .filter(|(_, recent)| recent.added_at <= upto);
+        let entries = entries.map(|(id, recent)| (id, recent.entry.clone()));
+        self.flushed.push((replica, entries.collect()));
+        self.marks.push((replica, mark));
     }
 }
 
 impl DedupMemtable {
-    // ---- a round
+    // ---- writing a round
 
-    /// What a round with these batches does with entries. `tells`: new ones may be left to the log.
-    pub fn dedup_flush<'a>(
+    /// Plans the dedup writes of a round with these batches. `may_defer` allows new entries to stay in memory.
+    pub fn plan_flush<'a>(
         &self,
         batches: impl Iterator<Item = &'a Batch> + Clone,
-        tells: bool,
+        may_defer: bool,
     ) -> DedupFlush {
         let tails = self.0.read();
         let is_probe = batches.clone().next().is_none();
-        let mut dedup_flush = DedupFlush {
-            all_direct: is_probe || !tells && tails.of.is_empty(),
+        let mut plan = DedupFlush {
+            all_direct: is_probe || !may_defer && tails.by_shard.is_empty(),
             ..DedupFlush::default()
         };
         for shard in &tails.overdue {
-            let tail = &tails.of[shard];
-            dedup_flush.flush(*shard, tail, tail.mark, Some(tail.mark));
+            let tail = &tails.by_shard[shard];
+            plan.flush(*shard, tail, tail.mark, Some(tail.mark));
         }
-        if dedup_flush.all_direct {
-            return dedup_flush;
+        if plan.all_direct {
+            return plan;
         }
         for batch in batches.clone() {
-            if !tells || !tails.leaves_entries_to_log(batch) {
-                dedup_flush.direct.insert(batch.shard);
+            if !may_defer || !tails.may_defer_entries(batch) {
+                plan.direct.insert(batch.shard);
             }
         }
-        for shard in dedup_flush.direct.clone() {
-            if let Some(tail) = tails.of.get(&shard) {
-                dedup_flush.flush(shard, tail, tail.end, None);
+        for shard in plan.direct.clone() {
+            if let Some(tail) = tails.by_shard.get(&shard) {
+                plan.flush(shard, tail, tail.end, None);
             }
         }
         let are_full = tails.are_full();
-        let mut seen = dedup_flush.direct.clone();
+        let mut planned = plan.direct.clone();
         for batch in batches {
-            if seen.contains(&batch.shard) {
+            if planned.contains(&batch.shard) {
                 continue;
             }
-            match tails.of.get(&batch.shard) {
+            match tails.by_shard.get(&batch.shard) {
                 Some(tail) => {
-                    let due = match are_full {
+                    let flush_upto = match are_full {
                         true => Some(tail.end),
-                        false => tail.due(&tails.limits),
+                        false => tail.flush_target(&tails.limits),
                     };
-                    if let Some(upto) = due {
-                        dedup_flush.flush(batch.shard, tail, upto, Some(upto));
+                    if let Some(upto) = flush_upto {
+                        plan.flush(batch.shard, tail, upto, Some(upto));
                     }
                 }
-                None => match first_told(batch) {
-                    Some((of, first)) => dedup_flush.marks.push((of, Some(Version(first.0 - 1)))),
-                    // The first of the round that tells something is yet to come.
+                None => match tail_start(batch) {
+                    Some((replica, first)) => {
+                        plan.marks.push((replica, Some(Version(first.0 - 1))))
+                    }
+                    // A later batch of the round may be this shard's first with entries.
                     None => continue,
                 },
             }
-            seen.insert(batch.shard);
+            planned.insert(batch.shard);
         }
         if are_full {
-            let others = tails.of.iter().filter(|(shard, _)| !seen.contains(shard));
+            let others = tails
+                .by_shard
+                .iter()
+                .filter(|(shard, _)| !planned.contains(shard));
             let largest = others.max_by_key(|(_, tail)| tail.entry_bytes.max(tail.log_bytes));
             if let Some((shard, tail)) = largest {
-                dedup_flush.flush(*shard, tail, tail.end, None);
+                plan.flush(*shard, tail, tail.end, None);
             }
         }
-        dedup_flush
+        plan
     }
 
-    /// The round is durable.
-    pub fn done<'a>(&self, dedup_flush: DedupFlush, batches: impl Iterator<Item = &'a Batch>) {
+    /// Updates the memtable after the round has become durable.
+    pub fn on_durable<'a>(&self, plan: DedupFlush, batches: impl Iterator<Item = &'a Batch>) {
         let mut tails = self.0.write();
         for shard in std::mem::take(&mut tails.overdue) {
-            tails.change(shard, |tail, _| tail.forget_upto(tail.mark));
+            tails.update(shard, |tail, _| tail.drop_upto(tail.mark));
         }
-        for ((shard, generation), mark) in &dedup_flush.marks {
+        for ((shard, generation), mark) in &plan.marks {
             match mark {
-                None => tails.forget(*shard),
+                None => tails.remove(*shard),
                 Some(mark) => {
                     let new = || Tail::new(*generation, *mark);
-                    tails.of.entry(*shard).or_insert_with(new);
-                    tails.change(*shard, |tail, _| tail.is_flushed(*mark));
+                    tails.by_shard.entry(*shard).or_insert_with(new);
+                    tails.update(*shard, |tail, _| tail.on_flushed(*mark));
                 }
             }
         }
         for batch in batches {
-            if !dedup_flush.writes_entries(batch.shard) {
-                tails.change(batch.shard, |tail, limits| tail.note(batch, limits));
+            if !plan.writes_entries(batch.shard) {
+                tails.update(batch.shard, |tail, limits| tail.add_batch(batch, limits));
             }
             for change in &batch.changes {
                 match change {
@@ -200,17 +212,18 @@ impl DedupMemtable {
         }
     }
 
-    // ---- the store opens
+    // ---- opening the store
 
-    /// The generation that a copy's meta names.
-    pub fn is_live(&self, shard: ShardId, generation: Generation) {
+    /// Records the live generation from a replica's metadata.
+    pub fn set_live(&self, shard: ShardId, generation: Generation) {
         self.0.write().live.insert(shard, generation);
     }
 
-    /// Reads again what the log tells after a mark. `records` gives some from a version on, or the next that can be read.
-    pub fn read_again(
+    /// Rebuilds a replica's entries from the records after its mark. `records` returns some records from a version on,
+    /// or the next readable one.
+    pub fn replay(
         &self,
-        (shard, generation): GenerationOf,
+        (shard, generation): ShardGeneration,
         mark: Version,
         mut records: impl FnMut(Version) -> Result<Vec<EncodedRecord>, StoreError>,
     ) {
@@ -218,7 +231,7 @@ impl DedupMemtable {
         let mut tails = self.0.write();
         loop {
             let page = records(tail.end.next());
-            match page.map(|page| tail.read(&page, &tails.limits)) {
+            match page.map(|page| tail.replay(&page, &tails.limits)) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
@@ -229,80 +242,84 @@ impl DedupMemtable {
         }
         tails.entry_bytes += tail.entry_bytes;
         tails.log_bytes += tail.log_bytes;
-        tails.of.insert(shard, tail);
+        tails.by_shard.insert(shard, tail);
     }
 
-    pub fn records_after_mark(&self, of: GenerationOf) -> u64 {
+    pub fn records_after_mark(&self, replica: ShardGeneration) -> u64 {
         let tails = self.0.read();
-        tails.at(of).map_or(0, |tail| tail.end.0 - tail.mark.0)
+        tails
+            .tail_of(replica)
+            .map_or(0, |tail| tail.end.0 - tail.mark.0)
     }
 
-    /// Records up to the mark tell these, and the family lacks them.
-    pub fn were_not_flushed(&self, of: GenerationOf, entries: Entries) {
+    /// Adds entries from at or before the mark that the family lacks. The next round flushes them.
+    pub fn add_overdue(&self, replica: ShardGeneration, entries: Entries) {
         let mut tails = self.0.write();
-        if entries.is_empty() || tails.at(of).is_none() {
+        if entries.is_empty() || tails.tail_of(replica).is_none() {
             return;
         }
-        tails.overdue.insert(of.0);
-        tails.change(of.0, |tail, _| {
+        tails.overdue.insert(replica.0);
+        tails.update(replica.0, |tail, _| {
             for (id, entry) in entries {
-                tail.tell(tail.mark, id, entry, true);
+                tail.set(tail.mark, id, entry, true);
             }
         });
     }
 
-    /// Why the entries of a copy are not all known.
+    /// Returns the error that kept some of the replica's entries from being replayed.
     pub fn damage(&self, shard: ShardId) -> Option<StoreError> {
-        self.0.read().of.get(&shard)?.damage.clone()
+        self.0.read().by_shard.get(&shard)?.damage.clone()
     }
 
     // ---- reads
 
-    /// What the log tells of a request. `None`: nothing, the family has what there is.
-    pub fn get(&self, of: GenerationOf, id: RequestId) -> Option<Option<DedupEntry>> {
+    /// Looks up a request. `Some(None)` is a deleted entry. `None` means that the caller must read the family.
+    pub fn get(&self, replica: ShardGeneration, id: RequestId) -> Option<Option<DedupEntry>> {
         let tails = self.0.read();
-        let told = tails.at(of)?.entries.get(id)?;
-        Some(told.entry.clone())
+        let recent = tails.tail_of(replica)?.entries.get(id)?;
+        Some(recent.entry.clone())
     }
 
-    /// The highest number of a client of which it tells anything, be it that there is no entry any more.
-    pub fn newest_of(&self, of: GenerationOf, client: ClientId) -> Option<Sequence> {
-        self.0.read().at(of)?.entries.last_of(client)
+    /// Returns the client's highest sequence number in memory, including deleted entries.
+    pub fn newest_of(&self, replica: ShardGeneration, client: ClientId) -> Option<Sequence> {
+        self.0.read().tail_of(replica)?.entries.last_of(client)
     }
 
-    /// What it tells of requests after one and up to another, in the order of their ids, and no more than so many.
+    /// Returns up to `count` entries and deletions after `after`, up to and including `upto`, in id order.
     pub fn after(
         &self,
-        of: GenerationOf,
+        replica: ShardGeneration,
         after: Option<RequestId>,
         upto: Option<RequestId>,
         count: usize,
     ) -> Entries {
         let tails = self.0.read();
-        let Some(tail) = tails.at(of) else {
+        let Some(tail) = tails.tail_of(replica) else {
             return Entries::new();
         };
-        let told = tail.entries.after(after, upto).take(count);
-        told.map(|(id, told)| (id, told.entry.clone())).collect()
+        let recent = tail.entries.after(after, upto).take(count);
+        recent
+            .map(|(id, recent)| (id, recent.entry.clone()))
+            .collect()
     }
 
-    /// The last id of which it tells an entry.
-    pub fn last(&self, of: GenerationOf) -> Option<RequestId> {
+    /// Returns the highest id with a live entry in memory.
+    pub fn last(&self, replica: ShardGeneration) -> Option<RequestId> {
         let tails = self.0.read();
-        let mut entries = tails.at(of)?.entries.iter().rev();
-        let last = entries.find(|(_, told)| told.entry.is_some());
+        let mut entries = tails.tail_of(replica)?.entries.iter().rev();
+        let last = entries.find(|(_, recent)| recent.entry.is_some());
         last.map(|(id, _)| id)
     }
 
     pub fn len(&self) -> usize {
         let tails = self.0.read();
-        tails.of.values().map(|tail| tail.entries.len()).sum()
+        tails.by_shard.values().map(|tail| tail.entries.len()).sum()
     }
 }
 
 impl Tails {
-    fn at(&self, (shard, generation): GenerationOf) -> Option<&Tail> {
-        let tail = self.of.get(&shard)?;
+    fn tail_of(&self, (shard, generation): ShardGeneration) -> Option<&Tail> {
+        let tail = self.by_shard.get(&shard)?;
         (tail.generation == generation).then_some(tail)
     }
 
@@ -310,35 +327,35 @@ impl Tails {
         self.entry_bytes > self.limits.entry_bytes || self.log_bytes > self.limits.log_bytes
     }
 
-    /// Changes a tail, where there is one, and what all take together.
-    fn change(&mut self, shard: ShardId, how: impl FnOnce(&mut Tail, &Limits)) {
-        let Some(tail) = self.of.get_mut(&shard) else {
+    /// Updates the shard's tail, if it has one, and adjusts the totals.
+    fn update(&mut self, shard: ShardId, apply: impl FnOnce(&mut Tail, &Limits)) {
+        let Some(tail) = self.by_shard.get_mut(&shard) else {
             return;
         };
         self.entry_bytes -= tail.entry_bytes;
         self.log_bytes -= tail.log_bytes;
-        how(tail, &self.limits);
+        apply(tail, &self.limits);
         self.entry_bytes += tail.entry_bytes;
         self.log_bytes += tail.log_bytes;
     }
 
-    /// All of it is flushed, or gone with its copy.
-    fn forget(&mut self, shard: ShardId) {
-        if let Some(tail) = self.of.remove(&shard) {
+    /// Removes a tail that was flushed completely, or whose replica was dropped.
+    fn remove(&mut self, shard: ShardId) {
+        if let Some(tail) = self.by_shard.remove(&shard) {
             self.entry_bytes -= tail.entry_bytes;
             self.log_bytes -= tail.log_bytes;
         }
     }
 
-    /// Whether a batch only adds records to the live generation, and what these tell. (`store::Batch` says that their entries
-    /// are no others.)
-    fn leaves_entries_to_log(&self, batch: &Batch) -> bool {
+    /// Whether the batch's entries may stay in memory, because the batch only appends records to the live generation.
+    /// `store::Batch` guarantees that its entries then follow from these records.
+    fn may_defer_entries(&self, batch: &Batch) -> bool {
         let live = self.live.get(&batch.shard).copied().unwrap_or_default();
-        let (mut appends, mut puts) = (false, false);
+        let (mut has_record, mut has_entry) = (false, false);
         for change in &batch.changes {
             match change {
                 StoreChange::AppendRecord { generation, .. } if *generation == live => {
-                    appends = true;
+                    has_record = true;
                 }
                 StoreChange::PutDedup {
                     generation, entry, ..
@@ -347,12 +364,12 @@ impl Tails {
                     if outcome.is_some_and(|outcome| outcome.size() > OUTCOME_BYTES_MAX) {
                         return false;
                     }
-                    puts = true;
+                    has_entry = true;
                 }
                 StoreChange::PutMeta(meta) if meta.live.generation == live => {}
-                // What the log is to tell may not leave it. Without a tail this round may set a mark.
+                // Records in the tail must not be trimmed. Without a tail, this round may still set a mark.
                 StoreChange::TrimLog { generation, upto } if *generation == live => {
-                    let tail = self.of.get(&batch.shard);
+                    let tail = self.by_shard.get(&batch.shard);
                     if tail.is_none_or(|tail| *upto > tail.mark) {
                         return false;
                     }
@@ -361,19 +378,19 @@ impl Tails {
                 _ => return false,
             }
         }
-        appends || !puts
+        has_record || !has_entry
     }
 }
 
-/// The generation and the first record of a batch that tells entries.
-fn first_told(batch: &Batch) -> Option<(GenerationOf, Version)> {
-    let told = batch.changes.iter().find_map(|change| match change {
+/// Returns the generation and first record of a batch that has dedup entries.
+fn tail_start(batch: &Batch) -> Option<(ShardGeneration, Version)> {
+    let target = batch.changes.iter().find_map(|change| match change {
         StoreChange::PutDedup { generation, .. } => Some(*generation),
         _ => None,
     })?;
     batch.changes.iter().find_map(|change| match change {
-        StoreChange::AppendRecord { generation, record } if *generation == told => {
-            Some(((batch.shard, told), record.pair.version))
+        StoreChange::AppendRecord { generation, record } if *generation == target => {
+            Some(((batch.shard, target), record.position.version))
         }
         _ => None,
     })

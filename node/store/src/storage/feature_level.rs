@@ -1,7 +1,8 @@
-//! The feature level of the store, which is its format number: up to it the store may hold what came since the first release,
-//! and a program that knows less leaves it alone.
+//! The store's feature level, which is also its format number. The store may hold data of features up to this level,
+//! and an older version refuses to open it.
 //!
-//! It rises with the next round of the writer, so that nothing newer is ever on the disk before it.
+//! A higher level is written with the writer's next round (group commit), so newer data never reaches the disk before
+//! it.
 //!
 //! docs/storage.md lists the formats.
 
@@ -14,47 +15,47 @@ use understudy_protocol::features::FeatureLevel;
 
 #[derive(Debug, Default)]
 pub(super) struct StoredLevel {
-    /// On the disk.
-    kept: AtomicU32,
-    /// Allowed by the managers.
-    wanted: AtomicU32,
+    /// The level that is on disk.
+    durable: AtomicU32,
+    /// The level that the managers allow.
+    allowed: AtomicU32,
 }
 
 impl StoredLevel {
-    pub(super) fn kept(&self) -> FeatureLevel {
-        FeatureLevel::told(self.kept.load(SeqCst))
+    pub(super) fn durable(&self) -> FeatureLevel {
+        FeatureLevel::from_wire(self.durable.load(SeqCst))
     }
 }
 
 impl Database {
-    /// The cluster has risen to that level. What is submitted from now on is on the disk no sooner than the level is; it is used
-    /// once [`understudy_protocol::store::Stored::feature_level`] says so.
+    /// Records that the cluster has reached this level. Batches submitted from now on are not durable before the level
+    /// is. The new features may be used once [`understudy_protocol::store::Stored::feature_level`] returns the level.
     pub fn raise_feature_level(&self, to: FeatureLevel) {
-        // Nothing newer than this version is written by it.
+        // This version writes nothing newer than it knows.
         let to = to.min(FeatureLevel::KNOWN);
-        self.level.wanted.fetch_max(to.0, SeqCst);
+        self.level.allowed.fetch_max(to.0, SeqCst);
     }
 
-    /// Puts the level into the round, if it has risen.
+    /// Adds the level to the round if it has risen, and returns it.
     pub(super) fn put_level(&self, out: &mut Changes) -> Option<FeatureLevel> {
-        let wanted = FeatureLevel(self.level.wanted.load(SeqCst));
-        let risen = Some(wanted).filter(|wanted| *wanted > self.level.kept())?;
+        let allowed = FeatureLevel(self.level.allowed.load(SeqCst));
+        let level = Some(allowed).filter(|allowed| *allowed > self.level.durable())?;
         let key = keys::store(StoreKey::Format);
-        let level = Bytes::copy_from_slice(&risen.0.to_be_bytes());
-        out.put(Family::Meta, &key, level);
-        Some(risen)
+        let encoded = Bytes::copy_from_slice(&level.0.to_be_bytes());
+        out.put(Family::Meta, &key, encoded);
+        Some(level)
     }
 
-    /// The round with it is durable.
-    pub(super) fn level_is_kept(&self, risen: FeatureLevel) {
-        self.level.kept.store(risen.0, SeqCst);
+    /// Publishes the level after its round has become durable.
+    pub(super) fn set_durable_level(&self, level: FeatureLevel) {
+        self.level.durable.store(level.0, SeqCst);
     }
 
-    pub(super) fn take_up_level(&self, found: u32) -> Result<(), OpenError> {
+    pub(super) fn load_level(&self, found: u32) -> Result<(), OpenError> {
         if found == 0 || found > FeatureLevel::KNOWN.0 {
             return Err(OpenError::Format { found });
         }
-        self.level_is_kept(FeatureLevel(found));
+        self.set_durable_level(FeatureLevel(found));
         Ok(())
     }
 }

@@ -19,20 +19,26 @@ impl Database {
     }
 
     /// Flushes the memtables of all families. Returns false if the flush was skipped for lack of free space.
-    pub(super) fn flush(&self, waits: bool) -> Result<bool, rocksdb::Error> {
+    pub(super) fn flush(&self, wait: bool) -> Result<bool, rocksdb::Error> {
         if !self.flush_fits() {
             return Ok(false);
         }
         let mut options = FlushOptions::default();
-        options.set_wait(waits);
+        options.set_wait(wait);
         let families = Family::ALL.map(|family| self.family(family));
         self.db.flush_cfs_opt(&families, &options).map(|()| true)
     }
 
-    /// If the free space is unknown, the flush itself will report what is wrong with the disk.
+    /// Whether the memtables fit on the disk. Returns true if the free space is unknown, so that the flush itself
+    /// reports what is wrong with the disk.
     pub(super) fn flush_fits(&self) -> bool {
-        let bytes: u64 = self.numbers("rocksdb.cur-size-all-mem-tables").iter().sum();
-        self.disk_room().ok().is_none_or(|room| room.free > bytes)
+        let bytes: u64 = self
+            .int_properties("rocksdb.cur-size-all-mem-tables")
+            .iter()
+            .sum();
+        self.disk_usage()
+            .ok()
+            .is_none_or(|usage| usage.free > bytes)
     }
 
     /// Flushes, and cancels compactions, which could delay the exit for minutes. Replaces RocksDB's own flush at shutdown, which does not

@@ -1,16 +1,17 @@
-//! The key catalogue: every stored thing has its entry here, and every key begins with the shard.
+//! The layout of all keys in the store, by column family. Every key begins with the shard id.
 //!
 //! ```text
 //! objects   shard (8) | generation (4) | object key            the object
 //! log       shard (8) | generation (4) | version (8)           the record
 //! dedup     shard (8) | generation (4) | client (16) | sequence (8)   the dedup entry
-//! orphans   shard (8) | epoch (8) | version (8)                the record that a failover cut off
-//! meta      shard (8)                                          what the copy knows of itself
-//! meta      shard (8) | generation (4)                         after which record only the log tells dedup entries
-//! meta      ff x 8    | name (1)                               what concerns the whole store
+//! orphans   shard (8) | epoch (8) | version (8)                a record that a failover removed from the log
+//! meta      shard (8)                                          the replica's metadata
+//! meta      shard (8) | generation (4)                         the dedup mark: later dedup entries are only in the log
+//! meta      ff x 8    | name (1)                               store-wide values
 //! ```
 //!
-//! Numbers are big-endian, so that the order of the keys is the order of the numbers. Docs: `docs/storage.md`.
+//! A *generation* numbers one set of a replica's objects, log and dedup entries. A rebuild fills a new generation
+//! beside the live one. Numbers are big-endian, so that keys sort numerically. See also `docs/storage.md`.
 
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::store::Generation;
@@ -45,24 +46,24 @@ impl Family {
     }
 }
 
-/// A key that is not in the catalogue.
+/// The error for a key that matches no known layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnknownKey;
 
-/// Keys of the whole store, in the family `meta` under a shard id that no shard gets.
+/// The store-wide keys. They are in the `meta` family, under a shard id that is never assigned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreKey {
     /// The format of the store, which is its feature level: a number of four bytes.
     Format = 1,
-    /// Written by the progress probe; its value means nothing.
+    /// Written by probes of the disk. The value is irrelevant.
     Probe = 2,
     /// The store id that these files were made for, 16 bytes.
     Id = 3,
-    /// The mark after the last frame of the journal that is taken in (`journal/frame.rs`).
+    /// The checkpoint after the last journal frame that RocksDB has (`journal/frame.rs`).
     Journal = 4,
 }
 
-/// Ids are counted up from here.
+/// The lowest shard id.
 pub const FIRST_SHARD: ShardId = ShardId(1);
 /// No shard has this id.
 pub const NO_SHARD: ShardId = ShardId(u64::MAX);
@@ -77,16 +78,16 @@ pub fn meta(shard: ShardId) -> [u8; 8] {
     shard.0.to_be_bytes()
 }
 
-/// Where a generation's mark is (`dedup_memtable.rs`).
-pub fn mark(shard: ShardId, generation: Generation) -> [u8; 12] {
+/// Returns the key of a generation's dedup mark (`dedup_memtable.rs`).
+pub fn dedup_mark(shard: ShardId, generation: Generation) -> [u8; 12] {
     let mut bytes = [0; GENERATION_END];
     bytes[..SHARD_END].copy_from_slice(&shard.0.to_be_bytes());
     bytes[SHARD_END..].copy_from_slice(&generation.to_be_bytes());
     bytes
 }
 
-/// Shard and generation of a mark; `None`: it is another key of the family.
-pub fn parse_mark(key: &[u8]) -> Option<(ShardId, Generation)> {
+/// Parses the key of a dedup mark. Returns `None` for other keys of the family.
+pub fn parse_dedup_mark(key: &[u8]) -> Option<(ShardId, Generation)> {
     let key = <[u8; GENERATION_END]>::try_from(key).ok()?;
     let shard = ShardId(number(&key[..SHARD_END]).ok()?);
     let generation = key[SHARD_END..].try_into().map(u32::from_be_bytes).ok()?;
@@ -118,11 +119,11 @@ pub fn dedup(shard: ShardId, generation: Generation, id: RequestId) -> [u8; 36] 
     bytes
 }
 
-pub fn orphan(shard: ShardId, pair: LogPosition) -> [u8; 24] {
+pub fn orphan(shard: ShardId, position: LogPosition) -> [u8; 24] {
     let mut bytes = [0; 24];
     bytes[..SHARD_END].copy_from_slice(&shard.0.to_be_bytes());
-    bytes[SHARD_END..16].copy_from_slice(&pair.epoch.0.to_be_bytes());
-    bytes[16..].copy_from_slice(&pair.version.0.to_be_bytes());
+    bytes[SHARD_END..16].copy_from_slice(&position.epoch.0.to_be_bytes());
+    bytes[16..].copy_from_slice(&position.version.0.to_be_bytes());
     bytes
 }
 
@@ -130,13 +131,13 @@ const SHARD_END: usize = 8;
 const GENERATION_END: usize = 12;
 const CLIENT_END: usize = 28;
 
-/// The shard of any key; `None` for a key of the whole store.
+/// Returns the key's shard, or `None` for a store-wide key.
 pub fn shard_of(key: &[u8]) -> Result<Option<ShardId>, UnknownKey> {
     let shard = ShardId(number(key.get(..SHARD_END).ok_or(UnknownKey)?)?);
     Ok((shard != NO_SHARD).then_some(shard))
 }
 
-/// The object key behind shard and generation.
+/// Returns the object key that follows the shard and generation.
 pub fn parse_object(key: &[u8]) -> Result<&[u8], UnknownKey> {
     key.get(GENERATION_END..).ok_or(UnknownKey)
 }
@@ -169,7 +170,7 @@ fn number(bytes: &[u8]) -> Result<u64, UnknownKey> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// A range of keys, without its end.
+/// A half-open range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyRange {
     pub from: Vec<u8>,
@@ -186,7 +187,7 @@ pub fn of_generation(shard: ShardId, generation: Generation) -> KeyRange {
     starting_with(&object(shard, generation, b""))
 }
 
-/// All keys that begin like this.
+/// Returns the range of all keys with this prefix.
 pub fn starting_with(prefix: &[u8]) -> KeyRange {
     KeyRange {
         from: prefix.to_vec(),
@@ -194,7 +195,8 @@ pub fn starting_with(prefix: &[u8]) -> KeyRange {
     }
 }
 
-/// The first key after all that begin like this. The prefix begins with a shard that is not [`NO_SHARD`], so there is one.
+/// Returns the first key after all keys with this prefix. Such a key exists because the prefix's shard is not
+/// [`NO_SHARD`].
 pub fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.last() == Some(&0xff) {
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_reads_back() {
+    fn every_key_round_trips() {
         let shard = Ok(Some(SHARD));
         let key = object(SHARD, 3, b"some key");
         assert_eq!(parse_object(&key), Ok(&b"some key"[..]));
@@ -296,12 +298,12 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_keys_is_the_order_of_what_they_name() {
+    fn keys_sort_like_the_values_that_they_encode() {
         let versions = [0, 1, 255, 256, u64::MAX].map(|v| record(SHARD, 1, Version(v)));
         assert!(versions.is_sorted());
-        let pairs = [(0, 9), (1, 0), (1, 256), (256, 1)]
+        let positions = [(0, 9), (1, 0), (1, 256), (256, 1)]
             .map(|(e, v)| orphan(SHARD, LogPosition::new(e, v)));
-        assert!(pairs.is_sorted());
+        assert!(positions.is_sorted());
         let ids = [id(1, 300), id(2, 1), id(2, 2), id(1 << 100, 0)].map(|id| dedup(SHARD, 1, id));
         assert!(ids.is_sorted());
     }

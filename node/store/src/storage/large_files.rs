@@ -1,8 +1,9 @@
-//! Files that are kept in parts, as the objects of a copy have them: which file an object names, and what its parts hold.
+//! Reads large files, which are split into parts that are stored as objects. An ordinary object refers to a file by its
+//! hash. An *open update* is a write to a distribution that waits for the subscribers' consent.
 
 use super::keys::{self, Family};
 use super::open::Database;
-use super::reader::{Frozen, corrupt, read_object};
+use super::reader::{ReadView, corrupt, read_object};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use understudy_proto::ShardId;
@@ -11,32 +12,33 @@ use understudy_protocol::consent::{OPEN_PREFIX, OpenUpdate};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::store::StoreError;
 
-/// Updates that wait for consent are read so many bytes at a time.
+/// The page size for reading the updates that wait for consent.
 const PAGE_BYTES: usize = 64 * 1024;
 
 impl Database {
-    /// The file of that hash, if the object names it, or will when an update that waits for consent takes effect. Also if it did: who is slow
-    /// may still get what was replaced meanwhile, as long as its parts are there.
-    pub fn file_named(
+    /// Returns the file with this hash, if the object refers to it or will once an update that waits for consent takes
+    /// effect. Also returns a file that the object referred to earlier, so that a slow subscriber can still download it
+    /// while its parts exist.
+    pub fn referenced_file(
         &self,
         shard: ShardId,
         key: &[u8],
         hash: FileHash,
     ) -> Result<Option<LargeFile>, StoreError> {
-        let frozen = self.frozen(shard, &[Family::Meta, Family::Objects]);
-        let object = frozen.object(key)?;
+        let view = self.view(shard, &[Family::Meta, Family::Objects]);
+        let object = view.object(key)?;
         let components = object.iter().flat_map(|object| &object.components);
-        let named = named_by(components.map(|component| (&component.name, &component.value)));
-        match named.filter(|file| file.hash == hash) {
+        let referenced = file_of(components.map(|component| (&component.name, &component.value)));
+        match referenced.filter(|file| file.hash == hash) {
             Some(file) => Ok(Some(file)),
-            None => match frozen.file_offered(key, hash)? {
+            None => match view.pending_file(key, hash)? {
                 Some(file) => Ok(Some(file)),
-                None => frozen.file_replaced(key, hash),
+                None => view.replaced_file(key, hash),
             },
         }
     }
 
-    /// What a part holds; `None`: it is not there.
+    /// Returns the contents of a part, or `None` if the part does not exist.
     pub fn file_part(
         &self,
         shard: ShardId,
@@ -44,7 +46,7 @@ impl Database {
         number: u32,
     ) -> Result<Option<Bytes>, StoreError> {
         let object = self
-            .frozen(shard, &[Family::Meta, Family::Objects])
+            .view(shard, &[Family::Meta, Family::Objects])
             .object(&hash.part_key(number))?;
         let value = object.and_then(|object| object.components.into_iter().next());
         Ok(value.and_then(|component| match component.value {
@@ -54,59 +56,61 @@ impl Database {
     }
 }
 
-impl Frozen<'_> {
+impl ReadView<'_> {
     fn object(&self, key: &[u8]) -> Result<Option<Object>, StoreError> {
         let at = keys::object(self.shard(), self.meta()?.live.generation, key);
-        let found = self.get(Family::Objects, &at)?.map(Object::decode);
-        found
+        let object = self.get(Family::Objects, &at)?.map(Object::decode);
+        object
             .transpose()
             .map_err(|malformed| corrupt(Family::Objects, &at, malformed))
     }
 
-    fn file_offered(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
+    fn pending_file(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
         let generation = self.meta()?.live.generation;
         let open = keys::starting_with(&keys::object(self.shard(), generation, OPEN_PREFIX));
-        let (mut found, mut wrong) = (None, None);
+        let (mut file, mut failure) = (None, None);
         self.pages(Family::Objects, &open, PAGE_BYTES, read_object, |updates| {
             for (name, object) in updates {
                 match OpenUpdate::of_object(&name, &object) {
-                    Ok((_, update)) => found = found.or(offers(&update, key, hash)),
+                    Ok((_, update)) => file = file.or(file_in_update(&update, key, hash)),
                     Err(malformed) => {
-                        wrong = Some(corrupt(Family::Objects, &name, malformed));
+                        failure = Some(corrupt(Family::Objects, &name, malformed));
                     }
                 }
             }
-            found.is_none() && wrong.is_none()
+            file.is_none() && failure.is_none()
         })?;
-        match (found, wrong) {
+        match (file, failure) {
             (None, Some(error)) => Err(error),
             (found, _) => Ok(found),
         }
     }
 
-    /// The file, if the object named it: whoever publishes notes who names a file, and what it is.
-    fn file_replaced(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
-        let of = FileHash::from_slice(digest(&SHA256, key).as_ref());
-        let of = of.expect("SHA-256 has 32 bytes");
-        if self.object(&hash.use_key(of))?.is_none() {
+    /// Returns the file if the object referred to it earlier. A publisher records each file's description and the
+    /// objects that use it.
+    fn replaced_file(&self, key: &[u8], hash: FileHash) -> Result<Option<LargeFile>, StoreError> {
+        let key_hash = FileHash::from_slice(digest(&SHA256, key).as_ref());
+        let key_hash = key_hash.expect("SHA-256 has 32 bytes");
+        if self.object(&hash.use_key(key_hash))?.is_none() {
             return Ok(None);
         }
-        let known = self.object(&hash.key())?;
-        let components = known.iter().flat_map(|known| &known.components);
+        let description = self.object(&hash.key())?;
+        let components = description.iter().flat_map(|known| &known.components);
         let file = components.filter(|component| component.name == COMPONENT);
-        Ok(named_by(file.map(|file| (&file.name, &file.value))))
+        Ok(file_of(file.map(|file| (&file.name, &file.value))))
     }
 }
 
-fn offers(update: &OpenUpdate, key: &[u8], hash: FileHash) -> Option<LargeFile> {
+/// Returns the file with this hash, if the update would make the object `key` refer to it.
+fn file_in_update(update: &OpenUpdate, key: &[u8], hash: FileHash) -> Option<LargeFile> {
     let mut objects = update.objects.iter();
     let (_, state) = objects.find(|(other, _)| other[..] == *key)?;
     let components = state.iter().flatten();
-    let named = named_by(components.map(|(name, value)| (name, value)));
-    named.filter(|file| file.hash == hash)
+    let referenced = file_of(components.map(|(name, value)| (name, value)));
+    referenced.filter(|file| file.hash == hash)
 }
 
-fn named_by<'a>(components: impl Iterator<Item = (&'a Bytes, &'a Value)>) -> Option<LargeFile> {
+fn file_of<'a>(components: impl Iterator<Item = (&'a Bytes, &'a Value)>) -> Option<LargeFile> {
     LargeFile::named_by(components.map(|(name, value)| {
         let data = match value {
             Value::Data(data) => Some(&data[..]),

@@ -1,22 +1,24 @@
-//! What a node keeps on its disk: RocksDB behind the contract of `understudy_protocol::store`.
+//! A data node's store: RocksDB behind the interface of `understudy_protocol::store`.
 //!
-//! [`Database`] is one open store and answers reads; [`Writer`] writes one round at a time, many batches to a sync. Only
-//! the repairs at start are written without it, before it is there.
+//! [`Database`] is an open store and serves reads. [`Writer`] writes one *round* at a time: a group commit of many
+//! batches with one sync. Only the repairs at startup bypass the writer, before it exists.
 //!
-//! - `open` makes and opens a store, with the options in `tuning`; `keys` lists all that is stored.
-//! - What is written waits in `queue`, no faster than `pace` allows, and `commit` turns it into `changes` of keys, which
-//!   `durability` syncs. `deferred` keeps them until RocksDB gets them in bulk, and `flush` moves them into its files. `progress` counts.
-//! - `reader` reads. `recent_objects` and `dedup_memtable` have what need not be read, or written, at once. `before_mark` completes
-//!   the dedup entries of older formats.
-//! - `saved` reads a copy as it is at one moment, for backups; `subscribed` and `large_files` what subscribers get of it.
-//! - `room` says who may still write on a full disk, `reclaim` makes room, and `damage` is about a store with an unreadable block.
+//! - `open` creates and opens a store, with the RocksDB options in `tuning`. `keys` lists everything that is stored.
+//! - Batches wait in `queue`, throttled by `pace`. `commit` turns them into key `changes`, which `durability` syncs.
+//!   `deferred` buffers these until RocksDB gets them in bulk, and `flush` moves them into SST files. `progress` has
+//!   the counters.
+//! - `reader` serves reads. `recent_objects` caches written objects, and `dedup_memtable` delays the writing of dedup
+//!   entries. `before_mark` repairs the dedup entries of older formats.
+//! - `saved` reads a snapshot of a replica for backups. `subscribed` and `large_files` read for subscribers.
+//! - `disk_space` decides which writes a nearly full disk accepts, `reclaim` frees space, and `damage` handles
+//!   unreadable blocks.
 //!
-//! Nothing here decides anything about replication. Docs: `docs/storage.md`.
+//! This module makes no decisions about replication. See also `docs/storage.md`.
 
+pub mod disk_space;
 pub mod keys;
 pub mod open;
 pub mod reader;
-pub mod room;
 pub mod writer;
 
 mod before_mark;
@@ -43,5 +45,5 @@ pub use open::{Database, OpenError, Options};
 pub use pace::Backlog;
 pub use progress::Progress;
 pub use reader::{ObjectRange, Scanned, Sizes};
-pub use subscribed::{CatchUp, Change, Changed, Consent, Has, Open, OpenUpdates};
+pub use subscribed::{CatchUp, Change, Changed, Consent, HeldState, OpenEntry, OpenUpdates};
 pub use writer::{Clock, Hook, Report, Sink, Stage, State, Submitter, WriteFailure, Writer};

@@ -1,4 +1,4 @@
-//! Opening a data folder's store: its lock, its logs after a power cut, its format.
+//! Opens the store in a data directory: takes the lock, repairs the logs after a power cut, and checks the format.
 //!
 //! ```text
 //! <data>/store.lock        held (flock) by the process that has the store open; it has the process id
@@ -12,28 +12,29 @@
 //! <data>/TABLES            the newest tables that the node has seen; new managers use them if the old ones are lost
 //! ```
 //!
-//! A store is made beside and renamed, so that a folder without RocksDB's own files is damage and never a fresh store.
+//! A new store is created under a temporary name and then renamed. So a store directory without RocksDB's files is
+//! damaged, and never a fresh store.
 
+mod directory;
 mod error;
-mod folder;
 
 pub use error::OpenError;
-pub(super) use error::{from_rocksdb, io_error, unfit};
+pub(super) use error::{from_recovery, from_rocksdb, io_error};
 
 use super::changes::Changes;
 use super::damage;
 use super::dedup_memtable::DedupMemtable;
 use super::deferred::Deferred;
+use super::disk_space::Gauge;
 use super::durability::Durability;
 use super::feature_level::StoredLevel;
 use super::keys::{self, Family, StoreKey};
 use super::recent_objects::RecentObjects;
-use super::reclaim::Dead;
-use super::room::Gauge;
+use super::reclaim::DeadRanges;
 use super::tuning::{DEFAULT_FAMILY, Memory, db_options, families};
 use crate::{journal, wal};
 use bytes::Bytes;
-use folder::{create, lock, look_inside};
+use directory::{check_mounted, create, lock};
 use parking_lot::Mutex;
 use rocksdb::{Cache, DB, WriteBufferManager};
 use std::fmt;
@@ -47,12 +48,12 @@ use understudy_protocol::store::Meta;
 /// The operator's settings, and the properties of the machine.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Memory for blocks read, filters, indexes and memtables together.
+    /// The total memory for cached blocks, filters, indexes and memtables.
     pub cache_bytes: usize,
-    /// The memtables' part of it; beyond it they are flushed.
+    /// The memtables' part of `cache_bytes`. Beyond it they are flushed.
     pub write_buffer_bytes: usize,
     pub open_files: i32,
-    /// Room on the disk that is kept for flushes and compactions; a write that would use it up waits as on a full disk.
+    /// Disk space that is reserved for flushes and compactions. A write that would use it up waits as on a full disk.
     pub reserve_bytes: u64,
     /// The number of processors. The store never queries it, so that tests can choose any.
     pub processors: usize,
@@ -63,7 +64,7 @@ pub struct Options {
 }
 
 impl Default for Options {
-    /// A million objects of 256 bytes, with log and dedup entries, under 500 MiB of resident memory.
+    /// Keeps a million objects of 256 bytes, with log and dedup entries, under 500 MiB of resident memory.
     fn default() -> Options {
         Options {
             cache_bytes: 128 * MIB,
@@ -79,36 +80,39 @@ impl Default for Options {
 
 pub(super) const MIB: usize = 1024 * 1024;
 
-/// Beside the memory for blocks, this part of it holds objects that were written lately.
-const HOT_PART: usize = 8;
+/// The cache of recently written objects gets `cache_bytes` divided by this, in addition to the block cache.
+const RECENT_DIVISOR: usize = 8;
 
-/// When writes of this part of the memtables' memory are deferred, RocksDB gets them. No more than it takes in well within a second: a
-/// round may have to wait for that, and so do the probes.
-const DEFERRED_PART: usize = 4;
+/// Deferred writes are drained when they reach `write_buffer_bytes` divided by this. The maximum is what RocksDB
+/// absorbs in well under a second, because rounds and probes may have to wait for a drain.
+const DEFERRED_DIVISOR: usize = 4;
 const DEFERRED_BYTES_MAX: usize = 16 * MIB;
 
-/// Of a log that is read again for its dedup entries, at once.
-const READ_AGAIN_BYTES: usize = MIB;
+/// The page size for replaying a log to rebuild its dedup entries.
+const REPLAY_PAGE_BYTES: usize = MIB;
 
 /// One open store. Reads go to it directly (`reader.rs`), writes through the one [`super::Writer`].
 pub struct Database {
     pub(super) db: DB,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) cache: Cache,
     pub(super) write_buffers: WriteBufferManager,
+    /// The free disk space.
     pub(super) gauge: Gauge,
-    pub(super) dead: Dead,
-    /// Copies were dropped, and what is left of them may be in memory.
+    /// The deleted key ranges that a compaction could reclaim.
+    pub(super) dead: DeadRanges,
+    /// True if replicas were dropped, and their remains may still be in the memtables.
     pub(super) dropped: AtomicBool,
-    /// About what one compaction takes for a while.
+    /// The approximate temporary disk space that one compaction needs.
     pub(super) compaction_bytes: u64,
     pub(super) durability: Mutex<Durability>,
     pub(super) journal_settings: journal::Settings,
-    /// As in [`Options::disk_bytes`].
+    /// For tests: the size of the disk, in place of the size that the file system reports.
     pub(super) disk_bytes: Option<u64>,
-    /// As in [`Database::damage`].
+    /// The description of corruption that was recorded before the store was opened.
     pub(super) damage: Option<String>,
     pub(super) level: StoredLevel,
+    /// The changes that are durable in the journal but not yet in RocksDB.
     pub(super) deferred: Deferred,
     pub(super) recent_objects: RecentObjects,
     pub(super) dedup_memtable: DedupMemtable,
@@ -118,36 +122,36 @@ pub struct Database {
 
 impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Database({})", self.folder.display())
+        write!(f, "Database({})", self.dir.display())
     }
 }
 
 impl Database {
-    /// Opens the store of a data folder, and creates it when the folder never had one.
+    /// Opens the store of a data directory, and creates it if the directory never had one.
     pub fn open(data: &Path, options: &Options) -> Result<Database, OpenError> {
-        fs::create_dir_all(data).map_err(|e| io_error("create the data folder", &e))?;
+        fs::create_dir_all(data).map_err(|e| io_error("create the data directory", &e))?;
         let lock = lock(data)?;
         let options = &options.fitted_to(data);
-        let folder = data.join("store");
+        let dir = data.join("store");
         match Database::exists(data)? {
-            true => look_inside(&folder)?,
-            false => create(data, &folder, options)?,
+            true => check_mounted(&dir)?,
+            false => create(data, &dir, options)?,
         }
-        let database = open_folder(&folder, options, &lock)?;
+        let database = open_dir(&dir, options, &lock)?;
         database.check_format()?;
-        database.read_marks()?;
+        database.replay_dedup()?;
         Ok(database)
     }
 
-    /// Marks a new store with its id. Files of another id were put here by somebody, from a backup or by a mount: what
-    /// they promised is not what this id promised.
-    pub fn belongs_to(&self, store: StoreId) -> Result<(), OpenError> {
+    /// Writes the id into a new store, or checks the id of an existing one. Files with another id came from a backup or
+    /// a wrong mount, and do not hold the promises that this id made.
+    pub fn ensure_id(&self, store: StoreId) -> Result<(), OpenError> {
         let key = keys::store(StoreKey::Id);
         let found = self.find(Family::Meta, &key);
         let Some(found) = found.map_err(|e| from_rocksdb(&e))? else {
             let mut out = Changes::default();
             out.put(Family::Meta, &key, Bytes::from_iter(store.to_bytes()));
-            let written = self.sync(out, self.level.kept());
+            let written = self.sync(out, self.level.durable());
             return written.map_err(|failure| match failure.reason {
                 Reason::StorageCorrupt => OpenError::Damaged(failure.message),
                 _ => OpenError::Io(failure.message),
@@ -155,11 +159,11 @@ impl Database {
         };
         match StoreId::from_slice(&found) {
             Some(found) if found == store => Ok(()),
-            Some(found) => Err(OpenError::Other {
+            Some(found) => Err(OpenError::WrongId {
                 found,
-                wanted: store,
+                expected: store,
             }),
-            None => Err(OpenError::Damaged("its id is none".into())),
+            None => Err(OpenError::Damaged("its stored id is invalid".into())),
         }
     }
 
@@ -169,41 +173,43 @@ impl Database {
             .expect("every family was opened")
     }
 
-    /// Reads again what is left to the logs.
-    fn read_marks(&self) -> Result<(), OpenError> {
+    /// Rebuilds the in-memory dedup entries from the records after each dedup mark, the log version up to which a
+    /// replica's entries are in RocksDB.
+    fn replay_dedup(&self) -> Result<(), OpenError> {
         let mut marks = Vec::new();
         let mut entries = self.db.raw_iterator_cf(self.family(Family::Meta));
         entries.seek_to_first();
         while let Some((key, value)) = entries.item() {
-            if let Some(of) = keys::parse_mark(key) {
+            if let Some(replica) = keys::parse_dedup_mark(key) {
                 let mark = <[u8; 8]>::try_from(value).map(u64::from_be_bytes);
-                let mark = mark.map_err(|_| OpenError::Damaged("a mark is no number".into()))?;
-                marks.push((of, Version(mark)));
+                let mark =
+                    mark.map_err(|_| OpenError::Damaged("a dedup mark is not a number".into()))?;
+                marks.push((replica, Version(mark)));
             } else if let Ok(Some(shard)) = keys::shard_of(key) {
-                // Where it is damaged, the copy is not opened.
+                // A replica with corrupt metadata is not opened, so it can be skipped.
                 if let Ok(meta) = Meta::decode(&Bytes::copy_from_slice(value)) {
-                    self.dedup_memtable.is_live(shard, meta.live.generation);
+                    self.dedup_memtable.set_live(shard, meta.live.generation);
                 }
             }
             entries.next();
         }
         entries.status().map_err(|e| from_rocksdb(&e))?;
-        // With a copy goes what it knew of itself.
+        // Dropping a replica deletes its metadata, so deletions in `meta` indicate dropped replicas.
         let deleted = "rocksdb.num-deletes-active-mem-table";
         let deleted = self
             .db
             .property_int_value_cf(self.family(Family::Meta), deleted);
         let dropped = deleted.is_ok_and(|deleted| deleted > Some(0));
         self.dropped.store(dropped, Relaxed);
-        if self.takes_dropped() {
-            // The logs brought it back into memory, and every copy is read now.
+        if self.take_dropped() {
+            // The replay brought the dropped data back into the memtables, and every replica is about to be read.
             self.begin_flush();
         }
         for ((shard, generation), mark) in marks {
-            let records = self.readable_records(shard, generation, READ_AGAIN_BYTES);
+            let records = self.readable_records(shard, generation, REPLAY_PAGE_BYTES);
             self.dedup_memtable
-                .read_again((shard, generation), mark, records);
-            self.read_before_mark((shard, generation), mark);
+                .replay((shard, generation), mark, records);
+            self.repair_before_mark((shard, generation), mark);
         }
         Ok(())
     }
@@ -213,23 +219,22 @@ impl Database {
             .db
             .get_cf(self.family(Family::Meta), keys::store(StoreKey::Format))
             .map_err(|e| from_rocksdb(&e))?
-            .ok_or_else(|| OpenError::Damaged("it does not tell its format".into()))?;
+            .ok_or_else(|| OpenError::Damaged("its format number is missing".into()))?;
         let found = <[u8; 4]>::try_from(&stored[..])
             .map(u32::from_be_bytes)
-            .map_err(|_| OpenError::Damaged("its format is no number".into()))?;
-        self.take_up_level(found)
+            .map_err(|_| OpenError::Damaged("its format number is invalid".into()))?;
+        self.load_level(found)
     }
 }
 
-fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
-    let logs = wal::mend(folder).map_err(unfit)?;
+fn open_dir(dir: &Path, options: &Options, lock: &File) -> Result<Database, OpenError> {
+    let logs = wal::recover(dir).map_err(from_recovery)?;
     let memory = Memory::new(options);
     let db_options = db_options(options, &memory);
-    check_families(&db_options, folder)?;
-    let damage = damage::noted(folder).map_err(|e| io_error("look for a note of damage", &e))?;
+    check_families(&db_options, dir)?;
+    let damage = damage::read_marker(dir).map_err(|e| io_error("read the damage marker", &e))?;
     let families = families(&memory, damage.is_none());
-    let db =
-        DB::open_cf_descriptors(&db_options, folder, families).map_err(|e| from_rocksdb(&e))?;
+    let db = DB::open_cf_descriptors(&db_options, dir, families).map_err(|e| from_rocksdb(&e))?;
     let database = Database {
         db,
         durability: Mutex::new(Durability::Unknown),
@@ -240,14 +245,16 @@ fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database
         },
         disk_bytes: options.disk_bytes,
         level: StoredLevel::default(),
-        deferred: Deferred::new(DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_PART)),
-        recent_objects: RecentObjects::new(options.cache_bytes / HOT_PART),
+        deferred: Deferred::new(
+            DEFERRED_BYTES_MAX.min(options.write_buffer_bytes / DEFERRED_DIVISOR),
+        ),
+        recent_objects: RecentObjects::new(options.cache_bytes / RECENT_DIVISOR),
         dedup_memtable: DedupMemtable::default(),
-        folder: folder.to_path_buf(),
+        dir: dir.to_path_buf(),
         cache: memory.cache,
         write_buffers: memory.write_buffers,
         gauge: Gauge::new(options.reserve_bytes),
-        dead: Dead::default(),
+        dead: DeadRanges::default(),
         dropped: AtomicBool::new(false),
         damage,
         compaction_bytes: 2 * options.write_buffer_bytes as u64,
@@ -255,31 +262,32 @@ fn open_folder(folder: &Path, options: &Options, lock: &File) -> Result<Database
             .try_clone()
             .map_err(|e| io_error("keep the lock", &e))?,
     };
-    // A later version's journal is not for this one to read.
-    if let Err(later @ OpenError::Format { .. }) = database.check_format() {
-        return Err(later);
+    // Do not replay the journal of a newer version.
+    if let Err(newer @ OpenError::Format { .. }) = database.check_format() {
+        return Err(newer);
     }
     let recovered = database.recover(logs);
-    let is_noted_now = || database.damage.is_none() && matches!(damage::noted(folder), Ok(Some(_)));
-    if recovered.is_err() && is_noted_now() {
+    let newly_damaged =
+        || database.damage.is_none() && matches!(damage::read_marker(dir), Ok(Some(_)));
+    if recovered.is_err() && newly_damaged() {
         drop(database);
-        return open_folder(folder, options, lock);
+        return open_dir(dir, options, lock);
     }
     recovered.map(|()| database)
 }
 
-/// Exactly the families of the catalogue, beside RocksDB's own `default`, which stays empty.
-fn check_families(options: &rocksdb::Options, folder: &Path) -> Result<(), OpenError> {
-    let mut found = DB::list_cf(options, folder).map_err(|e| from_rocksdb(&e))?;
-    found.retain(|name| name != DEFAULT_FAMILY);
-    found.sort_unstable();
+/// Checks that the store has exactly the expected families, apart from RocksDB's own `default`, which stays empty.
+fn check_families(options: &rocksdb::Options, dir: &Path) -> Result<(), OpenError> {
+    let mut actual = DB::list_cf(options, dir).map_err(|e| from_rocksdb(&e))?;
+    actual.retain(|name| name != DEFAULT_FAMILY);
+    actual.sort_unstable();
     let mut expected = Family::ALL.map(Family::name);
     expected.sort_unstable();
-    if found == expected {
+    if actual == expected {
         return Ok(());
     }
     Err(OpenError::Damaged(format!(
-        "its families are {found:?}, not {expected:?}"
+        "its families are {actual:?}, not {expected:?}"
     )))
 }
 

@@ -1,38 +1,40 @@
-//! What the writer did so far, as plain counters that anybody may read while it works.
+//! The writer's statistics, as atomic counters that any thread may read.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use understudy_protocol::time::Instant;
 
-/// Counters since the writer's start. They are read one by one and may be of different moments.
+/// Counters since the writer's start. They are read individually, so they may be mutually inconsistent.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// Rounds that had batches.
+    /// The rounds (group commits) that had batches.
     pub rounds: AtomicU64,
-    /// Those of them that a submitter wrote on its own thread.
-    pub rounds_of_submitters: AtomicU64,
+    /// The rounds that a submitter wrote on its own thread.
+    pub inline_rounds: AtomicU64,
     pub batches: AtomicU64,
     /// Records appended.
     pub records: AtomicU64,
-    /// About the bytes of the batches.
+    /// The approximate bytes of the batches.
     pub bytes: AtomicU64,
     /// Synced writes, probes included.
     pub syncs: AtomicU64,
-    /// Time spent in them.
+    /// The total time of the synced writes.
     pub sync_us: AtomicU64,
-    /// The longest of them.
+    /// The longest synced write.
     pub sync_us_max: AtomicU64,
-    /// Time for which rounds were held back, because flushes and compactions lagged behind.
-    pub held_back_us: AtomicU64,
+    /// The time for which rounds were throttled because flushes and compactions lagged.
+    pub throttled_us: AtomicU64,
     /// Writes that failed, retries on a full disk included.
     pub failures: AtomicU64,
     /// Bytes that wait for a round.
     pub queued_bytes: AtomicU64,
-    /// When the last synced write ended, or a full disk refused one, on the node's clock in microseconds; 0: none yet.
+    /// The time at which the last synced write ended or a full disk rejected one, in microseconds on the node's clock.
+    /// 0 if there was none.
     last_synced_us: AtomicU64,
 }
 
 impl Progress {
-    /// When the disk last accepted a synced write, or said that it is full. Heartbeats and beacons are for a node whose disk did so within the interval.
+    /// Returns when the disk last accepted a synced write or reported that it is full. A node sends heartbeats and
+    /// lease requests (beacons) only if that was recent.
     pub fn last_synced(&self) -> Option<Instant> {
         let at = self.last_synced_us.load(Relaxed);
         (at != 0).then_some(Instant(at))
@@ -46,7 +48,7 @@ impl Progress {
         self.last_synced_us.store(ended.0, Relaxed);
     }
 
-    pub(super) fn on_answered(&self, at: Instant) {
+    pub(super) fn on_disk_full(&self, at: Instant) {
         self.last_synced_us.store(at.0, Relaxed);
     }
 

@@ -1,11 +1,12 @@
-//! What waits for the writer: batches in the order in which they were submitted, and the state that everybody sees.
+//! The writer's queue: batches in submission order, and the store's shared write state.
 //!
-//! A sync costs about the same however much it writes. So what nobody waits for goes with something that is waited for, and where
-//! many wait, those who were just answered have a moment to ask again.
+//! The batches are written in *rounds* (group commits), and a sync costs about the same for any size. A batch is
+//! *awaited* if a client waits for it. Background batches are delayed, so that they can share the sync of an awaited
+//! batch. With many clients, a round also lingers, so that the clients of the last round can send their next requests.
+//! The round lingers as long as the last sync took, but at most 5 ms.
 //!
-//! That moment is as long as the last sync took, but at most 5 ms.
-//!
-//! One round is under way at a time. The writer's thread takes it, or on a quick disk the submitter that waits for it.
+//! Only one round is in progress at a time. The writer thread writes it. On a quick disk the *submitter*, the thread
+//! that queued an awaited batch, writes it instead.
 
 use super::pace::Pace;
 use super::writer::{Report, Sink, State, WriteFailure};
@@ -18,11 +19,11 @@ use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::store::Batch;
 
-/// One submitter: where its reports go.
+/// The queue's handle to one submitter, for sending it reports.
 pub(super) struct Origin {
     pub sink: Box<dyn Sink>,
-    /// It found the queue full and is told when it is not.
-    pub wants_room: AtomicBool,
+    /// True if the submitter found the queue full, and must be notified when it has capacity again.
+    pub is_blocked: AtomicBool,
 }
 
 pub(super) struct QueuedBatch {
@@ -31,17 +32,18 @@ pub(super) struct QueuedBatch {
     pub bytes: usize,
 }
 
-/// What one round writes. Without batches it is a probe.
+/// The batches of one group commit. An empty round is a probe of the disk.
 #[derive(Default)]
 pub(super) struct Round {
     pub batches: Vec<QueuedBatch>,
     pub bytes: usize,
 }
 
-/// Promises, epoch starts, trims, outcomes without values: what may be written when hardly any room is left.
+/// The size of a round that may be written on a nearly full disk: promises, epoch starts, trims, and outcomes without
+/// values.
 const SMALL_BYTES: usize = 16 * 1024;
 
-/// How long a batch for which nobody waits is kept for others at most.
+/// The longest time that a background batch waits for an awaited one.
 const BACKGROUND_MAX: Duration = Duration::from_millis(5);
 
 impl Round {
@@ -50,10 +52,10 @@ impl Round {
     }
 }
 
-/// While somebody has it, nobody else gets a round.
-pub(super) struct Turn<'a>(&'a Queue);
+/// The exclusive right to write a round. No other round is taken while this guard exists.
+pub(super) struct WriteGuard<'a>(&'a Queue);
 
-impl Drop for Turn<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let mut inner = self.0.lock();
         inner.writing = false;
@@ -61,27 +63,27 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// Who is to write what is pushed.
+/// Determines how soon pushed batches are written, and by which thread.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// Nobody waits for it.
+    /// No client waits for the batches.
     Background,
-    /// The caller writes it if that is quick.
+    /// A client waits. The pushing thread writes the batches itself if the disk is quick.
     Awaited,
 }
 
-/// What the writer's thread is to do next.
+/// The writer thread's next action.
 pub(super) enum Next<'a> {
-    Write(Round, Turn<'a>),
-    /// Nothing waits; look at the disk again.
-    Look,
+    Write(Round, WriteGuard<'a>),
+    /// There is nothing to write. Check the free space.
+    Idle,
     Stop,
 }
 
 #[derive(Default)]
 pub(super) struct Queue {
     inner: Mutex<Inner>,
-    /// Only the writer's thread waits for it.
+    /// Only the writer thread waits on this.
     changed: Condvar,
 }
 
@@ -89,61 +91,61 @@ pub(super) struct Queue {
 struct Inner {
     waiting: VecDeque<QueuedBatch>,
     bytes: usize,
-    /// How many came since the last round was taken and are waited for.
-    came: usize,
-    /// So many may be under way at once: those of the last round, whoever waited for them may ask again, and those that came while
-    /// it was written.
-    crowd: usize,
-    /// Somebody has the [`Turn`].
+    /// The number of awaited batches that arrived since the last round was taken.
+    arrived: usize,
+    /// The estimated number of concurrent awaited batches: those of the last round, whose clients may send again, plus
+    /// those that arrived while it was written.
+    expected: usize,
+    /// True while a [`WriteGuard`] exists.
     writing: bool,
-    /// How many rounds were taken.
+    /// The number of rounds taken so far.
     rounds: u64,
     probe: bool,
     stop: bool,
     state: State,
     pace: Pace,
     origins: Vec<Weak<Origin>>,
-    /// For what the writer's thread sleeps.
+    /// The condition that the writer thread is waiting for.
     wake_on: WakeOn,
 }
 
-/// What wakes the writer's thread.
+/// A condition that wakes the writer thread.
 #[derive(Clone, Copy, Default)]
 enum WakeOn {
     /// Any batch.
     #[default]
     Batch,
-    /// So many that are waited for, or as much as a round takes.
-    Crowd(usize),
+    /// This many awaited batches, or enough bytes for a full round.
+    Awaited(usize),
     /// The end of a submitter's round.
-    Turn,
+    RoundEnd,
     Stop,
 }
 
 impl Queue {
-    /// A store that is not writing tells it to a submitter that comes later.
+    /// Registers a submitter. If the store is full or has failed, the submitter gets that state at once.
     pub fn add_origin(&self, sink: Box<dyn Sink>) -> Arc<Origin> {
         let origin = Arc::new(Origin {
             sink,
-            wants_room: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
         });
         let mut inner = self.lock();
         inner.origins.retain(|origin| origin.strong_count() > 0);
         inner.origins.push(Arc::downgrade(&origin));
         if inner.state != State::Writing {
-            // Under the lock, so that no newer state can be told before it.
+            // Report under the lock, so that a newer state cannot overtake this one.
             origin.sink.report(Report::State(inner.state.clone()));
         }
         origin
     }
 
-    /// Gives the bytes that wait, and the round that the caller is to write, if it may.
+    /// Queues batches. Returns the queued bytes, and a round if the caller should write it itself.
     pub fn push(
         &self,
         batches: Vec<QueuedBatch>,
         urgency: Urgency,
         may_write: bool,
-    ) -> Result<(usize, Option<(Round, Turn<'_>)>), WriteFailure> {
+    ) -> Result<(usize, Option<(Round, WriteGuard<'_>)>), WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
             return Err(failure.clone());
@@ -154,29 +156,29 @@ impl Queue {
                 message: "the writer was stopped".into(),
             });
         }
-        inner.bytes += batches.iter().map(|waiting| waiting.bytes).sum::<usize>();
+        inner.bytes += batches.iter().map(|queued| queued.bytes).sum::<usize>();
         if urgency == Urgency::Awaited {
-            inner.came += batches.len();
+            inner.arrived += batches.len();
         }
         inner.waiting.extend(batches);
         let bytes = inner.bytes;
         let is_free = may_write && !inner.writing && inner.state == State::Writing;
         if urgency == Urgency::Awaited && is_free && inner.pace.is_quick(bytes) {
-            return Ok((bytes, Some((inner.take_round(), Turn(self)))));
+            return Ok((bytes, Some((inner.take_round(), WriteGuard(self)))));
         }
         self.wake(&inner);
         Ok((bytes, None))
     }
 
-    pub fn has_room(&self, origin: &Origin) -> bool {
-        let room = self.lock().has_room();
-        if !room {
-            origin.wants_room.store(true, Relaxed);
+    pub fn has_capacity(&self, origin: &Origin) -> bool {
+        let has_capacity = self.lock().has_capacity();
+        if !has_capacity {
+            origin.is_blocked.store(true, Relaxed);
         }
-        room
+        has_capacity
     }
 
-    pub fn ask_probe(&self) {
+    pub fn request_probe(&self) {
         let mut inner = self.lock();
         inner.probe = true;
         self.wake(&inner);
@@ -192,30 +194,31 @@ impl Queue {
         self.lock().state.clone()
     }
 
-    /// Waits for something to do, at most so long. What was submitted before a stop is still written.
-    pub fn next(&self, patience: Duration) -> Next<'_> {
+    /// Waits up to the timeout for work. Batches that were submitted before a stop are still written.
+    pub fn next(&self, timeout: Duration) -> Next<'_> {
         let mut inner = self.lock();
-        self.sleep(&mut inner, WakeOn::Batch, patience);
+        self.sleep(&mut inner, WakeOn::Batch, timeout);
         let rounds = inner.rounds;
-        if !inner.waiting.is_empty() && self.sleep(&mut inner, WakeOn::Crowd(1), BACKGROUND_MAX) {
-            let (crowd, gather) = (inner.crowd, inner.pace.gather);
-            self.sleep(&mut inner, WakeOn::Crowd(crowd), gather);
+        if !inner.waiting.is_empty() && self.sleep(&mut inner, WakeOn::Awaited(1), BACKGROUND_MAX) {
+            let (expected, linger) = (inner.expected, inner.pace.linger);
+            self.sleep(&mut inner, WakeOn::Awaited(expected), linger);
         }
-        if !self.sleep(&mut inner, WakeOn::Turn, patience) {
-            return Next::Look;
+        if !self.sleep(&mut inner, WakeOn::RoundEnd, timeout) {
+            return Next::Idle;
         }
         if matches!(inner.state, State::Failed(_)) {
             return Next::Stop;
         }
-        // A submitter took what this thread had waited with. What came since has its own time.
-        let is_new = inner.rounds != rounds && !inner.has(WakeOn::Crowd(1));
-        if is_new || inner.waiting.is_empty() && !inner.probe {
-            return if inner.stop { Next::Stop } else { Next::Look };
+        // A submitter wrote the batches while this thread slept. Background batches that arrived since then get their
+        // own delay.
+        let was_taken = inner.rounds != rounds && !inner.is_met(WakeOn::Awaited(1));
+        if was_taken || inner.waiting.is_empty() && !inner.probe {
+            return if inner.stop { Next::Stop } else { Next::Idle };
         }
-        Next::Write(inner.take_round(), Turn(self))
+        Next::Write(inner.take_round(), WriteGuard(self))
     }
 
-    /// Waits for the time to try again; `true`: the writer is to stop instead. `probe`: a probe is asked for.
+    /// Sleeps for `length` or until a stop. Returns whether a stop or a probe was requested.
     pub fn pause(&self, length: Duration) -> Pause {
         let mut inner = self.lock();
         self.sleep(&mut inner, WakeOn::Stop, length);
@@ -225,7 +228,7 @@ impl Queue {
         }
     }
 
-    /// Tells every submitter, when it is a change.
+    /// Changes the state and reports the change to every submitter. `Failed` is final.
     pub fn set_state(&self, state: State) {
         let mut inner = self.lock();
         if inner.state == state || matches!(inner.state, State::Failed(_)) {
@@ -234,52 +237,55 @@ impl Queue {
         inner.state = state.clone();
         match state {
             State::Full => tracing::warn!(
-                "the disk is full: less than storage.reserve_bytes is left. Reads and deletes go on; writes that grow are refused \
-                 until there is room"
+                "the disk is full: less than storage.reserve_bytes is left. Reads and deletes continue; writes that add data are rejected \
+                 until space is freed"
             ),
-            State::Writing => tracing::info!("the disk is not full any more; all writes are taken"),
+            State::Writing => {
+                tracing::info!("the disk is not full any more; all writes are accepted")
+            }
             State::Failed(_) => {}
         }
         if let State::Failed(_) = state {
-            // Never written, never reported: whoever waits for them learns it by the state.
+            // These batches are never written or reported. Their submitters learn that from the state.
             inner.waiting.clear();
             inner.bytes = 0;
         }
-        // Under the lock: another thread may set the next state, which must not be told before this one.
+        // Report under the lock, so that another thread's later state cannot overtake this one.
         for origin in inner.origins.iter().filter_map(Weak::upgrade) {
             origin.sink.report(Report::State(state.clone()));
         }
     }
 
-    /// Tells those who found the queue full that it is not.
-    pub fn tell_room(&self) {
+    /// Notifies the blocked submitters if the queue has capacity again.
+    pub fn notify_capacity(&self) {
         let inner = self.lock();
-        if !inner.has_room() {
+        if !inner.has_capacity() {
             return;
         }
         let origins: Vec<_> = inner.origins.iter().filter_map(Weak::upgrade).collect();
         drop(inner);
         for origin in origins {
-            if origin.wants_room.swap(false, Relaxed) {
-                origin.sink.report(Report::Room);
+            if origin.is_blocked.swap(false, Relaxed) {
+                origin.sink.report(Report::Capacity);
             }
         }
     }
 
-    /// Small batches of shards of which nothing waits before them, neither in the round nor in the queue.
-    pub fn take_small(&self, before: &Round) -> Round {
+    /// Takes small batches that may overtake the round `stuck`, which does not fit on the disk: those whose shard has
+    /// no earlier batch in that round or in the queue.
+    pub fn take_small(&self, stuck: &Round) -> Round {
         let mut inner = self.lock();
-        let mut held: BTreeSet<ShardId> = before.batches.iter().map(|w| w.batch.shard).collect();
+        let mut blocked: BTreeSet<ShardId> = stuck.batches.iter().map(|w| w.batch.shard).collect();
         let mut small = Round::default();
         let (mut taken, mut rest) = (Vec::new(), VecDeque::new());
-        for waiting in std::mem::take(&mut inner.waiting) {
-            let shard = waiting.batch.shard;
-            if !held.contains(&shard) && small.bytes + waiting.bytes <= SMALL_BYTES {
-                small.bytes += waiting.bytes;
-                taken.push(waiting);
+        for queued in std::mem::take(&mut inner.waiting) {
+            let shard = queued.batch.shard;
+            if !blocked.contains(&shard) && small.bytes + queued.bytes <= SMALL_BYTES {
+                small.bytes += queued.bytes;
+                taken.push(queued);
             } else {
-                held.insert(shard);
-                rest.push_back(waiting);
+                blocked.insert(shard);
+                rest.push_back(queued);
             }
         }
         inner.waiting = rest;
@@ -288,19 +294,19 @@ impl Queue {
         small
     }
 
-    /// Before everything that waits.
+    /// Returns a round to the front of the queue.
     pub fn put_back(&self, round: Round) {
         let mut inner = self.lock();
         inner.bytes += round.bytes;
-        for waiting in round.batches.into_iter().rev() {
-            inner.waiting.push_front(waiting);
+        for queued in round.batches.into_iter().rev() {
+            inner.waiting.push_front(queued);
         }
     }
 
-    /// The last round is durable, and who waits for it is about to hear it. Gives the bytes that wait now.
+    /// Called when a round is durable, just before it is reported. Returns the queued bytes.
     pub fn on_written(&self) -> usize {
         let mut inner = self.lock();
-        inner.crowd += inner.came;
+        inner.expected += inner.arrived;
         inner.bytes
     }
 
@@ -316,56 +322,56 @@ impl Queue {
         self.inner.lock()
     }
 
-    /// The writer's thread waits for that, at most so long. Whether it came.
+    /// Blocks the writer thread until the condition holds or `length` has passed. Returns whether the condition holds.
     fn sleep(&self, inner: &mut MutexGuard<'_, Inner>, wake_on: WakeOn, length: Duration) -> bool {
         inner.wake_on = wake_on;
-        let lacks = |inner: &mut Inner| !inner.has(wake_on);
+        let is_unmet = |inner: &mut Inner| !inner.is_met(wake_on);
         !self
             .changed
-            .wait_while_for(inner, lacks, length)
+            .wait_while_for(inner, is_unmet, length)
             .timed_out()
     }
 
-    /// Wakes it when what it waits for is there.
+    /// Wakes the writer thread if its condition holds.
     fn wake(&self, inner: &Inner) {
-        if inner.has(inner.wake_on) {
+        if inner.is_met(inner.wake_on) {
             self.changed.notify_one();
         }
     }
 }
 
-/// Between two tries on a full disk.
+/// The requests that arrived during a pause of the writer thread.
 pub(super) struct Pause {
     pub stop: bool,
     pub probe: bool,
 }
 
 impl Inner {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.bytes < self.pace.queue_bytes()
     }
 
-    fn has(&self, wake_on: WakeOn) -> bool {
-        let is_called = self.stop || self.probe;
+    fn is_met(&self, wake_on: WakeOn) -> bool {
+        let is_requested = self.stop || self.probe;
         match wake_on {
-            WakeOn::Batch => is_called || !self.waiting.is_empty(),
-            WakeOn::Crowd(count) => {
-                is_called || self.came >= count || self.bytes >= self.pace.round_bytes()
+            WakeOn::Batch => is_requested || !self.waiting.is_empty(),
+            WakeOn::Awaited(count) => {
+                is_requested || self.arrived >= count || self.bytes >= self.pace.round_bytes()
             }
-            WakeOn::Turn => !self.writing,
+            WakeOn::RoundEnd => !self.writing,
             WakeOn::Stop => self.stop,
         }
     }
 
-    /// The oldest batches, as many as fit a round and at least one. On a full disk that one alone: it may have to wait, and the
-    /// others not.
+    /// Takes the oldest batches that fit into a round, and at least one. On a full disk it takes only one, so that a
+    /// batch that must wait does not block the others.
     fn take_round(&mut self) -> Round {
         (self.writing, self.probe) = (true, false);
         self.rounds += 1;
-        let alone = self.state == State::Full;
+        let only_one = self.state == State::Full;
         let mut round = Round::default();
         while let Some(next) = self.waiting.front() {
-            let fits = !alone && round.bytes + next.bytes <= self.pace.round_bytes();
+            let fits = !only_one && round.bytes + next.bytes <= self.pace.round_bytes();
             if !round.batches.is_empty() && !fits {
                 break;
             }
@@ -374,9 +380,9 @@ impl Inner {
             round.batches.push(next);
         }
         self.bytes -= round.bytes;
-        // What is left waited for long enough.
+        // The remaining batches have waited long enough, so they count as arrived.
         let left = self.waiting.len();
-        self.crowd = std::mem::replace(&mut self.came, left);
+        self.expected = std::mem::replace(&mut self.arrived, left);
         round
     }
 }
@@ -385,22 +391,22 @@ impl Inner {
 mod tests {
     use super::*;
 
-    /// For tests that are not to depend on time.
+    /// A timeout that never fires, so that the tests do not depend on timing.
     const LONG: Duration = Duration::from_secs(3_600);
 
-    struct Nobody;
+    struct NullSink;
 
-    impl Sink for Nobody {
+    impl Sink for NullSink {
         fn report(&self, _: Report) {}
     }
 
-    /// In which a round waits for a crowd, however long.
+    /// Returns a queue whose rounds linger indefinitely for the expected batches.
     fn queue() -> (Queue, Arc<Origin>) {
         let mut pace = Pace::default();
-        pace.gather = LONG;
+        pace.linger = LONG;
         let queue = Queue::default();
         queue.set_pace(pace);
-        let origin = queue.add_origin(Box::new(Nobody));
+        let origin = queue.add_origin(Box::new(NullSink));
         (queue, origin)
     }
 
@@ -426,12 +432,12 @@ mod tests {
     fn round(queue: &Queue) -> usize {
         match queue.next(LONG) {
             Next::Write(round, _) => round.batches.len(),
-            Next::Look | Next::Stop => panic!("something waits"),
+            Next::Idle | Next::Stop => panic!("something waits"),
         }
     }
 
     #[test]
-    fn who_was_answered_has_time_to_ask_again_and_who_is_alone_waits_for_nobody() {
+    fn a_round_lingers_for_concurrent_clients_but_not_for_a_single_one() {
         let (queue, origin) = queue();
         for _ in 0..2 {
             push(&queue, &origin, true);
@@ -440,7 +446,7 @@ mod tests {
         }
         push(&queue, &origin, true);
         assert_eq!(round(&queue), 1);
-        // Another one comes while that is written: there are two.
+        // A second client arrives while that round is written.
         push(&queue, &origin, true);
         queue.on_written();
         std::thread::scope(|scope| {
@@ -450,12 +456,12 @@ mod tests {
         });
         queue.on_written();
         push(&queue, &origin, true);
-        queue.ask_probe();
-        assert_eq!(round(&queue), 1, "a probe waits for nobody");
+        queue.request_probe();
+        assert_eq!(round(&queue), 1, "a probe does not linger");
     }
 
     #[test]
-    fn what_nobody_waits_for_is_written_all_the_same() {
+    fn background_batches_are_written_too() {
         let (queue, origin) = queue();
         push(&queue, &origin, false);
         assert_eq!(round(&queue), 1);

@@ -1,7 +1,7 @@
-//! Reads of the store: what all of them do to find keys and to check values. Each kind of read has a file below.
+//! Shared helpers for reading the store: key lookup and validation of values. Each kind of read has its own submodule.
 //!
-//! A read sees what is durable: a round shows only after its sync. Each page is of one moment (`frozen`), and thus
-//! consistent in itself. Bytes that do not read back are `Corrupt` and name their key; nothing is skipped.
+//! Reads see only durable data, because a round (group commit) becomes visible after its sync. Each page comes from one
+//! consistent `ReadView`. Undecodable data is returned as `Corrupt` with its key, and is never skipped.
 
 mod dedup;
 mod frozen;
@@ -11,7 +11,7 @@ mod sizes;
 mod stored;
 
 pub(super) use dedup::read_entry;
-pub(super) use frozen::{Frozen, Order, STATE};
+pub(super) use frozen::{Order, ReadView, STATE_FAMILIES};
 pub use scan::{ObjectRange, Scanned};
 pub use sizes::Sizes;
 
@@ -27,19 +27,19 @@ use understudy_protocol::store::{Page, StoreError};
 
 impl Database {
     pub(super) fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self.find(family, key);
-        found.map_err(|e| read_error(family, key, &e))
+        let value = self.find(family, key);
+        value.map_err(|e| read_error(family, key, &e))
     }
 
     pub(super) fn find(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, rocksdb::Error> {
-        if let Some(found) = self.deferred.get(family, key) {
-            return Ok(found);
+        if let Some(value) = self.deferred.get(family, key) {
+            return Ok(value);
         }
-        let found = self.db.get_pinned_cf(self.family(family), key)?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+        let value = self.db.get_pinned_cf(self.family(family), key)?;
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// As [`Frozen::page`], of a range within the shard.
+    /// Like [`ReadView::page`], for a range within the shard.
     fn page<T>(
         &self,
         shard: ShardId,
@@ -48,17 +48,17 @@ impl Database {
         bytes_max: usize,
         read: impl FnMut(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
     ) -> Result<Page<T>, StoreError> {
-        let frozen = self.frozen(shard, &[family]);
-        frozen.page(family, range, bytes_max, usize::MAX, read)
+        let view = self.view(shard, &[family]);
+        view.page(family, range, bytes_max, usize::MAX, read)
     }
 }
 
-/// `fill`: whether what is read may push other blocks out of the cache.
-pub(super) fn bounds(range: &KeyRange, fill: bool) -> ReadOptions {
+/// Returns read options for a range. `fill_cache` allows the blocks that are read to enter the cache and evict others.
+pub(super) fn bounds(range: &KeyRange, fill_cache: bool) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from.clone());
     options.set_iterate_upper_bound(range.to.clone());
-    options.fill_cache(fill);
+    options.fill_cache(fill_cache);
     options
 }
 
@@ -66,7 +66,7 @@ pub(super) fn read_object(
     key: &[u8],
     value: &[u8],
 ) -> Result<(usize, (Bytes, Object)), StoreError> {
-    let name = keys::parse_object(key).map_err(|e| unknown(Family::Objects, key, e))?;
+    let name = keys::parse_object(key).map_err(|e| unknown_key(Family::Objects, key, e))?;
     let object = Object::decode(Bytes::copy_from_slice(value))
         .map_err(|e| corrupt(Family::Objects, key, e))?;
     Ok((
@@ -76,7 +76,7 @@ pub(super) fn read_object(
 }
 
 fn decode_record(shard: ShardId, key: &[u8], value: &[u8]) -> Result<EncodedRecord, StoreError> {
-    let version = keys::parse_record(key).map_err(|e| unknown(Family::Log, key, e))?;
+    let version = keys::parse_record(key).map_err(|e| unknown_key(Family::Log, key, e))?;
     check_record(shard, key, version, Bytes::copy_from_slice(value))
 }
 
@@ -87,19 +87,20 @@ pub(super) fn check_record(
     bytes: Bytes,
 ) -> Result<EncodedRecord, StoreError> {
     EncodedRecord::check(shard, bytes)
-        .and_then(|record| under_its_key(record.pair.version == version, record))
+        .and_then(|record| check_key(record.position.version == version, record))
         .map_err(|e| corrupt(Family::Log, key, e))
 }
 
-fn under_its_key(is: bool, record: EncodedRecord) -> Result<EncodedRecord, Malformed> {
-    is.then_some(record)
+fn check_key(matches: bool, record: EncodedRecord) -> Result<EncodedRecord, Malformed> {
+    matches
+        .then_some(record)
         .ok_or(Malformed("record under another one's key"))
 }
 
 /// A key and its value.
 pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// Where the iterator stands; `None` at the end of its range. An iterator that failed is not at its end.
+/// Returns the iterator's entry, or `None` at the end of its range. A failed iterator returns its error.
 pub(super) fn current<'a>(
     iterator: &'a DBRawIterator<'_>,
     family: Family,
@@ -114,10 +115,10 @@ pub(super) fn current<'a>(
 }
 
 pub(super) fn read_error(family: Family, key: &[u8], error: &rocksdb::Error) -> StoreError {
-    let what = format!("{} {}: {error}", family.name(), key.escape_ascii());
+    let detail = format!("{} {}: {error}", family.name(), key.escape_ascii());
     match error.kind() {
-        ErrorKind::Corruption => StoreError::Corrupt(what),
-        _ => StoreError::Io(what),
+        ErrorKind::Corruption => StoreError::Corrupt(detail),
+        _ => StoreError::Io(detail),
     }
 }
 
@@ -125,6 +126,6 @@ pub(super) fn corrupt(family: Family, key: &[u8], error: Malformed) -> StoreErro
     StoreError::Corrupt(format!("{} {}: {error}", family.name(), key.escape_ascii()))
 }
 
-pub(super) fn unknown(family: Family, key: &[u8], _: UnknownKey) -> StoreError {
+pub(super) fn unknown_key(family: Family, key: &[u8], _: UnknownKey) -> StoreError {
     corrupt(family, key, Malformed("a key of no known shape"))
 }

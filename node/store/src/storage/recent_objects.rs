@@ -1,47 +1,48 @@
-//! Objects that were written lately, as they are on the disk: the next write to one of them, and reads of it, ask RocksDB nothing.
+//! A cache of recently written objects in their stored form, so that reading or overwriting them needs no RocksDB
+//! lookup.
 //!
-//! What is written goes into the younger of two parts. When that is full it becomes the elder, and the former elder is forgotten. So what
-//! is written again and again stays, at no cost for keeping an order. Only shards whose primary is here are in it: other copies take in
-//! plain puts and deletions without a look at what there was, and ask RocksDB for the rest.
+//! Writes go into the younger of two maps. When that map is full it becomes the elder, and the former elder is dropped.
+//! So frequently written objects stay, without the cost of an LRU list. Only shards whose primary is on this node are
+//! cached. Other replicas apply plain puts and deletions without reading the old value, and use RocksDB for the rest.
 
 use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use understudy_proto::ShardId;
 
-/// What an entry takes beside its key and value.
-const HEAD_BYTES: usize = 96;
+/// The memory that an entry needs in addition to its key and value.
+const ENTRY_OVERHEAD: usize = 96;
 /// Larger values are rare, and would push out many small ones.
 const VALUE_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug)]
 pub struct RecentObjects {
     parts: RwLock<Parts>,
-    /// Of one part.
+    /// The size limit of each of the two maps.
     bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
 struct Parts {
-    /// Shards whose primary is here, each with a number of its own since then.
-    served: HashMap<ShardId, u64>,
+    /// The shards whose primary is here, each with a unique number for its current term as primary.
+    primaries: HashMap<ShardId, u64>,
     last_number: u64,
     younger: HashMap<Vec<u8>, Entry>,
     elder: HashMap<Vec<u8>, Entry>,
-    /// Of the younger one.
+    /// The size of `younger`.
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// The shard's, when it was written: with another one it is of the past.
+    /// The shard's number when the entry was written. The entry is stale if the shard now has another number.
     number: u64,
-    /// `None`: it is gone.
+    /// `None` if the object was deleted.
     value: Option<Bytes>,
 }
 
-/// Whose object it is, its stored key, and its stored form; `None`: it is gone.
-pub type Stored = (ShardId, Vec<u8>, Option<Bytes>);
+/// A written object: its shard, its stored key, and its stored value (`None` if deleted).
+pub type WrittenObject = (ShardId, Vec<u8>, Option<Bytes>);
 
 impl RecentObjects {
     pub fn new(bytes_max: usize) -> RecentObjects {
@@ -51,36 +52,36 @@ impl RecentObjects {
         }
     }
 
-    /// The primary of the shard is here from now on.
-    pub fn serve(&self, shard: ShardId) {
+    /// Starts caching a shard whose primary is now on this node.
+    pub fn enable(&self, shard: ShardId) {
         let mut parts = self.parts.write();
         parts.last_number += 1;
         let number = parts.last_number;
-        parts.served.insert(shard, number);
+        parts.primaries.insert(shard, number);
     }
 
-    /// The primary of the shard is no more here: what others write is not told.
-    pub fn serve_no_more(&self, shard: ShardId) {
-        self.parts.write().served.remove(&shard);
+    /// Stops caching a shard whose primary has left. Later writes do not update its entries.
+    pub fn disable(&self, shard: ShardId) {
+        self.parts.write().primaries.remove(&shard);
     }
 
-    /// As the disk has it. `None`: it is not known here.
+    /// Returns the stored value. `Some(None)` is a deleted object, and `None` a cache miss.
     pub fn get(&self, shard: ShardId, key: &[u8]) -> Option<Option<Bytes>> {
         let parts = self.parts.read();
-        let number = *parts.served.get(&shard)?;
-        let found = parts.younger.get(key).or_else(|| parts.elder.get(key));
-        let found = found.filter(|entry| entry.number == number)?;
-        Some(found.value.clone())
+        let number = *parts.primaries.get(&shard)?;
+        let entry = parts.younger.get(key).or_else(|| parts.elder.get(key));
+        let entry = entry.filter(|entry| entry.number == number)?;
+        Some(entry.value.clone())
     }
 
-    /// These are durable. Only the writer tells, so nothing older can take the place of something newer.
-    pub fn put(&self, stored: impl Iterator<Item = Stored>) {
+    /// Adds durable objects. Only the writer calls this, so an older value never replaces a newer one.
+    pub fn put(&self, stored: impl Iterator<Item = WrittenObject>) {
         let mut parts = self.parts.write();
         for (shard, key, value) in stored {
-            let Some(number) = parts.served.get(&shard).copied() else {
+            let Some(number) = parts.primaries.get(&shard).copied() else {
                 continue;
             };
-            let bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + HEAD_BYTES;
+            let bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + ENTRY_OVERHEAD;
             if bytes > VALUE_BYTES_MAX {
                 parts.younger.remove(&key);
                 parts.elder.remove(&key);
@@ -90,13 +91,13 @@ impl RecentObjects {
                 parts.elder = std::mem::take(&mut parts.younger);
                 parts.bytes = 0;
             }
-            // Written again while it is young, it is counted again: the part is full a little sooner.
+            // An overwritten entry is counted twice, which only fills the map a little sooner.
             parts.bytes += bytes;
             parts.younger.insert(key, Entry { number, value });
         }
     }
 
-    /// Whole ranges of keys are gone.
+    /// Empties the cache, after whole ranges of keys were deleted.
     pub fn clear(&self) {
         let mut parts = self.parts.write();
         parts.younger.clear();
@@ -111,14 +112,14 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn stored(number: usize, length: usize) -> Stored {
+    fn stored(number: usize, length: usize) -> WrittenObject {
         let value = Bytes::from(vec![number as u8; length]);
         (SHARD, number.to_be_bytes().to_vec(), Some(value))
     }
 
     fn serving() -> RecentObjects {
         let recent_objects = RecentObjects::new(100_000);
-        recent_objects.serve(SHARD);
+        recent_objects.enable(SHARD);
         recent_objects
     }
 
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_again_stays_and_the_rest_goes() {
+    fn frequently_written_objects_stay_and_others_are_evicted() {
         let recent_objects = serving();
         for number in 0..10_000 {
             recent_objects.put([stored(number, 100), stored(7, 100)].into_iter());
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_state_is_told() {
+    fn the_newest_value_is_returned() {
         let recent_objects = serving();
         let key = 1usize.to_be_bytes();
         recent_objects.put([stored(1, 10)].into_iter());
@@ -160,12 +161,12 @@ mod tests {
     }
 
     #[test]
-    fn of_a_shard_that_others_serve_nothing_is_known() {
+    fn a_shard_whose_primary_is_elsewhere_is_not_cached() {
         let recent_objects = serving();
         recent_objects.put([stored(1, 10)].into_iter());
-        recent_objects.serve_no_more(SHARD);
+        recent_objects.disable(SHARD);
         recent_objects.put([stored(1, 20), stored(2, 10)].into_iter());
-        recent_objects.serve(SHARD);
+        recent_objects.enable(SHARD);
         assert!(!has(&recent_objects, 1) && !has(&recent_objects, 2));
     }
 }

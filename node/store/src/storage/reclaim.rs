@@ -1,8 +1,9 @@
-//! Getting room back: while the disk has little, what is dead leaves RocksDB's files at once, not when RocksDB gets round to it.
+//! Reclaims disk space. While space is low, a background thread removes dead data at once instead of waiting for
+//! RocksDB.
 //!
-//! Two things hold room that nobody needs. The journal, or RocksDB's log, has what is in memory: a flush lets it go.
-//! And what was deleted or trimmed stays in the tables until they are compacted. Both take room
-//! before they give any, so each is done only where that is there, and only where something died.
+//! Two things hold space needlessly. The journal or RocksDB's WAL holds the data of the memtables until a flush.
+//! Deleted and trimmed data stays in SST files until a compaction. Flushes and compactions use space before they free
+//! any, so each runs only if it fits, and only if there is something to gain.
 
 use super::keys::{Family, KeyRange};
 use super::open::Database;
@@ -14,35 +15,36 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 
-/// How often the room is looked at.
-const LOOK: Duration = Duration::from_millis(500);
-/// After a pass that took so long it rests for a multiple of that: the disk is for others, too.
-const REST: u32 = 3;
-/// And after one that gave nothing.
-const IN_VAIN: Duration = Duration::from_secs(3);
-/// After RocksDB refused to flush. It looks every five seconds whether there is room, and then goes on only once no flush is asked
-/// for: asked more often than it answers, each time after a second, it never would.
-const REFUSED: Duration = Duration::from_secs(10);
-/// A journal and logs that take less together are not worth a flush.
+/// The interval at which the free space is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After a pass the thread rests for this multiple of the pass's duration, to leave the disk to others.
+const REST_FACTOR: u32 = 3;
+/// The pause after a pass that freed nothing.
+const NO_GAIN_PAUSE: Duration = Duration::from_secs(3);
+/// The pause after RocksDB rejected a flush. RocksDB checks for free space every five seconds, and resumes only when no
+/// flush request is waiting. Each request waits for a second, so frequent requests would keep it from ever resuming.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+/// A flush is not worthwhile if the journal and WAL files together are smaller than this.
 const LOGS_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// Shard and generation: so much of a key is alike in all that is noted together.
+/// The length of the key prefix (shard and generation) by which dead ranges are merged.
 const PREFIX: usize = 12;
 
-/// Where something died since it was last looked at: for each family and generation from the first such key to the last.
+/// The key ranges with deletions since the last pass: one range per family and generation, from the first deleted key
+/// to the last.
 #[derive(Debug, Default)]
-pub(super) struct Dead(Mutex<BTreeMap<(Family, Vec<u8>), KeyRange>>);
+pub(super) struct DeadRanges(Mutex<BTreeMap<(Family, Vec<u8>), KeyRange>>);
 
-impl Dead {
-    pub fn note(&self, family: Family, range: KeyRange) {
+impl DeadRanges {
+    pub fn add(&self, family: Family, range: KeyRange) {
         let prefix = range.from.iter().take(PREFIX).copied().collect();
-        let mut noted = self.0.lock();
-        let known = noted
+        let mut ranges = self.0.lock();
+        let merged = ranges
             .entry((family, prefix))
             .or_insert_with(|| range.clone());
-        known.from = range.from.min(std::mem::take(&mut known.from));
-        known.to = range.to.max(std::mem::take(&mut known.to));
+        merged.from = range.from.min(std::mem::take(&mut merged.from));
+        merged.to = range.to.max(std::mem::take(&mut merged.to));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -50,15 +52,15 @@ impl Dead {
     }
 
     fn take(&self) -> Vec<(Family, KeyRange)> {
-        let noted = std::mem::take(&mut *self.0.lock());
-        noted
+        let ranges = std::mem::take(&mut *self.0.lock());
+        ranges
             .into_iter()
             .map(|((family, _), range)| (family, range))
             .collect()
     }
 }
 
-/// The thread that does it. Dropping it ends it.
+/// The handle of the reclaimer thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct Reclaimer {
     database: Arc<Database>,
@@ -69,11 +71,11 @@ pub(super) struct Reclaimer {
 impl Reclaimer {
     pub fn start(database: Arc<Database>) -> Reclaimer {
         let (stop, stopped) = channel();
-        let of_thread = database.clone();
+        let thread_db = database.clone();
         let thread = std::thread::Builder::new()
             .name("reclaimer".into())
-            .spawn(move || run(&of_thread, &stopped))
-            .expect("a process that cannot start a thread cannot work");
+            .spawn(move || run(&thread_db, &stopped))
+            .expect("cannot start the reclaimer thread");
         Reclaimer {
             database,
             stop: Some(stop),
@@ -87,101 +89,102 @@ impl Drop for Reclaimer {
         drop(self.stop.take());
         self.database.stop_background_work();
         if let Some(thread) = self.thread.take() {
-            // A panic there was already told by its own message.
+            // A panic in the thread has already printed its message.
             let _ = thread.join();
         }
     }
 }
 
-/// What came of a pass.
+/// The result of one reclaim pass.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    Gave,
-    /// There was nothing to gain, or no room to gain it in.
-    InVain,
-    /// RocksDB waits for room itself.
+    Freed,
+    /// There was nothing to free, or no space for the work.
+    NoGain,
+    /// RocksDB is itself waiting for space.
     Refused,
 }
 
 fn run(database: &Database, stopped: &Receiver<()>) {
-    let mut pause = LOOK;
+    let mut pause = CHECK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        pause = LOOK;
-        if database.gauge.left() != Room::Enough {
+        pause = CHECK_INTERVAL;
+        if database.gauge.space() != DiskSpace::Enough {
             let began = Instant::now();
             let stop = || stopped.try_recv() == Err(TryRecvError::Disconnected);
             pause = match database.reclaim(&stop) {
-                Pass::Gave => LOOK,
-                Pass::InVain => IN_VAIN,
-                Pass::Refused => REFUSED,
+                Pass::Freed => CHECK_INTERVAL,
+                Pass::NoGain => NO_GAIN_PAUSE,
+                Pass::Refused => REFUSED_PAUSE,
             };
-            pause += began.elapsed() * REST;
+            pause += began.elapsed() * REST_FACTOR;
         }
     }
 }
 
 impl Database {
     fn reclaim(&self, stop: &dyn Fn() -> bool) -> Pass {
-        // Only RocksDB can flush, and knows what died. If it refuses this, it refuses the flush, too.
+        // Drain first: only data in RocksDB can be flushed, and the drain records the dead ranges. If the drain fails,
+        // so will the flush.
         let _ = self.drain();
-        let compacts = self.damage().is_none() && self.fits(self.compaction_bytes);
+        let may_compact = self.damage().is_none() && self.fits(self.compaction_bytes);
         let logs = self.logs_bytes();
-        let dies = compacts && !self.dead.is_empty();
-        if (logs >= LOGS_BYTES_MIN || dies)
+        let has_dead = may_compact && !self.dead.is_empty();
+        if (logs >= LOGS_BYTES_MIN || has_dead)
             && !stop()
             && let Err(error) = self.flush(true)
         {
             // The writer reports the full disk.
-            tracing::debug!(%error, "memory could not be flushed to make room");
+            tracing::debug!(%error, "reclaimer: flushing the memtables failed");
             return Pass::Refused;
         }
         if let Err(error) = self.shrink_journal() {
-            tracing::warn!(%error, "the journal cannot be made shorter");
+            tracing::warn!(%error, "reclaimer: shrinking the journal failed");
         }
-        if !dies {
-            // RocksDB compacts by itself, too, in its own time.
+        if !has_dead {
+            // RocksDB still compacts on its own schedule.
             return match self.logs_bytes() < logs {
-                true => Pass::Gave,
-                false => Pass::InVain,
+                true => Pass::Freed,
+                false => Pass::NoGain,
             };
         }
         for (family, range) in self.dead.take() {
             // A manual compaction flushes first if a memtable overlaps its range.
             if stop() || !self.fits(self.compaction_bytes) || !self.flush_fits() {
-                self.dead.note(family, range);
+                self.dead.add(family, range);
                 continue;
             }
             let (from, to) = (Some(&range.from), Some(&range.to));
             self.db.compact_range_cf(self.family(family), from, to);
         }
-        Pass::Gave
+        Pass::Freed
     }
 
-    /// Whether RocksDB may write so many bytes for a while.
+    /// Whether the disk has space for this many temporary bytes.
     pub(super) fn fits(&self, bytes: u64) -> bool {
-        self.disk_room().is_ok_and(|room| room.free > bytes)
+        self.disk_usage().is_ok_and(|usage| usage.free > bytes)
     }
 
-    /// What the journal and RocksDB's logs take on the disk.
+    /// Returns the disk space of the journal and RocksDB's WAL files.
     fn logs_bytes(&self) -> u64 {
         self.bytes_of(|path| {
             journal::is_file(path) || path.extension().is_some_and(|end| end == "log")
         })
     }
 
-    /// What all of the store takes there.
+    /// Returns the disk space of the whole store.
     pub fn bytes_on_disk(&self) -> u64 {
         self.bytes_of(|_| true)
     }
 
-    fn bytes_of(&self, counts: impl Fn(&Path) -> bool) -> u64 {
-        let Ok(entries) = std::fs::read_dir(&self.folder) else {
+    fn bytes_of(&self, filter: impl Fn(&Path) -> bool) -> u64 {
+        let Ok(entries) = std::fs::read_dir(&self.dir) else {
             return 0;
         };
-        let files = entries.flatten().filter(|entry| counts(&entry.path()));
+        let files = entries.flatten().filter(|entry| filter(&entry.path()));
         files
             .filter_map(|entry| entry.metadata().ok())
-            .map(|found| found.len())
+            .map(|meta| meta.len())
             .sum()
     }
 }

@@ -1,10 +1,14 @@
-//! What subscribers of a distribution lack, read at one moment: the objects that changed after a log position, or the whole state.
+//! Reads the data that subscribers of a distribution lack: the objects that changed after a log position, or the full
+//! state.
 //!
-//! All that is read stands in one snapshot, so that it is the state at one committed position, also while others write.
+//! Each read uses one snapshot, so it returns the state at one committed position while writes continue. A subscriber's
+//! *scope* is the set of keys that it mirrors. An *open update* is a write that waits for the subscribers' consent. A
+//! position is on this replica's *branch* if it belongs to this log's history, and not to records that a failover
+//! removed.
 
 use super::keys::{self, Family};
 use super::open::Database;
-use super::reader::{Frozen, STATE, corrupt, read_object};
+use super::reader::{ReadView, STATE_FAMILIES, corrupt, read_object};
 use super::saved::read_record;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -22,16 +26,17 @@ use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::shard::branch;
 use understudy_protocol::store::{Meta, StoreError};
 
-/// Log that is read at once.
+/// The page size for reading the log.
 const LOG_BYTES: usize = 1024 * 1024;
-/// Log that is read for one subscriber; beyond it the whole state costs less. Parts of large files are in the log, too.
+/// The maximum bytes of log that are read for one subscriber. Beyond it the full state is cheaper. The log also
+/// contains the parts of large files.
 const LOG_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Keys that changed, together; with more of them the whole state costs less.
+/// The maximum total size of the changed keys. Beyond it the full state is cheaper.
 const KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What a subscriber has: the state at a position, in a scope.
+/// The state that a subscriber already has: a scope at a log position.
 #[derive(Clone, Debug)]
-pub struct Has {
+pub struct HeldState {
     pub at: LogPosition,
     pub scope: Scope,
 }
@@ -40,71 +45,73 @@ pub struct Has {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Change {
     pub key: Bytes,
-    /// The first and the last record that changed it since then.
+    /// The first and the last record that changed the object after the requested position.
     pub first: LogPosition,
     pub last: LogPosition,
-    /// As it is now; `None`: it is gone.
+    /// The current object, or `None` if it was deleted.
     pub object: Option<Object>,
 }
 
-/// A record that has to do with consent.
+/// A consent event, with the position of its record.
 pub type Consent = (LogPosition, ConsentEvent);
 
-/// An open update, and the record that opened it. `None`: the caller has it.
-pub type Open = (RequestId, LogPosition, Option<OpenUpdate>);
+/// An open update: its id, the record that opened it, and its contents unless the caller already has them.
+pub type OpenEntry = (RequestId, LogPosition, Option<OpenUpdate>);
 
-/// What changed after a position.
+/// The changes after a log position.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Changed {
-    /// Of which position the state is now.
+    /// The position of the current state.
     pub upto: LogPosition,
-    /// The branch that it is on.
+    /// Identifies the log branch of that state.
     pub epoch_starts: Vec<LogPosition>,
-    /// With what became of updates that need consent, in the log's order. `None`: the log no longer tells, or it is too much for one
-    /// answer.
+    /// The changed objects, and the consent events in log order. `None` if the log no longer covers them, or they
+    /// exceed one response.
     pub changes: Option<(Vec<Change>, Vec<Consent>)>,
 }
 
-/// What waits for consent in the state at a position.
+/// The open updates in the state at a log position.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OpenUpdates {
     pub upto: LogPosition,
     pub epoch_starts: Vec<LogPosition>,
-    pub updates: Vec<Open>,
+    pub updates: Vec<OpenEntry>,
 }
 
-/// A piece of what brings a subscriber up to date.
+/// One part of a subscriber's catch-up.
 #[derive(Debug)]
 pub enum CatchUp {
-    /// The first piece. `whole`: what is not named is gone. `cut_off`: the subscriber's state is not on this branch.
+    /// The first part. `is_full`: this is the full state, and objects that are not listed were deleted. `cut_off`: the
+    /// subscriber's state is not on this log branch.
     Begins {
         through: LogPosition,
-        whole: bool,
+        is_full: bool,
         cut_off: bool,
     },
-    /// The copy here has less than the subscriber: there is nothing to tell yet.
+    /// This replica is behind the subscriber, and has nothing to send yet.
     Behind,
     Objects(Vec<(Bytes, Object)>),
     Deleted(Vec<Bytes>),
-    /// What it has as it is.
+    /// The keys of objects that the subscriber already has in their current state.
     Unchanged(Vec<Bytes>),
-    /// Without it the pieces are no state. Names what waits for consent there, and the record that opened it.
+    /// The last part, without which the state is incomplete. Lists the open updates, each with the record that opened
+    /// it.
     End(Vec<(RequestId, LogPosition)>),
 }
 
-/// By key: the first and the last record that changed it.
+/// The first and the last record that changed each key.
 type Keys = BTreeMap<Bytes, (LogPosition, LogPosition)>;
 
 impl Database {
-    /// What changed after a position, for everybody who has the state there.
+    /// Returns the changes after a position, for all subscribers that have the state at that position.
     pub fn changed_after(
         &self,
         shard: ShardId,
         after: LogPosition,
         bytes_max: usize,
     ) -> Result<Changed, StoreError> {
-        let frozen = self.frozen(shard, STATE);
-        let state = Committed::of(&frozen)?;
+        let view = self.view(shard, STATE_FAMILIES);
+        let state = Committed::new(&view)?;
         let mut consent = Vec::new();
         let changes = match state.keys_after(after, usize::MAX, |_| true, Some(&mut consent))? {
             Some(keys) => state.changes_of(keys, bytes_max)?,
@@ -118,64 +125,64 @@ impl Database {
         })
     }
 
-    /// Gives a subscriber, piece by piece, what it lacks in its scope. `take` says false when nobody wants more.
+    /// Streams the data that a subscriber lacks in its scope, in parts. `sink` returns false to stop.
     pub fn catch_up(
         &self,
         shard: ShardId,
         scope: &Scope,
-        has: Option<&Has>,
+        held: Option<&HeldState>,
         bytes_max: usize,
-        take: &mut dyn FnMut(CatchUp) -> bool,
+        sink: &mut dyn FnMut(CatchUp) -> bool,
     ) -> Result<(), StoreError> {
-        let frozen = self.frozen(shard, STATE);
-        let state = Committed::of(&frozen)?;
-        if has.is_some_and(|has| has.at > state.at) {
-            take(CatchUp::Behind);
+        let view = self.view(shard, STATE_FAMILIES);
+        let state = Committed::new(&view)?;
+        if held.is_some_and(|held| held.at > state.at) {
+            sink(CatchUp::Behind);
             return Ok(());
         }
-        let changed = match has.filter(|has| has.scope == *scope) {
-            Some(has) => {
-                let wanted = |key: &[u8]| scope.holds(key);
-                state.keys_after(has.at, LOG_BYTES_MAX, wanted, None)?
+        let changed = match held.filter(|held| held.scope == *scope) {
+            Some(held) => {
+                let filter = |key: &[u8]| scope.holds(key);
+                state.keys_after(held.at, LOG_BYTES_MAX, filter, None)?
             }
             None => None,
         };
-        let on_branch = |has: &&Has| state.holds(has.at);
+        let on_branch = |held: &&HeldState| state.contains(held.at);
         let begins = CatchUp::Begins {
             through: state.at,
-            whole: changed.is_none(),
-            cut_off: has.is_some_and(|has| !state.holds(has.at)),
+            is_full: changed.is_none(),
+            cut_off: held.is_some_and(|held| !state.contains(held.at)),
         };
-        if !take(begins) {
+        if !sink(begins) {
             return Ok(());
         }
-        let open = state.open(|update, object| Ok((update, object.last.pair)))?;
-        let pieces = Pieces::new(bytes_max, take);
-        let pieces = match changed {
-            Some(keys) => state.changes(keys, pieces)?,
-            None => state.whole(scope, has.filter(on_branch), pieces)?,
+        let open = state.read_open(|update, object| Ok((update, object.last.pair)))?;
+        let parts = Chunker::new(bytes_max, sink);
+        let parts = match changed {
+            Some(keys) => state.stream_changes(keys, parts)?,
+            None => state.stream_all(scope, held.filter(on_branch), parts)?,
         };
-        if let Some(pieces) = pieces {
-            pieces.finish(open);
+        if let Some(parts) = parts {
+            parts.finish(open);
         }
         Ok(())
     }
 
-    /// What waits for consent now. `known`: the records that opened what the caller has.
+    /// Returns the current open updates. `known` are the opening records of those that the caller already has.
     pub fn open_updates(
         &self,
         shard: ShardId,
         known: &[LogPosition],
     ) -> Result<OpenUpdates, StoreError> {
-        let frozen = self.frozen(shard, STATE);
-        let state = Committed::of(&frozen)?;
-        let updates = state.open(|update, object| {
+        let view = self.view(shard, STATE_FAMILIES);
+        let state = Committed::new(&view)?;
+        let updates = state.read_open(|update, object| {
             let opened = object.last.pair;
             if known.contains(&opened) {
                 return Ok((update, opened, None));
             }
-            let (_, kept) = OpenUpdate::of_object(&open_key(update), &object)?;
-            Ok((update, opened, Some(kept)))
+            let (_, contents) = OpenUpdate::of_object(&open_key(update), &object)?;
+            Ok((update, opened, Some(contents)))
         });
         Ok(OpenUpdates {
             upto: state.at,
@@ -184,111 +191,115 @@ impl Database {
         })
     }
 
-    /// Those of the subscribers that the log has: they take part in consent.
+    /// Returns the given subscribers that are registered in the log, and so take part in consent.
     pub fn subscribers(
         &self,
         shard: ShardId,
         ids: &[SubscriberId],
     ) -> Result<Vec<(SubscriberId, Subscriber)>, StoreError> {
-        let frozen = self.frozen(shard, STATE);
-        let state = Committed::of(&frozen)?;
-        let mut known = Vec::new();
+        let view = self.view(shard, STATE_FAMILIES);
+        let state = Committed::new(&view)?;
+        let mut registered = Vec::new();
         for key in ids.iter().map(|id| subscriber_key(*id)) {
             if let Some(object) = state.object(&key)? {
                 let subscriber = Subscriber::of_object(&key, &object);
-                known.push(subscriber.map_err(|error| corrupt(Family::Objects, &key, error))?);
+                registered.push(subscriber.map_err(|error| corrupt(Family::Objects, &key, error))?);
             }
         }
-        Ok(known)
+        Ok(registered)
     }
 }
 
-/// The committed state of a copy at one moment.
+/// The committed state of a replica in one snapshot.
 struct Committed<'a> {
-    frozen: &'a Frozen<'a>,
+    view: &'a ReadView<'a>,
     meta: Meta,
     at: LogPosition,
 }
 
 impl<'a> Committed<'a> {
-    fn of(frozen: &'a Frozen<'a>) -> Result<Committed<'a>, StoreError> {
-        let meta = frozen.meta()?;
+    fn new(view: &'a ReadView<'a>) -> Result<Committed<'a>, StoreError> {
+        let meta = view.meta()?;
         let at = match meta.live.applied {
             Some(applied) => applied,
-            None => frozen.end(&meta)?,
+            None => view.end(&meta)?,
         };
-        Ok(Committed { frozen, meta, at })
+        Ok(Committed { view, meta, at })
     }
 
-    fn holds(&self, position: LogPosition) -> bool {
-        branch::holds(&self.meta.live.epoch_starts, self.at, position)
+    /// Whether the position is on this replica's branch, at or before the commit point.
+    fn contains(&self, position: LogPosition) -> bool {
+        branch::contains(&self.meta.live.epoch_starts, self.at, position)
     }
 
-    /// The keys of clients that changed after a position. `None`: the log does not tell, or they are too many.
+    /// Returns the client keys that changed after a position. `None` if the log does not cover the position, or the
+    /// changes are too many.
     fn keys_after(
         &self,
         after: LogPosition,
         log_bytes_max: usize,
-        wanted: impl Fn(&[u8]) -> bool,
+        filter: impl Fn(&[u8]) -> bool,
         mut consent: Option<&mut Vec<Consent>>,
     ) -> Result<Option<Keys>, StoreError> {
         let (base, end) = (self.meta.live.base.version, self.at.version);
-        let told = self.holds(after) && after.version >= base;
-        if !told || end.0 - after.version.0 > SUBSCRIBER_RECORDS_MAX {
+        let is_covered = self.contains(after) && after.version >= base;
+        if !is_covered || end.0 - after.version.0 > SUBSCRIBER_RECORDS_MAX {
             return Ok(None);
         }
-        let (shard, generation) = (self.frozen.shard(), self.meta.live.generation);
+        let (shard, generation) = (self.view.shard(), self.meta.live.generation);
         let range = keys::KeyRange {
             from: keys::record(shard, generation, after.version.next()).to_vec(),
             to: keys::record(shard, generation, end.next()).to_vec(),
         };
-        let (mut found, mut bytes, mut read_bytes, mut wrong) = (Keys::new(), 0, 0, None);
+        let (mut changed, mut bytes, mut read_bytes, mut failure) = (Keys::new(), 0, 0, None);
         let read = |key: &[u8], value: &[u8]| read_record(shard, key, value);
-        self.frozen
+        self.view
             .pages(Family::Log, &range, LOG_BYTES, read, |records| {
                 for encoded in records {
                     read_bytes += encoded.bytes.len();
                     let record = match Record::decode(&encoded.bytes) {
                         Ok((record, _)) => record,
                         Err(malformed) => {
-                            wrong = Some(corrupt(Family::Log, b"", malformed));
+                            failure = Some(corrupt(Family::Log, b"", malformed));
                             return false;
                         }
                     };
                     if let Some(consent) = consent.as_deref_mut() {
                         match ConsentEvent::of(&record) {
-                            Ok(event) => consent.extend(event.map(|event| (encoded.pair, event))),
+                            Ok(event) => {
+                                consent.extend(event.map(|event| (encoded.position, event)))
+                            }
                             Err(malformed) => {
-                                wrong = Some(corrupt(Family::Log, b"", malformed));
+                                failure = Some(corrupt(Family::Log, b"", malformed));
                                 return false;
                             }
                         }
                     }
                     for change in record.changes().iter().filter(|change| change.is_write()) {
-                        if is_for_subscribers(&change.key) && wanted(&change.key) {
+                        if is_for_subscribers(&change.key) && filter(&change.key) {
                             bytes += change.key.len();
-                            let both = (encoded.pair, encoded.pair);
-                            found.entry(change.key.clone()).or_insert(both).1 = encoded.pair;
+                            let span = (encoded.position, encoded.position);
+                            changed.entry(change.key.clone()).or_insert(span).1 = encoded.position;
                         }
                     }
                 }
                 bytes <= KEYS_BYTES_MAX && read_bytes <= log_bytes_max
             })?;
-        let told = bytes <= KEYS_BYTES_MAX && read_bytes <= log_bytes_max;
-        match wrong {
+        let fits = bytes <= KEYS_BYTES_MAX && read_bytes <= log_bytes_max;
+        match failure {
             Some(error) => Err(error),
-            None => Ok(told.then_some(found)),
+            None => Ok(fits.then_some(changed)),
         }
     }
 
     fn object(&self, key: &[u8]) -> Result<Option<Object>, StoreError> {
-        let at = keys::object(self.frozen.shard(), self.meta.live.generation, key);
-        let found = self.frozen.get(Family::Objects, &at)?;
-        let decoded = found.map(Object::decode).transpose();
+        let at = keys::object(self.view.shard(), self.meta.live.generation, key);
+        let value = self.view.get(Family::Objects, &at)?;
+        let decoded = value.map(Object::decode).transpose();
         decoded.map_err(|malformed: Malformed| corrupt(Family::Objects, &at, malformed))
     }
 
-    /// `None`: they have more bytes.
+    /// Loads the changed objects. Returns `None` if they exceed `bytes_max`.
     fn changes_of(&self, keys: Keys, bytes_max: usize) -> Result<Option<Vec<Change>>, StoreError> {
         let (mut changes, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for (key, (first, last)) in keys {
@@ -307,162 +318,164 @@ impl<'a> Committed<'a> {
         Ok(Some(changes))
     }
 
-    /// `None`: nobody wants more.
-    fn changes<'b>(
+    /// Streams the changed objects. Returns `None` if the consumer stopped.
+    fn stream_changes<'b>(
         &self,
         keys: Keys,
-        mut pieces: Pieces<'b>,
-    ) -> Result<Option<Pieces<'b>>, StoreError> {
+        mut parts: Chunker<'b>,
+    ) -> Result<Option<Chunker<'b>>, StoreError> {
         for key in keys.into_keys() {
-            let goes_on = match self.object(&key)? {
-                Some(object) => pieces.object(key, object),
-                None => pieces.deleted(key),
+            let more = match self.object(&key)? {
+                Some(object) => parts.object(key, object),
+                None => parts.deleted(key),
             };
-            if !goes_on {
+            if !more {
                 return Ok(None);
             }
         }
-        Ok(Some(pieces))
+        Ok(Some(parts))
     }
 
-    /// What waits for consent, as it is read.
-    fn open<T>(
+    /// Returns the open updates, each mapped by `read`.
+    fn read_open<T>(
         &self,
         read: impl Fn(RequestId, Object) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, StoreError> {
-        let first = keys::object(self.frozen.shard(), self.meta.live.generation, OPEN_PREFIX);
-        let (range, mut open, mut wrong) = (keys::starting_with(&first), Vec::new(), None);
-        self.frozen
+        let first = keys::object(self.view.shard(), self.meta.live.generation, OPEN_PREFIX);
+        let (range, mut open, mut failure) = (keys::starting_with(&first), Vec::new(), None);
+        self.view
             .pages(Family::Objects, &range, LOG_BYTES, read_object, |objects| {
                 for (key, object) in objects {
                     let update = parse_open_key(&key).ok_or(Malformed("key of an open update"));
                     match update.and_then(|update| read(update, object)) {
                         Ok(update) => open.push(update),
-                        Err(malformed) => wrong = Some(corrupt(Family::Objects, &key, malformed)),
+                        Err(malformed) => failure = Some(corrupt(Family::Objects, &key, malformed)),
                     }
                 }
-                wrong.is_none()
+                failure.is_none()
             })?;
-        match wrong {
+        match failure {
             Some(error) => Err(error),
             None => Ok(open),
         }
     }
 
-    /// All objects of a scope; of those that the subscriber has only the names. `None`: nobody wants more.
-    fn whole<'b>(
+    /// Streams all objects of a scope, but only the keys of those that the subscriber has. Returns `None` if the
+    /// consumer stopped.
+    fn stream_all<'b>(
         &self,
         scope: &Scope,
-        has: Option<&Has>,
-        mut pieces: Pieces<'b>,
-    ) -> Result<Option<Pieces<'b>>, StoreError> {
-        let bytes_max = pieces.bytes_max;
-        let known = |key: &[u8], object: &Object| {
-            has.is_some_and(|has| object.last.pair <= has.at && has.scope.holds(key))
+        held: Option<&HeldState>,
+        mut parts: Chunker<'b>,
+    ) -> Result<Option<Chunker<'b>>, StoreError> {
+        let bytes_max = parts.bytes_max;
+        let is_held = |key: &[u8], object: &Object| {
+            held.is_some_and(|held| object.last.pair <= held.at && held.scope.holds(key))
         };
         let ranges = scope.apart().into_iter();
         for range in ranges.flat_map(|prefix| self.ranges(&prefix)) {
             let more =
-                self.frozen
+                self.view
                     .pages(Family::Objects, &range, bytes_max, read_object, |objects| {
                         let objects = objects.into_iter();
-                        let mut theirs = objects.filter(|(key, _)| is_for_subscribers(key));
-                        theirs.all(|(key, object)| match known(&key, &object) {
-                            true => pieces.unchanged(key),
-                            false => pieces.object(key, object),
+                        let mut visible = objects.filter(|(key, _)| is_for_subscribers(key));
+                        visible.all(|(key, object)| match is_held(&key, &object) {
+                            true => parts.unchanged(key),
+                            false => parts.object(key, object),
                         })
                     })?;
             if !more {
                 return Ok(None);
             }
         }
-        Ok(Some(pieces))
+        Ok(Some(parts))
     }
 
-    /// The objects whose keys begin so, without the parts of large files, which may be far more than all others.
+    /// Returns the key ranges for a prefix. They exclude the parts of large files, which may be far larger than all
+    /// other objects.
     fn ranges(&self, prefix: &[u8]) -> Vec<keys::KeyRange> {
-        let (shard, generation) = (self.frozen.shard(), self.meta.live.generation);
+        let (shard, generation) = (self.view.shard(), self.meta.live.generation);
         let beginning =
             |prefix: &[u8]| keys::starting_with(&keys::object(shard, generation, prefix));
         let all = beginning(prefix);
         if !APART_PREFIX.as_bytes().starts_with(prefix) {
             return vec![all];
         }
-        let apart = beginning(APART_PREFIX.as_bytes());
-        let (before, behind) = ((all.from, apart.from), (apart.to, all.to));
-        let ranges = [before, behind].into_iter();
+        let file_parts = beginning(APART_PREFIX.as_bytes());
+        let (before, after) = ((all.from, file_parts.from), (file_parts.to, all.to));
+        let ranges = [before, after].into_iter();
         ranges
             .map(|(from, to)| keys::KeyRange { from, to })
             .collect()
     }
 }
 
-/// Others are what the protocol keeps among the objects, and parts of large files.
+/// Whether subscribers get the object. The protocol's internal objects and the parts of large files are excluded.
 fn is_for_subscribers(key: &[u8]) -> bool {
     !is_reserved(key) && !is_apart(key)
 }
 
-/// Gathers what is told into pieces of about so many bytes. Each call says whether more is wanted.
-struct Pieces<'a> {
+/// Collects a catch-up into parts of about `bytes_max`. The methods return whether the consumer wants more.
+struct Chunker<'a> {
     bytes_max: usize,
     bytes: usize,
     objects: Vec<(Bytes, Object)>,
     deleted: Vec<Bytes>,
     unchanged: Vec<Bytes>,
-    take: &'a mut dyn FnMut(CatchUp) -> bool,
+    sink: &'a mut dyn FnMut(CatchUp) -> bool,
 }
 
-impl<'a> Pieces<'a> {
-    fn new(bytes_max: usize, take: &'a mut dyn FnMut(CatchUp) -> bool) -> Pieces<'a> {
-        Pieces {
+impl<'a> Chunker<'a> {
+    fn new(bytes_max: usize, sink: &'a mut dyn FnMut(CatchUp) -> bool) -> Chunker<'a> {
+        Chunker {
             bytes_max,
             bytes: 0,
             objects: Vec::new(),
             deleted: Vec::new(),
             unchanged: Vec::new(),
-            take,
+            sink,
         }
     }
 
     fn object(&mut self, key: Bytes, object: Object) -> bool {
-        let goes_on = self.room_for(key.len() + size(&object));
+        let more = self.reserve(key.len() + size(&object));
         self.objects.push((key, object));
-        goes_on
+        more
     }
 
     fn deleted(&mut self, key: Bytes) -> bool {
-        let goes_on = self.room_for(key.len() + 4);
+        let more = self.reserve(key.len() + 4);
         self.deleted.push(key);
-        goes_on
+        more
     }
 
     fn unchanged(&mut self, key: Bytes) -> bool {
-        let goes_on = self.room_for(key.len() + 4);
+        let more = self.reserve(key.len() + 4);
         self.unchanged.push(key);
-        goes_on
+        more
     }
 
-    fn room_for(&mut self, bytes: usize) -> bool {
+    fn reserve(&mut self, bytes: usize) -> bool {
         let full = self.bytes > 0 && self.bytes + bytes > self.bytes_max;
-        let goes_on = !full || self.end();
+        let more = !full || self.flush();
         self.bytes += bytes;
-        goes_on
+        more
     }
 
     fn finish(mut self, open: Vec<(RequestId, LogPosition)>) {
-        let _ = self.end() && (self.take)(CatchUp::End(open));
+        let _ = self.flush() && (self.sink)(CatchUp::End(open));
     }
 
-    fn end(&mut self) -> bool {
+    fn flush(&mut self) -> bool {
         self.bytes = 0;
         let (objects, deleted) = (
             std::mem::take(&mut self.objects),
             std::mem::take(&mut self.deleted),
         );
         let unchanged = std::mem::take(&mut self.unchanged);
-        (objects.is_empty() || (self.take)(CatchUp::Objects(objects)))
-            && (deleted.is_empty() || (self.take)(CatchUp::Deleted(deleted)))
-            && (unchanged.is_empty() || (self.take)(CatchUp::Unchanged(unchanged)))
+        (objects.is_empty() || (self.sink)(CatchUp::Objects(objects)))
+            && (deleted.is_empty() || (self.sink)(CatchUp::Deleted(deleted)))
+            && (unchanged.is_empty() || (self.sink)(CatchUp::Unchanged(unchanged)))
     }
 }
 

@@ -1,11 +1,17 @@
-//! Group commit: the batches of all shards that wait are written as one, with one sync.
+//! Group commit: the queued batches of all shards are written as one *round*, with one sync.
 //!
-//! While the disk is quick (`pace`), the submitter that waits for them does it: to wake the writer's thread and be woken by it would cost
-//! more than the wait. Everything else is for that thread: a slow or full disk, large rounds, probes, and what nobody waits for.
+//! While recent rounds were fast (the disk is *quick*), the *submitter*, the thread that queues a batch, writes the
+//! round itself, because handing it to the writer thread and back would cost more than the wait. The writer thread
+//! handles everything else: a slow or full disk, large rounds, probes (empty synced writes that test the disk), and
+//! background batches.
 //!
-//! Batches become durable in the order in which they were submitted. A full disk holds the queue and is tried again, in
-//! the same order; any other failed write is final: from then on nothing is written or reported by this process, because
-//! nobody knows what the disk holds. Reads go on in both cases. A batch whose write failed may yet be found after a restart.
+//! Batches become durable in submission order. On a full disk the queue waits, and is retried in the same order. Any
+//! other write failure is final: this process writes and reports nothing more, because the disk's contents are unknown.
+//! Reads continue in both cases. A batch whose write failed may still be found after a restart.
+//!
+//! A round can be made durable in the store's journal, and its data written to RocksDB later. That later write is a
+//! *drain*, which the *drainer* thread runs in the background. The *reclaimer* thread frees disk space by flushing and
+//! compacting RocksDB.
 
 mod report;
 mod rounds;
@@ -25,38 +31,41 @@ use std::thread::JoinHandle;
 use understudy_protocol::store::Batch;
 use understudy_protocol::time::Instant;
 
-/// Where a round stands, for tests.
+/// The stages of a round, for test hooks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
     /// The batches were taken from the queue.
     Taken,
-    /// They are about to be written.
+    /// The batches are about to be written.
     Writing,
-    /// They are durable. An error here stands for a write that landed and was reported as failed.
+    /// The batches are durable. An error here simulates a write that reached the disk but was reported as failed.
     Written,
-    /// The reports went out.
+    /// The reports were sent.
     Reported,
 }
 
-/// Called at each stage of a round with batches: an error takes the place of the write's own.
+/// A test hook that is called at each stage of a round with batches. Its error is treated as the write's error.
 pub type Hook = Arc<dyn Fn(Stage) -> Result<(), WriteFailure> + Send + Sync>;
 
 /// The node's suspend-proof clock.
 pub type Clock = Arc<dyn Fn() -> Instant + Send + Sync>;
 
-/// The one writer of a store. Dropping it writes what waits and ends its thread.
+/// The single writer of a store. Dropping it writes the queued batches and stops its thread.
 pub struct Writer {
     shared: Arc<Shared>,
-    /// Dropped first: what it drains at its end is flushed when the other ends.
+    /// The field order matters: dropping the drainer drains a last time, and dropping the reclaimer then flushes that
+    /// data.
     _drainer: Drainer,
     _reclaimer: Reclaimer,
     thread: Option<JoinHandle<()>>,
     panics: Panics,
 }
 
-/// One thread's way to the writer. Its batches keep their order; batches of one shard come from one submitter.
+/// One thread's handle to the writer. Its batches keep their order. All batches of a shard must come from one
+/// submitter.
 #[derive(Clone)]
 pub struct Submitter {
+    /// The queue's handle to this submitter, through which the reports on its batches are sent.
     origin: Arc<Origin>,
     shared: Arc<Shared>,
 }
@@ -82,16 +91,16 @@ impl Writer {
             clock,
             hook,
         });
-        let of_thread = shared.clone();
+        let thread_shared = shared.clone();
         let panics = Panics::default();
-        let watched = panics.watch();
+        let guard = panics.watch();
         let thread = std::thread::Builder::new()
             .name("writer".into())
             .spawn(move || {
-                let _watched = watched;
-                of_thread.run();
+                let _guard = guard;
+                thread_shared.run();
             })
-            .expect("a process that cannot start a thread cannot work");
+            .expect("cannot start the writer thread");
         Writer {
             _drainer: Drainer::start(shared.database.clone(), &panics),
             _reclaimer: Reclaimer::start(shared.database.clone()),
@@ -101,12 +110,13 @@ impl Writer {
         }
     }
 
-    /// Whether one of its threads has panicked: nothing is written any more, and nobody is told so.
+    /// Whether the writer or drainer thread has panicked. Writing has then stopped, without any report to the
+    /// submitters.
     pub fn panicked(&self) -> bool {
         self.panics.happened()
     }
 
-    /// A way in for one thread; its reports go to the sink.
+    /// Creates a submitter for one thread. Its reports go to `sink`.
     pub fn submitter(&self, sink: impl Sink + 'static) -> Submitter {
         Submitter {
             origin: self.shared.queue.add_origin(Box::new(sink)),
@@ -114,10 +124,11 @@ impl Writer {
         }
     }
 
-    /// Asks for a synced write, so that [`Progress::last_synced`] tells whether the disk accepts one. Returns at once; a
-    /// round that is due anyway counts. Works on a full disk as long as the reserve lasts.
+    /// Requests a synced write, so that [`Progress::last_synced`] shows whether the disk works. Returns at once. A
+    /// round that is due anyway serves as the probe. Works on a full disk until the space set aside by
+    /// `storage.reserve_bytes` runs out.
     pub fn probe(&self) {
-        self.shared.queue.ask_probe();
+        self.shared.queue.request_probe();
     }
 
     pub fn progress(&self) -> &Progress {
@@ -133,45 +144,47 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.shared.queue.stop();
         if let Some(thread) = self.thread.take() {
-            // A panic there was already told by its own message.
+            // A panic in the thread has already printed its message.
             let _ = thread.join();
         }
     }
 }
 
 impl Submitter {
-    /// Hands batches over; each is reported by its number when it is durable. While the disk is quick this thread writes them, and they
-    /// are reported before it returns. An error: the writer failed before, the batches are not taken, and no later ones will be.
+    /// Queues batches. Each is reported by its number when it is durable. While the disk is quick, this thread writes
+    /// and reports them before the call returns. An error means that the writer has failed, and accepts neither these
+    /// nor later batches.
     pub fn submit(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
-        self.hand_over(batches, Urgency::Awaited)
+        self.enqueue(batches, Urgency::Awaited)
     }
 
-    /// The same for batches for which nobody waits: they go with the next ones that are waited for, or by themselves after some
-    /// milliseconds.
+    /// Like `submit`, for batches that no client waits for. They are written with the next awaited batch, or alone
+    /// after a few milliseconds.
     pub fn submit_in_background(&self, batches: Vec<Batch>) -> Result<(), WriteFailure> {
-        self.hand_over(batches, Urgency::Background)
+        self.enqueue(batches, Urgency::Background)
     }
 
-    fn hand_over(&self, batches: Vec<Batch>, urgency: Urgency) -> Result<(), WriteFailure> {
+    fn enqueue(&self, batches: Vec<Batch>, urgency: Urgency) -> Result<(), WriteFailure> {
         let waiting = |batch| QueuedBatch {
             origin: self.origin.clone(),
             bytes: commit::weight(&batch),
             batch,
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
+        // If the next round must first wait for a drain, the writer thread writes that round.
         let may_write = !self.shared.database.must_drain();
         let (queued, taken) = self.shared.queue.push(batches, urgency, may_write)?;
-        self.shared.note_queued(queued as u64);
-        if let Some((round, _turn)) = taken {
-            self.shared.round_of_submitter(round);
+        self.shared.set_queued(queued as u64);
+        if let Some((round, _guard)) = taken {
+            self.shared.write_inline(round);
         }
         Ok(())
     }
 
-    /// Whether the queue is below its bound. A driver that hears no takes no new work (clients' writes, records of a
-    /// stream) until [`Report::Room`]; what its replicas emit meanwhile it submits all the same.
-    pub fn has_room(&self) -> bool {
-        self.shared.queue.has_room(&self.origin)
+    /// Whether the queue is below its limit. If not, a driver must accept no new work (client writes, replicated
+    /// records) until [`Report::Capacity`]. It still submits the batches that its replicas emit in the meantime.
+    pub fn has_capacity(&self) -> bool {
+        self.shared.queue.has_capacity(&self.origin)
     }
 
     pub fn state(&self) -> State {

@@ -3,7 +3,7 @@
 //! ```text
 //! file      blocks of 32 KiB
 //! block     fragments; fewer than 7 bytes at its end are filler
-//! fragment  crc (4), length (2), kind (1), bytes      an entry is one fragment, or a first, middle ones and a last
+//! fragment  crc (4), length (2), kind (1), bytes      an entry is one fragment, or a first, any middle ones and a last
 //! ```
 
 use std::io::{self, Read};
@@ -11,56 +11,56 @@ use std::io::{self, Read};
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
 
-const WHOLE: u8 = 1;
+const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 
-/// How much of an entry is handed out: the head of a write, or of a version edit.
+/// The number of leading bytes of an entry that are passed on: enough for the header of a write batch or version edit.
 const HEAD: usize = 256;
 
-/// What is met on the way through a file.
+/// An item found while scanning a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Met<'a> {
-    /// An entry that is whole, where it begins, and its first bytes.
+pub(super) enum Item<'a> {
+    /// A complete entry, with its offset and first bytes.
     Entry { at: u64, head: &'a [u8] },
-    /// The first bytes of an entry of which the rest cannot be read. The hole that it is part of was told before.
-    Begun { at: u64, head: &'a [u8] },
-    /// From here on something cannot be read. Entries that follow stand behind a hole.
+    /// The first bytes of an entry whose rest is unreadable. Its hole was reported just before.
+    Partial { at: u64, head: &'a [u8] },
+    /// Unreadable data starts at this offset. Later entries lie behind a hole.
     Hole { at: u64 },
 }
 
-/// An entry of which not all fragments were seen yet.
-struct Open {
+/// An entry whose last fragment has not been read yet.
+struct PendingEntry {
     at: u64,
     head: Vec<u8>,
 }
 
-/// Tells everything that can be read, in order, also behind holes.
-pub(super) fn read(mut file: impl Read, mut met: impl FnMut(Met<'_>)) -> io::Result<()> {
+/// Passes everything readable to `visit`, in order, including the entries behind holes.
+pub(super) fn read(mut file: impl Read, mut visit: impl FnMut(Item<'_>)) -> io::Result<()> {
     let mut block = vec![0; BLOCK];
     let mut start = 0;
-    let mut open: Option<Open> = None;
+    let mut open: Option<PendingEntry> = None;
     loop {
         let length = fill(&mut file, &mut block)?;
         let mut at = 0;
         while at < length {
-            let here = start + at as u64;
+            let offset = start + at as u64;
             let rest = &block[at..length];
             if rest.len() < HEADER && length == BLOCK {
                 break;
             }
             let Some((kind, bytes)) = fragment(rest) else {
-                lose(&mut open, here, &mut met);
+                report_hole(&mut open, offset, &mut visit);
                 at += next_fragment(rest);
                 continue;
             };
             match (kind, open.take()) {
-                (WHOLE | FIRST, Some(before)) => {
-                    lose(&mut Some(before), here, &mut met);
-                    begin(kind, here, bytes, &mut open, &mut met);
+                (FULL | FIRST, Some(torn)) => {
+                    report_hole(&mut Some(torn), offset, &mut visit);
+                    begin(kind, offset, bytes, &mut open, &mut visit);
                 }
-                (WHOLE | FIRST, None) => begin(kind, here, bytes, &mut open, &mut met),
+                (FULL | FIRST, None) => begin(kind, offset, bytes, &mut open, &mut visit),
                 (MIDDLE, Some(mut entry)) => {
                     entry.extend(bytes);
                     open = Some(entry);
@@ -68,30 +68,36 @@ pub(super) fn read(mut file: impl Read, mut met: impl FnMut(Met<'_>)) -> io::Res
                 (LAST, Some(mut entry)) => {
                     entry.extend(bytes);
                     let (at, head) = (entry.at, &entry.head);
-                    met(Met::Entry { at, head });
+                    visit(Item::Entry { at, head });
                 }
-                (MIDDLE | LAST, None) => met(Met::Hole { at: here }),
-                // What RocksDB notes for itself; it says nothing about writes.
-                (_, before) => open = before,
+                (MIDDLE | LAST, None) => visit(Item::Hole { at: offset }),
+                // RocksDB's internal record kinds say nothing about writes.
+                (_, entry) => open = entry,
             }
             at += HEADER + bytes.len();
         }
         start += length as u64;
         if length < BLOCK {
             if open.is_some() {
-                lose(&mut open, start, &mut met);
+                report_hole(&mut open, start, &mut visit);
             }
             return Ok(());
         }
     }
 }
 
-fn begin(kind: u8, at: u64, bytes: &[u8], open: &mut Option<Open>, met: &mut impl FnMut(Met<'_>)) {
-    if kind == WHOLE {
+fn begin(
+    kind: u8,
+    at: u64,
+    bytes: &[u8],
+    open: &mut Option<PendingEntry>,
+    visit: &mut impl FnMut(Item<'_>),
+) {
+    if kind == FULL {
         let head = &bytes[..bytes.len().min(HEAD)];
-        return met(Met::Entry { at, head });
+        return visit(Item::Entry { at, head });
     }
-    let mut entry = Open {
+    let mut entry = PendingEntry {
         at,
         head: Vec::new(),
     };
@@ -99,26 +105,27 @@ fn begin(kind: u8, at: u64, bytes: &[u8], open: &mut Option<Open>, met: &mut imp
     *open = Some(entry);
 }
 
-/// An entry that had begun is not whole: the hole is all of it.
-fn lose(open: &mut Option<Open>, here: u64, met: &mut impl FnMut(Met<'_>)) {
+/// Reports a hole. If an entry is pending, the hole starts at that entry.
+fn report_hole(open: &mut Option<PendingEntry>, offset: u64, visit: &mut impl FnMut(Item<'_>)) {
     match open.take() {
         Some(entry) => {
             let (at, head) = (entry.at, &entry.head);
-            met(Met::Hole { at });
-            met(Met::Begun { at, head });
+            visit(Item::Hole { at });
+            visit(Item::Partial { at, head });
         }
-        None => met(Met::Hole { at: here }),
+        None => visit(Item::Hole { at: offset }),
     }
 }
 
-impl Open {
+impl PendingEntry {
     fn extend(&mut self, bytes: &[u8]) {
-        let room = HEAD - self.head.len();
-        self.head.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let space = HEAD - self.head.len();
+        self.head
+            .extend_from_slice(&bytes[..bytes.len().min(space)]);
     }
 }
 
-/// The fragment at the beginning of the bytes, if it is what was written.
+/// Parses the fragment at the start of the bytes, if its checksum matches.
 fn fragment(bytes: &[u8]) -> Option<(u8, &[u8])> {
     let (header, rest) = bytes.split_at_checked(HEADER)?;
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
@@ -127,22 +134,22 @@ fn fragment(bytes: &[u8]) -> Option<(u8, &[u8])> {
         return None;
     }
     let stored = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    let found = crc32c::crc32c(&bytes[6..HEADER + length]);
-    (masked(found) == stored).then_some((kind, &rest[..length]))
+    let actual = crc32c::crc32c(&bytes[6..HEADER + length]);
+    (masked(actual) == stored).then_some((kind, &rest[..length]))
 }
 
-/// RocksDB stores checksums like this, so that a checksum over bytes that hold one stays a good one.
+/// Masks a CRC as RocksDB does, so that a CRC over data that contains CRCs stays effective.
 fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// How far it is to the next fragment that can be read in this block, or to the block's end.
+/// Returns the distance to the next readable fragment in this block, or to the block's end.
 fn next_fragment(rest: &[u8]) -> usize {
-    let is_one = |at: &usize| {
+    let is_fragment = |at: &usize| {
         let kind = rest.get(at + HEADER - 1);
-        kind.is_some_and(|kind| (WHOLE..=LAST).contains(kind)) && fragment(&rest[*at..]).is_some()
+        kind.is_some_and(|kind| (FULL..=LAST).contains(kind)) && fragment(&rest[*at..]).is_some()
     };
-    (1..rest.len()).find(is_one).unwrap_or(rest.len())
+    (1..rest.len()).find(is_fragment).unwrap_or(rest.len())
 }
 
 fn fill(file: &mut impl Read, block: &mut [u8]) -> io::Result<usize> {

@@ -1,9 +1,9 @@
-//! What a store's manifest says of its write-ahead logs.
+//! Reads from a store's RocksDB manifest which write-ahead logs are still needed.
 //!
-//! Each entry is a version edit: tagged fields, of which the ones that are needed here come first. An edit that is cut off
-//! is no loss by itself: RocksDB refuses a store whose tables or logs are not those of its manifest.
+//! Each manifest entry is a version edit: a list of tagged fields, of which the ones needed here come first. A
+//! truncated edit is not by itself a loss: RocksDB refuses a store whose SST files or logs do not match its manifest.
 
-use super::entries::{Met, read};
+use super::entries::{Item, read};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,21 +21,23 @@ const LAST_SEQUENCE: u64 = 4;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Manifest {
     pub path: PathBuf,
-    /// Logs with a lower number hold nothing that the tables lack, and may be there or not.
+    /// The number of the first log that is needed. Earlier logs hold nothing that the SST files lack, and may be
+    /// absent.
     pub first_log: u64,
-    /// The last sequence number that the tables hold.
-    pub in_tables: u64,
-    /// Where the first thing stands that cannot be read.
+    /// The last sequence number that the SST files hold.
+    pub flushed_upto: u64,
+    /// The offset of the first unreadable part of the manifest.
     pub hole: Option<u64>,
 }
 
 impl Manifest {
-    /// The one that is in use. `None`: the folder names none, or one that is not there; RocksDB tells what that means.
-    pub fn find(folder: &Path) -> io::Result<Option<Manifest>> {
-        let found = std::fs::read_to_string(folder.join("CURRENT"))
-            .map(|name| folder.join(name.trim_end()))
+    /// Reads the manifest that `CURRENT` names. Returns `None` if there is no such file, and leaves that case to
+    /// RocksDB.
+    pub fn find(dir: &Path) -> io::Result<Option<Manifest>> {
+        let opened = std::fs::read_to_string(dir.join("CURRENT"))
+            .map(|name| dir.join(name.trim_end()))
             .and_then(|path| Ok((File::open(&path)?, path)));
-        match found {
+        match opened {
             Ok((file, path)) => Manifest::read(file, path).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
@@ -48,19 +50,19 @@ impl Manifest {
             path,
             ..Manifest::default()
         };
-        read(file, |met| match met {
-            Met::Entry { head, .. } if manifest.hole.is_none() => manifest.take(head),
-            Met::Hole { at } => manifest.hole = manifest.hole.or(Some(at)),
-            Met::Entry { .. } | Met::Begun { .. } => {}
+        read(file, |item| match item {
+            Item::Entry { head, .. } if manifest.hole.is_none() => manifest.apply_edit(head),
+            Item::Hole { at } => manifest.hole = manifest.hole.or(Some(at)),
+            Item::Entry { .. } | Item::Partial { .. } => {}
         })?;
         Ok(manifest)
     }
 
-    /// Ends at the first field that is not one of those above.
-    fn take(&mut self, edit: &[u8]) {
+    /// Applies a version edit, up to the first field whose tag is not listed above.
+    fn apply_edit(&mut self, edit: &[u8]) {
         let mut rest = edit;
-        while let Some(tag) = number(&mut rest) {
-            let Some(value) = number(&mut rest) else {
+        while let Some(tag) = varint(&mut rest) {
+            let Some(value) = varint(&mut rest) else {
                 return;
             };
             match tag {
@@ -69,7 +71,7 @@ impl Manifest {
                     None => return,
                 },
                 FIRST_LOG_KEPT => self.first_log = self.first_log.max(value),
-                LAST_SEQUENCE => self.in_tables = self.in_tables.max(value),
+                LAST_SEQUENCE => self.flushed_upto = self.flushed_upto.max(value),
                 LOG_NUMBER | PREVIOUS_LOG_NUMBER | NEXT_FILE_NUMBER | MAX_FAMILY => {}
                 _ => return,
             }
@@ -77,8 +79,8 @@ impl Manifest {
     }
 }
 
-/// A number in seven bits a byte, the lowest first.
-fn number(bytes: &mut &[u8]) -> Option<u64> {
+/// Reads a varint: seven bits per byte, least significant first.
+fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let (first, rest) = bytes.split_first()?;

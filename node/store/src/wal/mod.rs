@@ -1,17 +1,18 @@
-//! What a power cut leaves of a RocksDB store, put in order before the store is opened.
+//! Checks and repairs RocksDB's write-ahead logs after a power cut, before the store is opened.
 //!
-//! A disk keeps the pages that were not synced in any order: a log may have grown in length while some of its pages are
-//! still empty. RocksDB takes that for damage in one recovery mode, and in the other it drops everything after a bad block
-//! in silence, also what was durable. So the ends of its logs are read here first. What was never durable is cut off; where
-//! something durable is missing the store is damaged, and nothing is changed.
+//! A disk persists unsynced pages in any order, so a log may have grown while some of its pages are still empty. One of
+//! RocksDB's recovery modes treats that as corruption. The other silently drops everything after a bad block, including
+//! durable data. So this module reads the ends of the logs first, and truncates data that was never durable. If durable
+//! data is missing, the store is damaged, and nothing is changed.
 //!
-//! Stands under the store of a data node and the log of a manager. Knows RocksDB's files and not RocksDB.
+//! Both a data node's store and a manager's log use this module. It parses RocksDB's files itself, without calling
+//! RocksDB.
 
 mod entries;
 mod manifest;
-mod mend;
 mod reached;
+mod recover;
 
-pub(crate) use mend::is_for_want_of_room;
-pub use mend::{Mended, Unfit, mark, mend};
 pub use reached::Reached;
+pub(crate) use recover::is_out_of_space;
+pub use recover::{RecoveredWal, RecoveryError, mark, recover};

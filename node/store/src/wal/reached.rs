@@ -1,12 +1,12 @@
-//! The note of how far a store is known to be durable, beside its write-ahead log.
+//! The *note*: a file beside the write-ahead log that records the sequence number up to which a store is durable.
 //!
 //! ```text
-//! REACHED   page 0: written after each sync, without one of its own: right after any end of the process
-//!           pages 1 and 2, in turns: written and synced by a thread of its own once a second: right after a power cut
+//! REACHED   page 0: written after each sync of the log, but not synced itself; current after a process crash
+//!           pages 1 and 2: written alternately and synced once a second by a thread; these survive a power cut
 //! ```
 //!
-//! Each holds a sequence number and its checksum. Every one that reads was true when it was written, so the highest counts;
-//! none is ever ahead of the disk. Writers never wait for it.
+//! Each page holds a sequence number and its checksum. Every valid page was true when it was written, so the highest
+//! number counts. No page is ever ahead of the disk. Writers never wait for a sync of the note.
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -19,29 +19,31 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-/// In the store's folder, so that it is created, moved and discarded with it.
+/// The note's file name. The file is in the store's directory, so that it is created, moved and discarded with the
+/// store.
 pub(super) const NAME: &str = "REACHED";
-/// Far enough apart that a disk never writes two of them together.
+/// The distance between pages, large enough that a disk never writes two of them together.
 const PAGE: u64 = 4096;
-/// How often it is synced. A power cut that takes durable writes with it can go unnoticed for the last of them at most so long.
+/// The interval between syncs of the note. If a power cut loses durable writes, the loss can go unnoticed only for
+/// writes of this last interval.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open note.
 #[derive(Debug)]
 pub struct Reached {
-    /// Locked, so that nobody takes an open store for one that was left by a power cut.
+    /// The file is locked, so that no process mistakes an open store for one that a power cut left behind.
     file: File,
     latest: Arc<AtomicU64>,
-    /// Ends the thread when it is dropped.
-    _until: Sender<()>,
+    /// Dropping this sender ends the sync thread.
+    _stop: Sender<()>,
 }
 
-/// Opens the note of a closed store, and makes an empty one where there is none.
-pub(super) fn lock(folder: &Path, name: &str) -> io::Result<File> {
-    fs::create_dir_all(folder)?;
+/// Opens and locks the note of a closed store. Creates an empty note if there is none.
+pub(super) fn lock(dir: &Path, name: &str) -> io::Result<File> {
+    fs::create_dir_all(dir)?;
     let mut options = File::options();
     options.create(true).read(true).write(true).truncate(false);
-    let file = options.open(folder.join(name))?;
+    let file = options.open(dir.join(name))?;
     flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
         Errno::WOULDBLOCK => io::Error::other("it is open already"),
         error => error.into(),
@@ -49,7 +51,7 @@ pub(super) fn lock(folder: &Path, name: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// What the note says; `None` when it says nothing that reads: then it proves nothing.
+/// Returns the sequence number in the note, or `None` if no page is valid. Such a note proves nothing.
 pub(super) fn read(file: &File) -> io::Result<Option<u64>> {
     let mut highest = None;
     for page in 0..3 {
@@ -59,62 +61,58 @@ pub(super) fn read(file: &File) -> io::Result<Option<u64>> {
 }
 
 impl Reached {
-    /// What the note of that name says; `None`: nothing that reads.
-    pub(crate) fn noted(folder: &Path, name: &str) -> io::Result<Option<u64>> {
-        read(&lock(folder, name)?)
+    /// Returns the sequence number in the note `name`, or `None` if no page is valid.
+    pub(crate) fn read_note(dir: &Path, name: &str) -> io::Result<Option<u64>> {
+        read(&lock(dir, name)?)
     }
 
-    /// Begins the note of that name, of something that is durable up to here.
-    pub(crate) fn open(folder: &Path, name: &str, sequence: u64) -> io::Result<Reached> {
-        Reached::begin(folder, name, lock(folder, name)?, sequence)
+    /// Locks and starts the note `name`, for data that is durable up to `sequence`.
+    pub(crate) fn open(dir: &Path, name: &str, sequence: u64) -> io::Result<Reached> {
+        Reached::begin(dir, name, lock(dir, name)?, sequence)
     }
 
-    /// Begins the note of a store that is durable up to here. Where the disk has no room for it, it says less.
-    pub(super) fn begin(
-        folder: &Path,
-        name: &str,
-        file: File,
-        sequence: u64,
-    ) -> io::Result<Reached> {
+    /// Starts the note of a store that is durable up to `sequence`. On a full disk the note may keep a lower number.
+    pub(super) fn begin(dir: &Path, name: &str, file: File, sequence: u64) -> io::Result<Reached> {
         let mut options = File::options();
         options.write(true).custom_flags(libc::O_DSYNC);
-        let synced = options.open(folder.join(name))?;
+        let synced = options.open(dir.join(name))?;
         for page in [1, 2] {
             let _ = synced.write_all_at(&encode(sequence), page * PAGE);
         }
         let _ = file.write_all_at(&encode(sequence), 0);
-        File::open(folder)?.sync_all()?;
+        File::open(dir)?.sync_all()?;
         let latest = Arc::new(AtomicU64::new(sequence));
-        let (until, ended) = channel();
-        let of_thread = latest.clone();
+        let (stop, stopped) = channel();
+        let thread_latest = latest.clone();
         std::thread::Builder::new()
             .name("reached".into())
-            .spawn(move || keep_synced(&synced, sequence, &of_thread, &ended))?;
+            .spawn(move || keep_synced(&synced, sequence, &thread_latest, &stopped))?;
         Ok(Reached {
             file,
             latest,
-            _until: until,
+            _stop: stop,
         })
     }
 
-    /// Notes that everything up to here is durable. A note that fails is an older note.
+    /// Records that everything up to `sequence` is durable. A failed write only leaves an older number.
     pub fn write(&self, sequence: u64) {
         self.latest.store(sequence, Relaxed);
         let _ = self.file.write_all_at(&encode(sequence), 0);
     }
 }
 
-/// Two pages in turns: a power cut in the middle of one leaves the other. `written`: what both say.
-fn keep_synced(file: &File, mut written: u64, latest: &AtomicU64, ended: &Receiver<()>) {
+/// Writes pages 1 and 2 alternately, so that a power cut during one write leaves the other page valid. `written` is the
+/// number that both pages hold at the start.
+fn keep_synced(file: &File, mut written: u64, latest: &AtomicU64, stopped: &Receiver<()>) {
     let mut page = 1;
     loop {
-        let last = ended.recv_timeout(SYNC_INTERVAL) != Err(RecvTimeoutError::Timeout);
+        let is_stopped = stopped.recv_timeout(SYNC_INTERVAL) != Err(RecvTimeoutError::Timeout);
         let sequence = latest.load(Relaxed);
         if sequence != written && file.write_all_at(&encode(sequence), page * PAGE).is_ok() {
             written = sequence;
             page = 3 - page;
         }
-        if last {
+        if is_stopped {
             return;
         }
     }
@@ -146,38 +144,38 @@ fn decode(bytes: [u8; 12]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn begun(folder: &Path, sequence: u64) -> Reached {
-        Reached::open(folder, NAME, sequence).unwrap()
+    fn open_note(dir: &Path, sequence: u64) -> Reached {
+        Reached::open(dir, NAME, sequence).unwrap()
     }
 
     #[test]
-    fn the_highest_page_that_reads_counts() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(NAME);
-        let said = || read(&File::open(&path).unwrap()).unwrap();
-        let reached = begun(folder.path(), 70);
-        assert_eq!(said(), Some(70));
+    fn highest_valid_page_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(NAME);
+        let noted = || read(&File::open(&path).unwrap()).unwrap();
+        let reached = open_note(dir.path(), 70);
+        assert_eq!(noted(), Some(70));
         reached.write(77);
-        assert_eq!(said(), Some(77));
+        assert_eq!(noted(), Some(77));
         let mut bytes = fs::read(&path).unwrap();
         bytes[3] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        assert_eq!(said(), Some(70), "the last one that was synced");
-        // As the first release left it.
+        assert_eq!(noted(), Some(70), "the last one that was synced");
+        // The format of the first release.
         fs::write(&path, encode(78)).unwrap();
-        assert_eq!(said(), Some(78));
+        assert_eq!(noted(), Some(78));
         fs::write(&path, [1; 12]).unwrap();
-        assert_eq!(said(), None);
+        assert_eq!(noted(), None);
     }
 
     #[test]
-    fn the_note_is_synced_by_itself() {
-        let folder = tempfile::tempdir().unwrap();
-        let reached = begun(folder.path(), 1);
-        assert!(lock(folder.path(), NAME).is_err(), "one process, one store");
+    fn note_is_synced_in_the_background() {
+        let dir = tempfile::tempdir().unwrap();
+        let reached = open_note(dir.path(), 1);
+        assert!(lock(dir.path(), NAME).is_err(), "one process, one store");
         reached.write(5);
         drop(reached);
-        let file = lock(folder.path(), NAME).unwrap();
+        let file = lock(dir.path(), NAME).unwrap();
         while !(1..3).any(|page| read_page(&file, page).unwrap() == Some(5)) {
             std::thread::yield_now();
         }

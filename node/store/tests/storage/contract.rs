@@ -1,6 +1,7 @@
-//! What any store owes a replica: each test runs on RocksDB, closed and killed, and on the in-memory twin.
+//! The contract between a store and a replica. Each test runs on RocksDB (reopened after a clean close and after a
+//! kill), and on the in-memory store.
 
-use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, undo};
+use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, trim_log, undo};
 use bytes::Bytes;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId, Version};
 use understudy_protocol::record::Record;
@@ -18,15 +19,15 @@ macro_rules! on_all {
 }
 
 on_all! {
-    what_was_written_is_read_back
+    written_data_is_read_back
     an_empty_store_has_nothing
-    a_page_ends_at_its_bytes_and_goes_on_after_its_last
-    the_last_of_several_changes_of_one_thing_holds
+    pages_respect_the_byte_limit_and_resume_after_the_last_item
+    last_change_in_a_batch_wins
     a_trimmed_log_begins_later
-    what_expires_is_gone
+    expired_dedup_entries_are_removed
     an_undone_record_is_an_orphan
-    a_staged_copy_stands_beside_the_live_one
-    a_staged_delta_says_what_is_gone
+    staged_generation_is_separate_from_the_live_one
+    staged_delta_records_deletions
     a_dropped_copy_leaves_promise_and_orphans
     shards_do_not_see_each_other
     data_without_meta_do_not_open
@@ -40,7 +41,7 @@ fn write_all<S: Store>(store: &mut S, count: u64) -> History {
     history
 }
 
-fn what_was_written_is_read_back<S: Store>() {
+fn written_data_is_read_back<S: Store>() {
     let mut store = S::new();
     let mut history = write_all(&mut store, 3);
     let key = Bytes::from_static(b"k2");
@@ -58,7 +59,7 @@ fn what_was_written_is_read_back<S: Store>() {
         let records = stored.records(SHARD, 0, Version(1), usize::MAX).unwrap();
         assert_eq!(records, history.records);
         for record in &history.records {
-            let found = stored.record(SHARD, 0, record.pair.version);
+            let found = stored.record(SHARD, 0, record.position.version);
             assert_eq!(found, Ok(Some(record.clone())));
             let (decoded, _) = understudy_protocol::record::Record::decode(&record.bytes).unwrap();
             if let Some((id, entry)) = decoded.dedup() {
@@ -87,7 +88,7 @@ fn an_empty_store_has_nothing<S: Store>() {
     assert!(store.orphans(SHARD, None, 100).done);
 }
 
-fn a_page_ends_at_its_bytes_and_goes_on_after_its_last<S: Store>() {
+fn pages_respect_the_byte_limit_and_resume_after_the_last_item<S: Store>() {
     let mut store = S::new();
     let history = write_all(&mut store, 30);
     let stored = store.stored();
@@ -136,7 +137,7 @@ fn encoded(object: &understudy_protocol::object::Object) -> usize {
     object.encode().len()
 }
 
-fn the_last_of_several_changes_of_one_thing_holds<S: Store>() {
+fn last_change_in_a_batch_wins<S: Store>() {
     let mut store = S::new();
     let mut history = History::new(SHARD);
     let mut changes = history.start_epoch();
@@ -158,10 +159,7 @@ fn the_last_of_several_changes_of_one_thing_holds<S: Store>() {
 fn a_trimmed_log_begins_later<S: Store>() {
     let mut store = S::new();
     let history = write_all(&mut store, 9);
-    let trim = |upto| StoreChange::TrimLog {
-        generation: 0,
-        upto: Version(upto),
-    };
+    let trim = |upto| trim_log(Version(upto));
     store.write(batch(SHARD, 11, vec![trim(4)]));
     for _ in 0..2 {
         let stored = store.stored();
@@ -172,13 +170,14 @@ fn a_trimmed_log_begins_later<S: Store>() {
         store.reopen();
     }
     let last = store.open_shard(SHARD).unwrap().last.unwrap();
-    assert_eq!(last.pair, history.position());
+    assert_eq!(last.position, history.position());
     store.write(batch(SHARD, 1, vec![trim(u64::MAX)]));
     assert_eq!(store.open_shard(SHARD).unwrap().last, None);
 }
 
-/// Each third entry of a client goes by a record that says so, as an expiry does, in pages of any size. Another client keeps all.
-fn what_expires_is_gone<S: Store>() {
+/// An expiry record removes every third dedup entry of one client, and none of another client. Checked with several
+/// page sizes.
+fn expired_dedup_entries_are_removed<S: Store>() {
     let mut store = S::new();
     let mut history = write_all(&mut store, 9);
     let client = history.client;
@@ -234,12 +233,9 @@ fn what_expires_is_gone<S: Store>() {
         assert_eq!(stored.dedup(SHARD, 0, id(6)), Ok(None));
         store.reopen();
         if number == 1 {
-            // What the log told is filed before the log goes.
+            // Dedup entries that exist only in the log must be stored before the log is trimmed.
             let upto = history.position().version;
-            let trim = StoreChange::TrimLog {
-                generation: 0,
-                upto,
-            };
+            let trim = trim_log(upto);
             store.write(batch(SHARD, 1, vec![trim]));
         }
     }
@@ -262,16 +258,16 @@ fn an_undone_record_is_an_orphan<S: Store>() {
         );
         let page = store.orphans(SHARD, None, 1);
         assert_eq!((page.items.as_slice(), page.done), (&kept[..1], false));
-        let page = store.orphans(SHARD, Some(undone[0].pair), 1);
+        let page = store.orphans(SHARD, Some(undone[0].position), 1);
         assert_eq!((page.items.as_slice(), page.done), (&kept[1..], true));
         store.reopen();
     }
-    let pair = undone[0].pair;
-    store.write(batch(SHARD, 1, vec![StoreChange::DropOrphan { pair }]));
+    let position = undone[0].position;
+    store.write(batch(SHARD, 1, vec![StoreChange::DropOrphan { position }]));
     assert_eq!(store.orphans(SHARD, None, usize::MAX).items, kept[1..]);
 }
 
-fn a_staged_copy_stands_beside_the_live_one<S: Store>() {
+fn staged_generation_is_separate_from_the_live_one<S: Store>() {
     let mut store = S::new();
     let live = write_all(&mut store, 2);
     let mut staged = History::new(SHARD);
@@ -309,9 +305,9 @@ fn a_staged_copy_stands_beside_the_live_one<S: Store>() {
     assert_eq!(contents(store.stored(), SHARD, 1).0, ["staged"]);
 }
 
-/// Its parts stand under names of their own beside the live generation, what is gone among them, and survive a restart with
-/// the meta that speaks of them.
-fn a_staged_delta_says_what_is_gone<S: Store>() {
+/// The staged items, including deletions, are stored apart from the live generation, and survive a restart together
+/// with the meta that describes them.
+fn staged_delta_records_deletions<S: Store>() {
     let mut store = S::new();
     let live = write_all(&mut store, 2);
     let (record, _) = Record::decode(&live.records[1].bytes).unwrap();
@@ -380,8 +376,8 @@ fn a_staged_delta_says_what_is_gone<S: Store>() {
         assert_eq!(contents(store.stored(), SHARD, 0).0, ["k1", "k2"]);
         store.reopen();
     }
-    let goes = StoreChange::DropGeneration { generation: 1 };
-    store.write(batch(SHARD, 1, vec![goes]));
+    let drop_staged = StoreChange::DropGeneration { generation: 1 };
+    store.write(batch(SHARD, 1, vec![drop_staged]));
     let left = store
         .stored()
         .staged_after(SHARD, 1, None, usize::MAX)
@@ -412,8 +408,11 @@ fn a_dropped_copy_leaves_promise_and_orphans<S: Store>() {
         [orphan(&cut_off)]
     );
     assert_eq!(store.shards(), [SHARD]);
-    let pair = cut_off.pair;
-    let changes = vec![StoreChange::DropOrphan { pair }, StoreChange::DropPromise];
+    let position = cut_off.position;
+    let changes = vec![
+        StoreChange::DropOrphan { position },
+        StoreChange::DropPromise,
+    ];
     store.write(batch(SHARD, 5, changes));
     store.reopen();
     assert_eq!(store.shards(), []);

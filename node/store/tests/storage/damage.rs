@@ -1,4 +1,5 @@
-//! Damaged, foreign and locked stores: an error that names what is wrong, never a panic, never less than there was.
+//! Tests corrupt, foreign and locked stores. Each must give an error that names the problem, and never panic or
+//! silently lose data.
 
 use crate::unreadable;
 use crate::world::{Disk, Killed, SHARD, Store, batch, copied, open, puts, small};
@@ -13,14 +14,14 @@ use understudy_protocol::testing::{MemoryStore, Part};
 use understudy_store::storage::keys::{self, Family, StoreKey};
 use understudy_store::storage::{Database, OpenError, State, WriteFailure};
 
-/// Opens the store behind our back.
-fn raw(folder: &Path, act: impl FnOnce(&rocksdb::DB)) {
+/// Opens the store directly with RocksDB, bypassing `Database`.
+fn raw(dir: &Path, act: impl FnOnce(&rocksdb::DB)) {
     let names = Family::ALL.map(Family::name);
     let options = rocksdb::Options::default();
-    act(&rocksdb::DB::open_cf(&options, folder.join("store"), names).unwrap());
+    act(&rocksdb::DB::open_cf(&options, dir.join("store"), names).unwrap());
 }
 
-/// A closed store of ten objects and an orphan.
+/// A closed store with ten puts, the last of which was moved to the orphan log.
 fn filled() -> tempfile::TempDir {
     let mut disk = Disk::new();
     fill(&mut disk);
@@ -44,8 +45,8 @@ fn id() -> RequestId {
     }
 }
 
-/// A value that each family holds, where it is, and a read that meets it.
-fn places() -> Vec<(Family, Vec<u8>, Part)> {
+/// One stored value per column family: its RocksDB key, and its name in the in-memory store.
+fn sample_values() -> Vec<(Family, Vec<u8>, Part)> {
     let orphan = LogPosition::new(1, 11);
     vec![
         (
@@ -72,7 +73,7 @@ fn places() -> Vec<(Family, Vec<u8>, Part)> {
     ]
 }
 
-/// Reads whatever lies in the family, by key and in order.
+/// Runs every read that touches the family's sample value: point lookups and scans.
 fn reads<S: Stored>(
     store: &S,
     family: Family,
@@ -98,24 +99,24 @@ fn reads<S: Stored>(
     }
 }
 
-/// Values that nobody wrote.
-const HOSTILE: [&[u8]; 5] = [b"", b"\x01", b"\x02garbage", &[0xff; 40], &[0; 40]];
+/// Invalid encodings.
+const GARBAGE: [&[u8]; 5] = [b"", b"\x01", b"\x02garbage", &[0xff; 40], &[0; 40]];
 
 #[test]
-fn hostile_values_are_damage_in_every_family() {
-    for hostile in HOSTILE {
-        for (family, key, _) in places() {
-            let folder = filled();
-            raw(folder.path(), |db| {
-                db.put_cf(db.cf_handle(family.name()).unwrap(), &key, hostile)
+fn garbage_values_are_corruption_in_every_family() {
+    for garbage in GARBAGE {
+        for (family, key, _) in sample_values() {
+            let dir = filled();
+            raw(dir.path(), |db| {
+                db.put_cf(db.cf_handle(family.name()).unwrap(), &key, garbage)
                     .unwrap();
             });
-            let database = open(folder.path());
+            let database = open(dir.path());
             let open_shard = || database.open_shard(SHARD).map(drop);
             let orphans = || database.orphans(SHARD, None, usize::MAX).map(drop);
             for read in reads(&*database, family, open_shard, orphans) {
                 let Err(StoreError::Corrupt(what)) = read else {
-                    panic!("{family:?} {hostile:?}: {read:?}");
+                    panic!("{family:?} {garbage:?}: {read:?}");
                 };
                 assert!(what.starts_with(family.name()), "{what}");
             }
@@ -124,12 +125,12 @@ fn hostile_values_are_damage_in_every_family() {
 }
 
 #[test]
-fn hostile_values_are_damage_in_the_twin_too() {
-    for hostile in HOSTILE {
-        for (family, _, part) in places() {
+fn garbage_values_are_corruption_in_the_memory_store() {
+    for garbage in GARBAGE {
+        for (family, _, part) in sample_values() {
             let mut store = MemoryStore::new();
             fill(&mut store);
-            assert!(store.damage(SHARD, &part, |bytes| *bytes = hostile.to_vec()));
+            assert!(store.damage(SHARD, &part, |bytes| *bytes = garbage.to_vec()));
             let mut opened = store.clone();
             let open_shard = || opened.open_shard(SHARD).map(drop);
             let orphans = || store.orphans(SHARD, None, usize::MAX).map(drop);
@@ -141,19 +142,19 @@ fn hostile_values_are_damage_in_the_twin_too() {
 }
 
 #[test]
-fn hostile_keys_are_damage_and_not_skipped() {
+fn garbage_keys_are_corruption_and_not_skipped() {
     let prefix = keys::object(SHARD, 0, b"");
     for (family, key) in [
         (Family::Log, [&prefix[..], b"short"].concat()),
         (Family::Dedup, [&prefix[..], b"short"].concat()),
         (Family::Orphans, [&prefix[..8], b"short"].concat()),
     ] {
-        let folder = filled();
-        raw(folder.path(), |db| {
+        let dir = filled();
+        raw(dir.path(), |db| {
             db.put_cf(db.cf_handle(family.name()).unwrap(), &key, b"x")
                 .unwrap();
         });
-        let database = open(folder.path());
+        let database = open(dir.path());
         let found = match family {
             Family::Log => database.records(SHARD, 0, Version(0), usize::MAX).map(drop),
             Family::Dedup => database.dedup_after(SHARD, 0, None, usize::MAX).map(drop),
@@ -161,38 +162,38 @@ fn hostile_keys_are_damage_and_not_skipped() {
         };
         assert!(matches!(found, Err(StoreError::Corrupt(_))), "{family:?}");
     }
-    let folder = filled();
-    raw(folder.path(), |db| {
+    let dir = filled();
+    raw(dir.path(), |db| {
         db.put_cf(db.cf_handle("meta").unwrap(), b"x", b"x")
             .unwrap();
     });
-    assert!(open(folder.path()).shards().is_err());
+    assert!(open(dir.path()).shards().is_err());
 }
 
 #[test]
-fn a_record_that_vanished_is_damage_and_not_the_end() {
-    let folder = filled();
-    raw(folder.path(), |db| {
+fn missing_record_is_corruption_and_not_the_end_of_the_log() {
+    let dir = filled();
+    raw(dir.path(), |db| {
         let key = keys::record(SHARD, 0, Version(4));
         db.delete_cf(db.cf_handle("log").unwrap(), key).unwrap();
     });
-    let database = open(folder.path());
+    let database = open(dir.path());
     let records = database.records(SHARD, 0, Version(1), usize::MAX);
     assert!(matches!(records, Err(StoreError::Corrupt(_))));
 }
 
-/// Such a copy may be the only one, and serve. A request that it does not know runs again.
+/// A corrupt replica may be the only one and keep serving. A request whose dedup entry is lost would run again.
 #[test]
-fn a_damaged_record_takes_no_other_requests_entry_with_it() {
+fn corrupt_record_does_not_lose_other_dedup_entries() {
     let mut killed = Killed::new();
     for batch in puts(SHARD, 10).1 {
         killed.write(batch);
     }
-    // Out of the journal, into RocksDB's files.
+    // Closing moves the data from the journal into RocksDB's files.
     let closed = killed.0.close();
     for (versions, vanish) in [(4..=4, false), (2..=6, false), (4..=5, true)] {
-        let folder = copied(closed.path());
-        raw(folder.path(), |db| {
+        let dir = copied(closed.path());
+        raw(dir.path(), |db| {
             let log = db.cf_handle("log").unwrap();
             for version in versions.clone() {
                 let key = keys::record(SHARD, 0, Version(version));
@@ -202,10 +203,13 @@ fn a_damaged_record_takes_no_other_requests_entry_with_it() {
                 }
             }
         });
-        let database = open(folder.path());
+        let database = open(dir.path());
         assert!(database.log_damage(SHARD).is_some());
         let known = database.dedup_after(SHARD, 0, None, usize::MAX).unwrap();
-        let known = known.items.iter().map(|(_, entry)| entry.pair.version.0);
+        let known = known
+            .items
+            .iter()
+            .map(|(_, entry)| entry.position.version.0);
         let readable = (2..=11).filter(|version| !versions.contains(version));
         assert_eq!(known.collect::<Vec<_>>(), readable.collect::<Vec<_>>());
     }
@@ -213,33 +217,33 @@ fn a_damaged_record_takes_no_other_requests_entry_with_it() {
 
 #[test]
 fn an_orphan_of_another_shard_is_damage() {
-    let folder = filled();
+    let dir = filled();
     let key = |shard| keys::orphan(shard, LogPosition::new(1, 11));
     let other = understudy_proto::ShardId(SHARD.0 + 1);
-    raw(folder.path(), |db| {
+    raw(dir.path(), |db| {
         let orphans = db.cf_handle("orphans").unwrap();
         let value = db.get_cf(orphans, key(SHARD)).unwrap().unwrap();
         db.put_cf(orphans, key(other), value).unwrap();
     });
-    let found = open(folder.path()).orphans(other, None, usize::MAX);
+    let found = open(dir.path()).orphans(other, None, usize::MAX);
     assert!(matches!(found, Err(StoreError::Corrupt(_))));
 }
 
 #[test]
 fn a_damaged_block_is_an_error_for_every_read_that_needs_it() {
-    let folder = filled();
-    raw(folder.path(), |db| {
+    let dir = filled();
+    raw(dir.path(), |db| {
         for family in Family::ALL {
             db.flush_cf(db.cf_handle(family.name()).unwrap()).unwrap();
         }
     });
-    for file in tables(folder.path()) {
+    for file in tables(dir.path()) {
         let mut bytes = std::fs::read(&file).unwrap();
         // The first block: the data.
         bytes[20] ^= 0xff;
         std::fs::write(&file, bytes).unwrap();
     }
-    let Ok(database) = Database::open(folder.path(), &small()) else {
+    let Ok(database) = Database::open(dir.path(), &small()) else {
         return;
     };
     let errors = [
@@ -256,12 +260,12 @@ fn a_damaged_block_is_an_error_for_every_read_that_needs_it() {
     }
 }
 
-/// What the writer says when RocksDB takes no writes any more.
-fn fails(disk: &Disk) -> WriteFailure {
+/// Probes until RocksDB rejects writes, and returns the writer's failure.
+fn wait_for_failure(disk: &Disk) -> WriteFailure {
     let until = Instant::now() + Duration::from_secs(30);
     loop {
         disk.node.writer.probe();
-        // RocksDB reads in its own time.
+        // RocksDB's compaction reaches the block in the background.
         let _ = disk.node.reports.recv_timeout(Duration::from_millis(20));
         match disk.node.writer.state() {
             State::Failed(failure) => return failure,
@@ -271,14 +275,14 @@ fn fails(disk: &Disk) -> WriteFailure {
 }
 
 #[test]
-fn a_store_whose_compaction_met_an_unreadable_block_takes_writes_again_once_that_is_noted() {
-    let folder = filled();
-    unreadable::plant(folder.path());
-    let disk = Disk::of(folder);
-    let failure = fails(&disk);
+fn store_accepts_writes_again_once_a_corrupt_block_is_recorded() {
+    let dir = filled();
+    unreadable::plant(dir.path());
+    let disk = Disk::of(dir);
+    let failure = wait_for_failure(&disk);
     assert_eq!(failure.reason, Reason::StorageCorrupt, "{failure}");
     assert_eq!(disk.database.damage(), None);
-    disk.database.note_damage(&failure.message).unwrap();
+    disk.database.mark_damaged(&failure.message).unwrap();
 
     let mut disk = Disk::of(disk.close());
     assert_eq!(disk.database.damage(), Some(failure.message.trim()));
@@ -294,43 +298,43 @@ fn a_store_whose_compaction_met_an_unreadable_block_takes_writes_again_once_that
     assert!(left >= unreadable::TABLES, "they are left alone: {left}");
 }
 
-fn tables(folder: &Path) -> Vec<PathBuf> {
-    let files = std::fs::read_dir(folder.join("store")).unwrap();
+fn tables(dir: &Path) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(dir.join("store")).unwrap();
     let is_table = |path: &PathBuf| path.extension().is_some_and(|e| e == "sst");
     files.map(|f| f.unwrap().path()).filter(is_table).collect()
 }
 
-fn damaged(folder: &Path) -> String {
-    match Database::open(folder, &small()) {
+fn corruption_error(dir: &Path) -> String {
+    match Database::open(dir, &small()) {
         Err(OpenError::Damaged(what)) => what,
         other => panic!("not damaged: {other:?}"),
     }
 }
 
 #[test]
-fn what_is_missing_is_never_a_fresh_store() {
-    let folder = filled();
-    std::fs::remove_file(folder.path().join("store/CURRENT")).unwrap();
-    damaged(folder.path());
+fn store_with_missing_parts_is_never_treated_as_new() {
+    let dir = filled();
+    std::fs::remove_file(dir.path().join("store/CURRENT")).unwrap();
+    corruption_error(dir.path());
 
-    let folder = filled();
-    raw(folder.path(), |db| {
+    let dir = filled();
+    raw(dir.path(), |db| {
         db.flush_cf(db.cf_handle("objects").unwrap()).unwrap()
     });
-    std::fs::remove_file(&tables(folder.path())[0]).unwrap();
-    damaged(folder.path());
+    std::fs::remove_file(&tables(dir.path())[0]).unwrap();
+    corruption_error(dir.path());
 
-    let folder = filled();
+    let dir = filled();
     let names = Family::ALL.map(Family::name);
     let options = rocksdb::Options::default();
-    let mut db = rocksdb::DB::open_cf(&options, folder.path().join("store"), names).unwrap();
+    let mut db = rocksdb::DB::open_cf(&options, dir.path().join("store"), names).unwrap();
     db.drop_cf("dedup").unwrap();
     drop(db);
-    assert!(damaged(folder.path()).contains("families"));
+    assert!(corruption_error(dir.path()).contains("families"));
 
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("store")).unwrap();
-    let opened = Database::open(folder.path(), &small());
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("store")).unwrap();
+    let opened = Database::open(dir.path(), &small());
     assert!(
         matches!(&opened, Err(OpenError::Io(why)) if why.contains("volume")),
         "{opened:?}"
@@ -338,24 +342,24 @@ fn what_is_missing_is_never_a_fresh_store() {
 }
 
 #[test]
-fn a_store_that_is_set_aside_makes_room_for_an_empty_one() {
-    let folder = filled();
-    std::fs::remove_file(folder.path().join("store/CURRENT")).unwrap();
-    let place = Database::set_aside(folder.path()).unwrap();
-    assert!(place.ends_with("store.damaged-1") && place.exists());
-    assert_eq!(open(folder.path()).shards(), Ok(vec![]));
+fn store_that_is_set_aside_is_replaced_by_an_empty_one() {
+    let dir = filled();
+    std::fs::remove_file(dir.path().join("store/CURRENT")).unwrap();
+    let path = Database::set_aside(dir.path()).unwrap();
+    assert!(path.ends_with("store.damaged-1") && path.exists());
+    assert_eq!(open(dir.path()).shards(), Ok(vec![]));
 }
 
 #[test]
 fn a_store_of_a_later_format_is_refused() {
-    let folder = filled();
+    let dir = filled();
     let later = FeatureLevel::KNOWN.0 + 1;
-    raw(folder.path(), |db| {
+    raw(dir.path(), |db| {
         let meta = db.cf_handle("meta").unwrap();
         db.put_cf(meta, keys::store(StoreKey::Format), later.to_be_bytes())
             .unwrap();
     });
-    let error = Database::open(folder.path(), &small()).unwrap_err();
+    let error = Database::open(dir.path(), &small()).unwrap_err();
     assert!(
         matches!(error, OpenError::Format { found } if found == later),
         "{error}"
@@ -363,21 +367,21 @@ fn a_store_of_a_later_format_is_refused() {
 }
 
 #[test]
-fn a_store_that_was_never_completed_is_begun_again() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::create_dir(folder.path().join("store.creating")).unwrap();
-    std::fs::write(folder.path().join("store.creating/IDENTITY"), "half").unwrap();
-    assert_eq!(open(folder.path()).shards(), Ok(vec![]));
-    assert!(!folder.path().join("store.creating").exists());
+fn interrupted_store_creation_starts_over() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("store.creating")).unwrap();
+    std::fs::write(dir.path().join("store.creating/IDENTITY"), "half").unwrap();
+    assert_eq!(open(dir.path()).shards(), Ok(vec![]));
+    assert!(!dir.path().join("store.creating").exists());
 }
 
 #[test]
-fn a_folder_belongs_to_one_process() {
+fn a_dir_belongs_to_one_process() {
     let disk = Disk::new();
-    let error = Database::open(disk.folder(), &small()).unwrap_err();
+    let error = Database::open(disk.dir(), &small()).unwrap_err();
     let pid = format!("pid {}", std::process::id());
     assert!(matches!(error, OpenError::Locked { .. }));
     assert!(error.to_string().contains(&pid), "{error}");
-    let folder = disk.close();
-    drop(open(folder.path()));
+    let dir = disk.close();
+    drop(open(dir.path()));
 }

@@ -1,11 +1,10 @@
-//! Dedup entries that are left to the log: a start finds all of them again.
+//! Dedup entries that are stored only in the log must be recovered at startup.
 
-use crate::world::{Disk, Killed, SHARD, Store, batch, contents, puts};
+use crate::world::{Disk, Killed, SHARD, Store, batch, contents, puts, trim_log};
 use understudy_proto::Version;
-use understudy_protocol::store::StoreChange;
 use understudy_protocol::testing::History;
 
-/// The store has written its level, from which on entries are left to the log.
+/// Returns a store that has persisted the feature level from which dedup entries are stored only in the log.
 fn started() -> (Killed, History) {
     let (mut store, (history, batches)) = (Killed::new(), puts(SHARD, 0));
     batches.into_iter().for_each(|start| store.write(start));
@@ -16,7 +15,7 @@ fn entries(store: &Disk) -> usize {
     contents(store.stored(), SHARD, 0).2
 }
 
-/// A secondary writes the records of a message with one batch. They are so many that the older ones' entries are flushed.
+/// A secondary writes all records of a message in one batch. With this many, the older records' entries are flushed.
 #[test]
 fn a_start_finds_the_entries_of_batches_with_many_records() {
     let (mut store, mut history) = started();
@@ -32,10 +31,7 @@ fn a_start_finds_the_entries_of_batches_with_many_records() {
 fn a_start_finds_the_entries_of_records_that_their_own_round_trimmed() {
     let (mut store, mut history) = started();
     let mut changes = Vec::from_iter((0..3).flat_map(|_| history.put("key", "value")));
-    changes.push(StoreChange::TrimLog {
-        generation: 0,
-        upto: Version(3),
-    });
+    changes.push(trim_log(Version(3)));
     store.write(batch(SHARD, 2, changes));
     store.reopen();
     assert_eq!(entries(&store.0), 3);

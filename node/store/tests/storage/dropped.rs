@@ -1,6 +1,7 @@
-//! What is left of dropped copies costs the others nothing. RocksDB counts the entries that a read steps over; no time is measured.
+//! The tombstones of dropped replicas must not slow down other reads. The tests use RocksDB's counts of skipped
+//! entries, not time.
 //!
-//! The copies are dropped without a writer, so that their remains are certainly in memory when a test begins.
+//! The replicas are dropped without a writer, so their tombstones are certainly in the memtables when a test begins.
 
 use crate::world::{Node, batch, open};
 use bytes::Bytes;
@@ -14,13 +15,13 @@ use understudy_protocol::testing::History;
 use understudy_store::storage::Database;
 
 const DROPPED: Range<u64> = 10..30;
-/// In each of them.
+/// The number of writes in each dropped replica.
 const WRITES: u64 = 100;
 const DEAD: u64 = (DROPPED.end - DROPPED.start) * WRITES;
 /// Shards that are made later have higher ids.
 const NEW: ShardId = ShardId(DROPPED.end);
-/// For a flush, which runs beside the reads.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for a background flush.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn fill_and_drop(database: &Database) {
     for shard in DROPPED.map(ShardId) {
@@ -35,7 +36,7 @@ fn fill_and_drop(database: &Database) {
     }
 }
 
-/// Entries that this thread's reads step over, in memory and in tables.
+/// Runs `reads` and returns the number of entries that they skipped, in memtables and SST files.
 fn steps(reads: impl Fn()) -> u64 {
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut context = PerfContext::default();
@@ -50,25 +51,25 @@ fn steps(reads: impl Fn()) -> u64 {
     counted.map(|metric| context.metric(metric)).iter().sum()
 }
 
-/// Waits until the reads take fewer steps than one dropped copy had writes.
-fn become_short(reads: impl Fn()) {
+/// Waits until the reads skip fewer entries than one dropped replica had writes.
+fn wait_until_cheap(reads: impl Fn()) {
     let began = Instant::now();
     loop {
         let steps = steps(&reads);
         if steps < WRITES {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "still {steps} steps");
+        assert!(began.elapsed() < TIMEOUT, "still {steps} steps");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// What a node reads to find its copies.
+/// The reads with which a node finds its replicas at startup.
 fn start(database: &Database) {
     assert_eq!(database.shards().unwrap(), []);
 }
 
-/// What it reads to open a new copy, and before the first write of a client there.
+/// The reads for opening a new replica, and for a client's first write to it.
 fn first_write(database: &Database) {
     database.open_shard(NEW).unwrap();
     database.newest_request(NEW, 0, ClientId(1)).unwrap();
@@ -76,23 +77,23 @@ fn first_write(database: &Database) {
 
 #[test]
 fn a_start_does_not_walk_over_dropped_copies() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
     fill_and_drop(&database);
     let before = steps(|| start(&database));
     assert!(before >= DEAD, "the count misses the walk: {before}");
     drop(database);
-    let database = open(folder.path());
-    become_short(|| start(&database));
+    let database = open(dir.path());
+    wait_until_cheap(|| start(&database));
 }
 
 #[test]
 fn first_writes_do_not_walk_over_dropped_copies() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
     fill_and_drop(&database);
     let before = steps(|| first_write(&database));
     assert!(before >= DEAD, "the count misses the walk: {before}");
     let _writing = Node::start(&database, Arc::new(|_| Ok(())));
-    become_short(|| first_write(&database));
+    wait_until_cheap(|| first_write(&database));
 }

@@ -1,44 +1,44 @@
-//! A disk that is really full: a small file system of its own, where the machine lets us mount one.
+//! Tests on a disk that is really full: a small tmpfs. They are skipped if mounting is not permitted.
 
-use crate::world::{Node, SHARD, batch, copied, open, puts, small};
+use crate::world::{Node, SHARD, batch, copied, open, puts, small, trim_log};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::store::{Room, StoreChange, Stored};
+use understudy_protocol::store::{DiskSpace, StoreChange, Stored};
 use understudy_protocol::testing::History;
 use understudy_store::storage::{Database, Hook, Options, Report, Stage, State};
 
-/// A file system of so many MiB in memory; unmounted when dropped.
+/// A small tmpfs, unmounted when dropped.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
     fn mount(mib: u32) -> Option<SmallDisk> {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"])
-            .arg(folder.path())
+            .arg(dir.path())
             .output()
             .is_ok_and(|output| output.status.success());
         if !mounted {
             eprintln!("left out: no right to mount a file system here");
         }
-        mounted.then_some(SmallDisk(folder))
+        mounted.then_some(SmallDisk(dir))
     }
 
     fn data(&self) -> PathBuf {
         self.0.path().join("data")
     }
 
-    /// Leaves so many bytes free.
+    /// Fills the disk until `leave` bytes are free, and returns the filler file.
     fn fill(&self, leave: u64) -> PathBuf {
         let filler = self.0.path().join("filler");
         let free = rustix::fs::statvfs(self.0.path()).unwrap();
         let free = free.f_bavail * free.f_frsize;
         let filled = std::fs::write(&filler, vec![1; (free - leave) as usize]);
-        // RocksDB may have taken some of it meanwhile: then the disk is as full as it gets.
+        // RocksDB may have used some of the space meanwhile. Then the disk is completely full anyway.
         assert!(filled.is_ok() || leave == 0, "{filled:?}");
         filler
     }
@@ -70,11 +70,11 @@ macro_rules! with_log_and_journal {
 }
 
 with_log_and_journal! {
-    below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room,
+    store_reports_full_below_its_reserve_and_resumes_with_free_space,
     a_disk_that_fills_up_during_a_write_loses_nothing,
-    a_little_room_is_enough_to_go_on,
-    what_is_dead_leaves_a_disk_that_is_full,
-    a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest,
+    little_free_space_is_enough_to_resume,
+    deleted_data_is_reclaimed_on_a_full_disk,
+    killed_store_opens_with_space_only_for_a_manifest,
     a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk,
 }
 
@@ -90,7 +90,7 @@ fn started(data: &Path, options: &Options, level: FeatureLevel) -> (Arc<Database
     (database, node)
 }
 
-/// Once the flag is set, nothing is left of the disk when the next round is about to be written.
+/// Returns a flag and a hook. Once the flag is set, the hook fills the disk just before the next round is written.
 fn filled_while_writing(disk: &Arc<SmallDisk>) -> (Arc<AtomicBool>, Hook) {
     let (disk, fill) = (disk.clone(), Arc::new(AtomicBool::new(false)));
     let fill_now = fill.clone();
@@ -103,7 +103,7 @@ fn filled_while_writing(disk: &Arc<SmallDisk>) -> (Arc<AtomicBool>, Hook) {
     (fill, hook)
 }
 
-fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room(level: FeatureLevel) {
+fn store_reports_full_below_its_reserve_and_resumes_with_free_space(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
@@ -116,7 +116,7 @@ fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room(level: Fea
     let late = batches.split_off(10);
     node.submitter.submit(batches).unwrap();
     node.wait_persisted(SHARD, 10);
-    // Less than what promises and the like may use.
+    // Less than the space that small writes such as promises may use.
     let filler = disk.fill(100_000);
     node.submitter.submit(late).unwrap();
     node.wait_for(&State::Full);
@@ -129,7 +129,7 @@ fn below_its_reserve_the_store_says_so_and_goes_on_when_there_is_room(level: Fea
     assert_eq!(last, history.records.last().cloned());
 }
 
-/// The room goes between the look at it and the write, so that the write itself meets the full disk.
+/// The disk fills up between the free-space check and the write, so the write itself fails.
 fn a_disk_that_fills_up_during_a_write_loses_nothing(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(256) else {
         return;
@@ -139,7 +139,7 @@ fn a_disk_that_fills_up_during_a_write_loses_nothing(level: FeatureLevel) {
     let database = opened(&disk.data(), &small(), level);
     let node = Node::start(&database, hook);
     let (mut history, batches) = puts(SHARD, 9);
-    // More than is set aside for the log already.
+    // More than the space preallocated for the log.
     let large = |n: u64| history.put(format!("large{n}"), vec![n as u8; 1 << 20]);
     let changes = (0..20).map(large);
     let late: Vec<_> = (11..)
@@ -162,8 +162,8 @@ fn a_disk_that_fills_up_during_a_write_loses_nothing(level: FeatureLevel) {
     assert_eq!(database.shards(), Ok(vec![SHARD]));
 }
 
-/// With a little room again RocksDB goes on, also while more is being looked for.
-fn a_little_room_is_enough_to_go_on(level: FeatureLevel) {
+/// RocksDB resumes with a little free space, even while the store is still reclaiming more.
+fn little_free_space_is_enough_to_resume(level: FeatureLevel) {
     const RESERVE: u64 = 32 << 20;
     let Some(disk) = SmallDisk::mount(256) else {
         return;
@@ -182,7 +182,7 @@ fn a_little_room_is_enough_to_go_on(level: FeatureLevel) {
         let changes = history.put(format!("large{n}"), noise(n));
         node.submitter.submit(vec![batch(SHARD, n, changes)])
     };
-    // Logs that a flush would let go.
+    // Fill write-ahead logs that a flush would release.
     (3..11).for_each(|n| large(n).unwrap());
     node.wait_persisted(SHARD, 10);
     fill.store(true, Relaxed);
@@ -196,15 +196,15 @@ fn a_little_room_is_enough_to_go_on(level: FeatureLevel) {
 /// One MiB that does not compress.
 fn noise(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2) | 1;
-    let word = || {
+    let next_byte = || {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         state.to_be_bytes()[0]
     };
-    std::iter::repeat_with(word).take(1 << 20).collect()
+    std::iter::repeat_with(next_byte).take(1 << 20).collect()
 }
 
-/// Nothing but its own data fills the disk. What is deleted and trimmed then leaves it, without a write that asks for it.
-fn what_is_dead_leaves_a_disk_that_is_full(level: FeatureLevel) {
+/// The store's own data fills the disk. Deleted and trimmed data must then be reclaimed without a further write.
+fn deleted_data_is_reclaimed_on_a_full_disk(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(128) else {
         return;
     };
@@ -232,21 +232,18 @@ fn what_is_dead_leaves_a_disk_that_is_full(level: FeatureLevel) {
         })
         .collect();
     let upto = history.position().version.0 - 1;
-    dead.push(StoreChange::TrimLog {
-        generation: 0,
-        upto: upto.into(),
-    });
+    dead.push(trim_log(upto.into()));
     let removed = batch(SHARD, number + 1, dead);
     node.submitter.submit(vec![removed]).unwrap();
     node.wait_for(&State::Writing);
 }
 
-fn a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest(level: FeatureLevel) {
+fn killed_store_opens_with_space_only_for_a_manifest(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
-    let (_database, node) = started(folder.path(), &small(), level);
+    let dir = tempfile::tempdir().unwrap();
+    let (_database, node) = started(dir.path(), &small(), level);
     let (mut history, batches) = puts(SHARD, 1);
     node.submitter.submit(batches).unwrap();
     node.wait_persisted(SHARD, 2);
@@ -254,7 +251,7 @@ fn a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest(level: Fea
     node.submitter.submit(vec![large]).unwrap();
     node.wait_persisted(SHARD, 3);
     let mut copy = Command::new("cp");
-    let killed = copied(folder.path());
+    let killed = copied(dir.path());
     copy.arg("-r").arg(killed.path()).arg(disk.data());
     assert!(copy.status().unwrap().success());
     disk.fill(200_000);
@@ -262,17 +259,17 @@ fn a_killed_store_opens_on_a_disk_without_any_room_but_for_a_manifest(level: Fea
     assert!(records.unwrap() == history.records);
 }
 
-/// The process was killed before a flush that was due had ended. No family alone has more in memory than it may.
+/// The process was killed before a due flush had finished. No single family exceeds its memtable limit.
 fn a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk(level: FeatureLevel) {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let flushes_later = Options {
         reserve_bytes: 0,
         ..Options::default()
     };
-    let (_database, node) = started(folder.path(), &flushes_later, level);
+    let (_database, node) = started(dir.path(), &flushes_later, level);
     let (mut history, batches) = puts(SHARD, 1);
     node.submitter.submit(batches).unwrap();
     node.wait_persisted(SHARD, 2);
@@ -283,7 +280,7 @@ fn a_store_that_was_killed_with_its_memory_full_opens_on_a_full_disk(level: Feat
         node.wait_persisted(SHARD, number);
     }
     let mut copy = Command::new("cp");
-    let killed = copied(folder.path());
+    let killed = copied(dir.path());
     copy.arg("-r").arg(killed.path()).arg(disk.data());
     assert!(copy.status().unwrap().success());
     disk.fill(200_000);
@@ -297,8 +294,8 @@ fn with_a_flush_that_fails(
     disk: &SmallDisk,
     reserve_bytes: u64,
 ) -> (Arc<Database>, Node, History, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let (_database, node) = started(folder.path(), &Options::default(), FeatureLevel::KNOWN);
+    let dir = tempfile::tempdir().unwrap();
+    let (_database, node) = started(dir.path(), &Options::default(), FeatureLevel::KNOWN);
     let (mut history, mut batches) = puts(SHARD, 0);
     let large = |n| batch(SHARD, n, history.put(format!("large{n}"), noise(n)));
     batches.extend((2..5).map(large));
@@ -307,7 +304,7 @@ fn with_a_flush_that_fails(
         node.submitter.submit(vec![written]).unwrap();
         node.wait_persisted(SHARD, number);
     }
-    let killed = copied(folder.path());
+    let killed = copied(dir.path());
     let mut copy = Command::new("cp");
     copy.arg("-r").arg(killed.path()).arg(disk.data());
     assert!(copy.status().unwrap().success());
@@ -355,9 +352,9 @@ fn below_the_reserve_small_writes_continue_after_a_flush_ran_out_of_space() {
     assert!(records(&open(copied(&disk.data()).path())) == history.records);
 }
 
-/// The disk has its reserve, and room for rounds, but none for a flush.
+/// The disk has space for the reserve and for write rounds, but not for a flush.
 #[test]
-fn rounds_wait_while_rocksdb_alone_has_no_room() {
+fn rounds_wait_while_only_rocksdb_lacks_space() {
     let Some(disk) = SmallDisk::mount(64) else {
         return;
     };
@@ -365,7 +362,7 @@ fn rounds_wait_while_rocksdb_alone_has_no_room() {
     let waits = |number: &u64| {
         let written = batch(SHARD, *number, history.put("small", number.to_string()));
         node.submitter.submit(vec![written]).unwrap();
-        // The thread that drains asks RocksDB once a second.
+        // The draining thread polls RocksDB once a second.
         std::thread::sleep(Duration::from_millis(100));
         loop {
             match node.reports.recv_timeout(Duration::from_secs(1)) {
@@ -386,9 +383,9 @@ fn rounds_wait_while_rocksdb_alone_has_no_room() {
     assert!(records(&open(copied(&disk.data()).path())) == history.records);
 }
 
-/// More goes through the store than the disk has left, beside flushes, compactions and a journal that is made shorter.
+/// Writes more than the free space, while flushes, compactions and journal truncation run.
 #[test]
-fn a_kill_loses_nothing_while_a_tight_disk_is_drained_and_tidied_up() {
+fn kill_loses_nothing_while_space_is_reclaimed_on_a_tight_disk() {
     const RESERVE: u64 = 16 << 20;
     let Some(disk) = SmallDisk::mount(128) else {
         return;
@@ -406,18 +403,15 @@ fn a_kill_loses_nothing_while_a_tight_disk_is_drained_and_tidied_up() {
         let value = noise[number as usize * 1_000..][..30_000].to_vec();
         let mut changes = history.put(format!("k{}", number % 7), value);
         let kept = number.saturating_sub(20);
-        changes.push(StoreChange::TrimLog {
-            generation: 0,
-            upto: kept.into(),
-        });
+        changes.push(trim_log(kept.into()));
         node.submitter
             .submit(vec![batch(SHARD, number, changes)])
             .unwrap();
         node.wait_persisted(SHARD, number);
-        assert_ne!(database.room(), Room::Enough);
+        assert_ne!(database.disk_space(), DiskSpace::Enough);
         if number % 100 == 0 {
-            let folder = copied(&disk.data());
-            let killed = open(folder.path());
+            let dir = copied(&disk.data());
+            let killed = open(dir.path());
             let records = killed.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
             assert!(records == history.records[kept as usize..]);
             let objects = killed.objects_after(SHARD, 0, None, usize::MAX).unwrap();

@@ -1,4 +1,4 @@
-//! A store that writes to its journal: what a killed process leaves, how much room it takes, and what passes for damage.
+//! Tests a store with a journal: recovery after a kill, disk usage, and detection of corruption.
 
 use crate::machines::on_each_machine;
 use crate::unreadable;
@@ -13,12 +13,12 @@ use understudy_protocol::testing::History;
 use understudy_store::storage::{Database, OpenError, Options};
 
 on_each_machine! {
-    a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next,
+    repeated_kills_lose_nothing_across_journal_rotations,
     a_power_cut_during_flushes_loses_at_most_the_write_in_progress,
-    a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal,
+    journal_recovers_a_flush_interrupted_by_a_crash,
 }
 
-/// A store and all that it should have.
+/// A store, and the history that it must contain.
 struct Journaled {
     disk: Disk,
     history: History,
@@ -26,7 +26,7 @@ struct Journaled {
 }
 
 impl Journaled {
-    /// Its first batches are in RocksDB's log.
+    /// The first batches go to RocksDB's write-ahead log.
     fn new() -> Journaled {
         let (mut disk, mut history) = (Disk::new(), History::new(SHARD));
         disk.write(batch(SHARD, 1, history.start_epoch()));
@@ -40,7 +40,7 @@ impl Journaled {
         journaled
     }
 
-    /// So many rounds, over a few keys.
+    /// Writes `count` rounds to a few keys.
     fn put(&mut self, count: u64, value_bytes: usize) {
         for _ in 0..count {
             self.number += 1;
@@ -51,10 +51,10 @@ impl Journaled {
     }
 
     fn killed(&self) -> tempfile::TempDir {
-        copied(self.disk.folder())
+        copied(self.disk.dir())
     }
 
-    fn is_in(&self, database: &Database) {
+    fn assert_stored_in(&self, database: &Database) {
         let records = database.records(SHARD, 0, 1.into(), usize::MAX).unwrap();
         assert!(records == self.history.records, "{}", records.len());
         let objects = database.objects_after(SHARD, 0, None, usize::MAX).unwrap();
@@ -64,25 +64,25 @@ impl Journaled {
     }
 }
 
-fn bytes_of(folder: &Path, is: impl Fn(&str) -> bool) -> u64 {
-    let files = fs::read_dir(folder.join("store")).unwrap().flatten();
-    let files = files.filter(|file| is(file.file_name().to_str().unwrap()));
+fn bytes_of(dir: &Path, matches: impl Fn(&str) -> bool) -> u64 {
+    let files = fs::read_dir(dir.join("store")).unwrap().flatten();
+    let files = files.filter(|file| matches(file.file_name().to_str().unwrap()));
     files
         .filter_map(|file| Some(file.metadata().ok()?.len()))
         .sum()
 }
 
-fn a_kill_loses_nothing_in_any_turn_of_the_files_and_neither_does_the_next() {
+fn repeated_kills_lose_nothing_across_journal_rotations() {
     let mut store = Journaled::new();
     for _ in 0..12 {
         store.put(13, 30_000);
-        // Each start takes in frames, and the process is killed again before it has written one.
+        // Each start replays frames, and the process is killed again before it writes a new one.
         for _ in 0..2 {
             store.disk = Disk::of(store.killed());
-            store.is_in(&store.disk.database);
+            store.assert_stored_in(&store.disk.database);
         }
     }
-    assert!(bytes_of(store.disk.folder(), |name| name.ends_with(".sst")) > 0);
+    assert!(bytes_of(store.disk.dir(), |name| name.ends_with(".sst")) > 0);
 }
 
 /// The values are so large that most flushes begin in the middle of a drain, and are still running when the power fails.
@@ -95,7 +95,7 @@ fn a_power_cut_during_flushes_loses_at_most_the_write_in_progress() {
         let mut acknowledged = store.history.records.clone();
         store.put(1, 20_000);
         for name in ["store/journal.0", "store/journal.1"] {
-            let written = fs::read(store.disk.folder().join(name)).unwrap();
+            let written = fs::read(store.disk.dir().join(name)).unwrap();
             tear(&image.path().join(name), &written, &mut rng);
         }
         let records = open(image.path()).records(SHARD, 0, 1.into(), usize::MAX);
@@ -105,7 +105,7 @@ fn a_power_cut_during_flushes_loses_at_most_the_write_in_progress() {
         }
         assert!(records == acknowledged, "{} records", records.len());
     }
-    store.is_in(&open(store.killed().path()));
+    store.assert_stored_in(&open(store.killed().path()));
 }
 
 /// Copies some sectors of a later write into a journal file.
@@ -124,39 +124,39 @@ fn tear(path: &Path, written: &[u8], rng: &mut ChaCha8Rng) {
     fs::write(path, bytes).unwrap();
 }
 
-/// An earlier version raised the format on such a disk, and could not write the journal afterwards.
+/// An earlier version can leave this state: it raised the format on such a disk, and then could not write the journal.
 #[test]
 fn a_store_with_an_empty_journal_starts_where_direct_writes_need_large_blocks() {
     let mut store = Journaled::new();
-    let folder = store.killed();
-    assert_eq!(bytes_of(folder.path(), |name| name == "journal.0"), 0);
+    let dir = store.killed();
+    assert_eq!(bytes_of(dir.path(), |name| name == "journal.0"), 0);
     let options = Options {
         block_bytes: Some(16 << 10),
         ..small()
     };
-    let database = Database::open(folder.path(), &options).unwrap();
+    let database = Database::open(dir.path(), &options).unwrap();
     for number in 3..10 {
         let changes = store.history.put("key", "value");
         database.repair(&batch(SHARD, number, changes)).unwrap();
         store.number = number;
     }
-    store.is_in(&open(copied(folder.path()).path()));
+    store.assert_stored_in(&open(copied(dir.path()).path()));
 }
 
 #[test]
-fn the_files_are_used_again_and_rocksdb_logs_nothing() {
+fn journal_files_are_reused_and_rocksdb_logs_nothing() {
     let mut store = Journaled::new();
     store.put(1_000, 30_000);
-    let folder = store.disk.folder();
-    let journal = bytes_of(folder, |name| name.starts_with("journal."));
-    // 60 MB went through it. How much it takes depends on how far flushes lagged behind.
+    let dir = store.disk.dir();
+    let journal = bytes_of(dir, |name| name.starts_with("journal."));
+    // 60 MB were written. The journal's size depends on how far flushes lagged.
     assert!(journal < 6 * small().write_buffer_bytes as u64, "{journal}");
-    assert_eq!(bytes_of(folder, |name| name.ends_with(".log")), 0);
-    store.is_in(&open(store.killed().path()));
+    assert_eq!(bytes_of(dir, |name| name.ends_with(".log")), 0);
+    store.assert_stored_in(&open(store.killed().path()));
 }
 
-fn damage_of(folder: &Path) -> String {
-    match Database::open(folder, &small()) {
+fn damage_of(dir: &Path) -> String {
+    match Database::open(dir, &small()) {
         Err(OpenError::Damaged(what)) => what,
         other => panic!("not damaged: {other:?}"),
     }
@@ -166,34 +166,34 @@ fn damage_of(folder: &Path) -> String {
 fn a_journal_that_lost_its_last_frame_does_not_open_shorter() {
     let mut store = Journaled::new();
     store.put(3, 10);
-    let folder = store.killed();
-    let path = folder.path().join("store/journal.0");
+    let dir = store.killed();
+    let path = dir.path().join("store/journal.0");
     let mut bytes = fs::read(&path).unwrap();
     bytes[2 * 4096 + 30] ^= 1;
     fs::write(&path, &bytes).unwrap();
-    assert!(damage_of(folder.path()).contains("frame 3 cannot be read"));
+    assert!(damage_of(dir.path()).contains("frame 3 cannot be read"));
     assert_eq!(fs::read(&path).unwrap(), bytes, "nothing is changed");
 }
 
-/// Without its note RocksDB's log passes for one that a power cut has left.
+/// Without the `REACHED` file, a truncated write-ahead log looks like the result of a power cut.
 #[test]
 fn a_store_that_lost_the_beginning_of_its_journal_does_not_open_as_an_older_one() {
     let mut store = Journaled::new();
     store.put(3, 10);
-    let folder = store.killed();
-    fs::remove_file(folder.path().join("store/REACHED")).unwrap();
-    for file in fs::read_dir(folder.path().join("store")).unwrap() {
+    let dir = store.killed();
+    fs::remove_file(dir.path().join("store/REACHED")).unwrap();
+    for file in fs::read_dir(dir.path().join("store")).unwrap() {
         let path = file.unwrap().path();
         let bytes = fs::read(&path).unwrap();
         if path.extension().is_some_and(|it| it == "log") && bytes.len() > 300 {
             fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
         }
     }
-    assert!(damage_of(folder.path()).contains("no mark"));
+    assert!(damage_of(dir.path()).contains("no checkpoint"));
 }
 
-/// A flush ends with several entries in the manifest, which count together or not at all.
-fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
+/// A flush ends with several manifest entries, which apply atomically.
+fn journal_recovers_a_flush_interrupted_by_a_crash() {
     let mut store = Journaled::new();
     store.put(5, 10);
     let before = store.killed();
@@ -202,10 +202,10 @@ fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
     let after = disk.close();
     let name = fs::read_to_string(after.path().join("store/CURRENT")).unwrap();
     let manifest = Path::new("store").join(name.trim());
-    let whole = fs::read(after.path().join(&manifest)).unwrap();
+    let complete = fs::read(after.path().join(&manifest)).unwrap();
     let begun = fs::read(before.path().join(&manifest)).unwrap().len();
-    assert!(whole.len() > begun + 200);
-    for end in (begun..=whole.len()).step_by(23) {
+    assert!(complete.len() > begun + 200);
+    for end in (begun..=complete.len()).step_by(23) {
         let left = copied(before.path());
         for file in fs::read_dir(after.path().join("store")).unwrap() {
             let file = file.unwrap();
@@ -214,45 +214,45 @@ fn a_flush_that_a_crash_cut_short_is_made_up_for_by_the_journal() {
                 fs::copy(file.path(), to).unwrap();
             }
         }
-        fs::write(left.path().join(&manifest), &whole[..end]).unwrap();
+        fs::write(left.path().join(&manifest), &complete[..end]).unwrap();
         for _ in 0..2 {
-            store.is_in(&open(left.path()));
+            store.assert_stored_in(&open(left.path()));
         }
     }
 }
 
-/// The process was killed before a compaction had met the block, or before that was noted.
+/// The process was killed before a compaction reached the corrupt block, or before that was recorded.
 #[test]
-fn a_compaction_that_meets_an_unreadable_block_during_a_start_costs_no_store() {
+fn corrupt_block_found_by_a_compaction_at_startup_does_not_lose_the_store() {
     let mut store = Journaled::new();
-    // With the note nothing is compacted while the journal is written.
-    store.disk.database.note_damage("a block").unwrap();
-    let folder = std::mem::replace(&mut store.disk, Disk::new()).close();
-    unreadable::plant(folder.path());
-    store.disk = Disk::of(folder);
+    // Recording the corruption disables compactions while the journal is written.
+    store.disk.database.mark_damaged("a block").unwrap();
+    let dir = std::mem::replace(&mut store.disk, Disk::new()).close();
+    unreadable::plant(dir.path());
+    store.disk = Disk::of(dir);
     store.put(400, 1_000);
-    let folder = store.killed();
-    fs::remove_file(folder.path().join("store/DAMAGED")).unwrap();
-    store.is_in(&open(folder.path()));
+    let dir = store.killed();
+    fs::remove_file(dir.path().join("store/DAMAGED")).unwrap();
+    store.assert_stored_in(&open(dir.path()));
 }
 
-/// RocksDB deletes the tables that the manifest does not name, and only the journal tells that they were durable.
+/// RocksDB deletes SST files that the manifest does not list, and only the journal shows that they were durable.
 #[test]
 fn a_store_with_a_damaged_manifest_keeps_its_tables() {
     let mut store = Journaled::new();
-    // No compaction takes the tables that the beginning of the manifest names.
-    store.disk.database.note_damage("a block").unwrap();
+    // Disable compactions, so that the files listed at the start of the manifest remain.
+    store.disk.database.mark_damaged("a block").unwrap();
     store.disk.reopen();
-    let name = fs::read_to_string(store.disk.folder().join("store/CURRENT")).unwrap();
-    let manifest = store.disk.folder().join("store").join(name.trim());
+    let name = fs::read_to_string(store.disk.dir().join("store/CURRENT")).unwrap();
+    let manifest = store.disk.dir().join("store").join(name.trim());
     let begun = fs::read(&manifest).unwrap().len();
     store.put(200, 30_000);
-    let folder = store.disk.close();
+    let dir = store.disk.close();
     let mut bytes = fs::read(&manifest).unwrap();
     bytes[begun + 10] ^= 1;
     fs::write(&manifest, bytes).unwrap();
-    let tables = bytes_of(folder.path(), |name| name.ends_with(".sst"));
-    assert!(damage_of(folder.path()).contains("journal"));
-    let kept = bytes_of(folder.path(), |name| name.contains(".sst"));
+    let tables = bytes_of(dir.path(), |name| name.ends_with(".sst"));
+    assert!(damage_of(dir.path()).contains("journal"));
+    let kept = bytes_of(dir.path(), |name| name.contains(".sst"));
     assert!(kept >= tables, "{kept} of {tables} bytes");
 }

@@ -1,4 +1,5 @@
-//! Large files in a store: who gets them, and that their parts are nobody's by themselves.
+//! Tests large files in a store: access requires an object that names the file, and the parts are never sent as
+//! objects.
 
 use crate::world::{Disk, SHARD, Store, batch};
 use bytes::Bytes;
@@ -11,16 +12,16 @@ use understudy_protocol::object::Value;
 use understudy_protocol::request::Op;
 use understudy_protocol::testing::History;
 use understudy_protocol::time::Duration;
-use understudy_store::storage::{CatchUp, Has};
+use understudy_store::storage::{CatchUp, HeldState};
 
 fn file(byte: u8) -> LargeFile {
     LargeFile::new(FileHash([byte; 32]), 1024 * 1024 + 1).unwrap()
 }
 
-/// The keys that a subscriber gets in a scope.
-fn told(disk: &Disk, prefix: &'static str, has: Option<u64>) -> Vec<Bytes> {
+/// Returns the keys that a subscriber receives for a prefix.
+fn received_keys(disk: &Disk, prefix: &'static str, has: Option<u64>) -> Vec<Bytes> {
     let scope = Scope::new([Bytes::from(prefix)]).unwrap();
-    let has = has.map(|version| Has {
+    let has = has.map(|version| HeldState {
         at: LogPosition::new(1, version),
         scope: scope.clone(),
     });
@@ -39,7 +40,7 @@ fn told(disk: &Disk, prefix: &'static str, has: Option<u64>) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_file_is_given_to_whoever_has_the_object_that_names_it() {
+fn file_is_accessible_through_an_object_that_names_it() {
     let (mut disk, mut history) = (Disk::new(), History::new(SHARD));
     let (published, offered) = (file(1), file(2));
     let mut changes = vec![history.start_epoch()];
@@ -75,7 +76,9 @@ fn a_file_is_given_to_whoever_has_the_object_that_names_it() {
     }
 
     let named = |disk: &Disk, key: &str, file: LargeFile| {
-        let found = disk.database.file_named(SHARD, key.as_bytes(), file.hash);
+        let found = disk
+            .database
+            .referenced_file(SHARD, key.as_bytes(), file.hash);
         found.unwrap() == Some(file)
     };
     assert!(named(&disk, "a", published) && named(&disk, "z", published));
@@ -88,12 +91,12 @@ fn a_file_is_given_to_whoever_has_the_object_that_names_it() {
     };
     assert_eq!((part(0), part(1)), (Some("first".into()), None));
 
-    // The whole state and the changes of it, in a scope of all keys and in one of the parts.
-    assert_eq!(told(&disk, "", None), ["a", "z"]);
-    assert_eq!(told(&disk, "", Some(1)), ["a", "z"]);
-    assert!(told(&disk, ".understudy/", None).is_empty());
+    // Neither the full state nor a delta includes parts, even if the scope is their prefix.
+    assert_eq!(received_keys(&disk, "", None), ["a", "z"]);
+    assert_eq!(received_keys(&disk, "", Some(1)), ["a", "z"]);
+    assert!(received_keys(&disk, ".understudy/", None).is_empty());
 
-    // Both have another value now. Whoever published `z` noted what it named.
+    // Both keys get other values. The publisher of `z` has recorded its use of the file.
     let of = FileHash::from_slice(digest(&SHA256, b"z").as_ref()).unwrap();
     let known = Op::SetComponent {
         key: published.hash.key(),

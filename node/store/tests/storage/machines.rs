@@ -1,4 +1,5 @@
-//! Runs a test as machines of several sizes. The stores that the test's thread opens with [`crate::world::small`] simulate that machine.
+//! Runs a test on simulated machines of several sizes. The size applies to stores that the test's thread opens with
+//! [`crate::world::small`].
 
 use std::cell::Cell;
 use understudy_store::storage::Options;

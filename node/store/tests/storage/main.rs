@@ -1,4 +1,4 @@
-//! The store under test: what RocksDB and its in-memory twin owe alike, and what only a disk can do.
+//! Tests of the store: the contract shared by RocksDB and the in-memory store, and disk-specific behaviour.
 
 #![allow(clippy::disallowed_macros, clippy::disallowed_methods)] // Tests may print, and inspect the machine.
 

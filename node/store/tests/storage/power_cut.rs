@@ -1,7 +1,7 @@
-//! Power cuts, as a disk leaves them: of what was not synced any page may be there or not, in any order, in several files.
-//! Everything that was synced comes back and nothing is called damage; where something synced is gone, that is always told.
+//! Simulates power cuts: any unsynced page of any file may or may not have reached the disk. All synced data must
+//! survive without a corruption error, and a loss of synced data must always be reported.
 //!
-//! The logs are written here, in RocksDB's format, so that the model knows of each byte whether it was synced.
+//! The test writes the logs itself, in RocksDB's format, so that it knows which bytes were synced.
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -9,7 +9,7 @@ use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use std::fs;
 use std::path::Path;
 use tempfile::TempDir;
-use understudy_store::wal::{self, Unfit};
+use understudy_store::wal::{self, RecoveryError};
 
 const FAMILIES: [&str; 2] = ["even", "odd"];
 const PAGE: usize = 4096;
@@ -23,7 +23,7 @@ struct Log {
 }
 
 impl Log {
-    /// As `db/log_writer.cc` does it.
+    /// Appends an entry as RocksDB's `db/log_writer.cc` does.
     fn append(&mut self, mut entry: &[u8]) {
         let mut begun = false;
         loop {
@@ -52,18 +52,18 @@ impl Log {
         }
     }
 
-    /// What the disk may hold: the synced bytes, and of the other pages some, with the file grown beyond them or not.
-    fn after_a_cut(&self, dice: &mut ChaCha8Rng) -> Vec<u8> {
+    /// Returns a possible disk state: the synced bytes, a random subset of the other pages, and a random file length.
+    fn after_power_cut(&self, rng: &mut ChaCha8Rng) -> Vec<u8> {
         let mut left = self.bytes[..self.synced].to_vec();
-        let kept = dice.random_range(0.0..=1.0);
+        let kept = rng.random_range(0.0..=1.0);
         for start in (self.synced / PAGE * PAGE..self.bytes.len()).step_by(PAGE) {
             let end = (start + PAGE).min(self.bytes.len());
-            if dice.random_bool(kept) {
+            if rng.random_bool(kept) {
                 left.resize(left.len().max(end), 0);
                 left[start..end].copy_from_slice(&self.bytes[start..end]);
             }
         }
-        let grown = dice.random_range(left.len()..=self.bytes.len());
+        let grown = rng.random_range(left.len()..=self.bytes.len());
         left.resize(grown, 0);
         left
     }
@@ -71,8 +71,8 @@ impl Log {
 
 /// A store whose logs are written by the test.
 struct Store {
-    folder: TempDir,
-    /// What RocksDB calls a batch, for each write, without its number.
+    dir: TempDir,
+    /// The serialized RocksDB batch of each write, without its sequence number.
     batches: Vec<Vec<u8>>,
     first: u64,
     next_file: u64,
@@ -93,26 +93,26 @@ fn options() -> Options {
     options
 }
 
-fn open(folder: &Path) -> DB {
+fn open(dir: &Path) -> DB {
     let families = FAMILIES.map(|name| (name, options()));
-    DB::open_cf_with_opts(&options(), folder, families).unwrap()
+    DB::open_cf_with_opts(&options(), dir, families).unwrap()
 }
 
 impl Store {
-    fn new(dice: &mut ChaCha8Rng) -> Store {
-        let folder = tempfile::tempdir().unwrap();
-        let db = open(folder.path());
-        let batches = (0..WRITES).map(|write| batch(&db, write, dice)).collect();
+    fn new(rng: &mut ChaCha8Rng) -> Store {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(dir.path());
+        let batches = (0..WRITES).map(|write| batch(&db, write, rng)).collect();
         let first = db.latest_sequence_number() + 1;
         drop(db);
-        let numbers = fs::read_dir(folder.path()).unwrap().filter_map(|file| {
+        let numbers = fs::read_dir(dir.path()).unwrap().filter_map(|file| {
             let name = file.unwrap().file_name().into_string().unwrap();
             name.split(['-', '.'])
                 .find_map(|part| part.parse::<u64>().ok())
         });
         let next_file = numbers.max().unwrap() + 1;
         Store {
-            folder,
+            dir,
             batches,
             first,
             next_file,
@@ -122,7 +122,8 @@ impl Store {
         }
     }
 
-    /// One write, with what it knows of the disk unless each is synced before the next.
+    /// Appends one write. With `marked` it records the last synced sequence number, as writes that are synced in groups
+    /// do.
     fn write(&mut self, marked: bool) {
         let mut batch = self.batches[self.written].clone();
         let number = |write: usize| self.first + 2 * write as u64;
@@ -143,27 +144,28 @@ impl Store {
         self.durable = self.written;
     }
 
-    fn note(&self, durable: usize) {
+    fn write_reached(&self, durable: usize) {
         let sequence = (self.first + 2 * durable as u64 - 1).to_be_bytes();
         let crc = crc32c::crc32c(&sequence).to_be_bytes();
         fs::write(
-            self.folder.path().join("REACHED"),
+            self.dir.path().join("REACHED"),
             [&sequence[..], &crc].concat(),
         )
         .unwrap();
     }
 
-    fn place(&self, logs: impl Iterator<Item = Vec<u8>>) {
+    fn write_logs(&self, logs: impl Iterator<Item = Vec<u8>>) {
         for (number, bytes) in (self.next_file..).zip(logs) {
-            fs::write(self.folder.path().join(format!("{number:06}.log")), bytes).unwrap();
+            fs::write(self.dir.path().join(format!("{number:06}.log")), bytes).unwrap();
         }
     }
 
-    /// Opens the store as a start does, and tells how many writes it holds: these from the first on, and whole.
-    fn open(&self) -> Result<usize, Unfit> {
-        let logs = wal::mend(self.folder.path())?;
-        let db = open(self.folder.path());
-        let _reached = logs.opened(db.latest_sequence_number())?;
+    /// Opens the store as at startup, and returns the number of writes in it. Asserts that they are a prefix, and
+    /// atomic.
+    fn open(&self) -> Result<usize, RecoveryError> {
+        let logs = wal::recover(self.dir.path())?;
+        let db = open(self.dir.path());
+        let _reached = logs.on_opened(db.latest_sequence_number())?;
         let holds = |write: &usize| {
             FAMILIES.map(|name| {
                 let family = db.cf_handle(name).unwrap();
@@ -176,35 +178,43 @@ impl Store {
         assert!((held..WRITES).all(|write| holds(&write) == [false; 2]));
         Ok(held)
     }
+
+    /// Like `open`, and asserts that the store opens and has every synced write.
+    fn open_with_all_synced(&self, seed: u64) -> usize {
+        let opened = self.open();
+        let held = opened.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        assert!((self.durable..=self.written).contains(&held), "seed {seed}");
+        held
+    }
 }
 
-fn batch(db: &DB, write: usize, dice: &mut ChaCha8Rng) -> Vec<u8> {
+fn batch(db: &DB, write: usize, rng: &mut ChaCha8Rng) -> Vec<u8> {
     let mut batch = WriteBatch::default();
-    let length = match dice.random_range(0..10) {
-        0 => dice.random_range(0..100_000),
-        1..3 => dice.random_range(0..9_000),
-        _ => dice.random_range(0..600),
+    let length = match rng.random_range(0..10) {
+        0 => rng.random_range(0..100_000),
+        1..3 => rng.random_range(0..9_000),
+        _ => rng.random_range(0..600),
     };
-    let value: Vec<u8> = (0..length).map(|_| dice.random()).collect();
+    let value: Vec<u8> = (0..length).map(|_| rng.random()).collect();
     for name in FAMILIES {
         batch.put_cf(db.cf_handle(name).unwrap(), write.to_be_bytes(), &value);
     }
     batch.data().to_vec()
 }
 
-/// Writes some, in one log or several, synced one by one or together.
-fn written(dice: &mut ChaCha8Rng) -> (Store, bool) {
-    let mut store = Store::new(dice);
-    let together: bool = dice.random();
-    for _ in 0..dice.random_range(2..WRITES) {
+/// Returns a store with random writes in one or more logs, and whether they were synced in groups.
+fn written(rng: &mut ChaCha8Rng) -> (Store, bool) {
+    let mut store = Store::new(rng);
+    let together: bool = rng.random();
+    for _ in 0..rng.random_range(2..WRITES) {
         if !together {
             store.sync();
         }
-        if dice.random_bool(0.1) {
+        if rng.random_bool(0.1) {
             store.logs.push(Log::default());
         }
         store.write(together);
-        if together && dice.random_bool(0.2) {
+        if together && rng.random_bool(0.2) {
             store.sync();
         }
     }
@@ -212,34 +222,28 @@ fn written(dice: &mut ChaCha8Rng) -> (Store, bool) {
 }
 
 #[test]
-fn after_a_power_cut_all_that_was_synced_is_there_and_nothing_is_damage() {
+fn power_cut_keeps_all_synced_writes_and_is_not_corruption() {
     for seed in 0..150 {
-        let mut dice = ChaCha8Rng::seed_from_u64(seed);
-        let (store, _) = written(&mut dice);
-        store.note(dice.random_range(0..=store.durable));
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let (store, _) = written(&mut rng);
+        store.write_reached(rng.random_range(0..=store.durable));
         let left: Vec<_> = store
             .logs
             .iter()
-            .map(|log| log.after_a_cut(&mut dice))
+            .map(|log| log.after_power_cut(&mut rng))
             .collect();
-        store.place(left.into_iter());
-        let held = store
-            .open()
-            .unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-        assert!(
-            (store.durable..=store.written).contains(&held),
-            "seed {seed}"
-        );
+        store.write_logs(left.into_iter());
+        let held = store.open_with_all_synced(seed);
         assert_eq!(store.open().unwrap(), held, "seed {seed}: and again");
     }
 }
 
-/// The note is as old as it can be in half of the cases; then a write that was begun after the loss tells it.
+/// In half of the cases `REACHED` is as stale as possible. Then a later write must reveal the loss.
 #[test]
-fn what_was_synced_and_is_gone_is_always_damage() {
+fn loss_of_synced_data_is_always_corruption() {
     for seed in 0..150 {
-        let mut dice = ChaCha8Rng::seed_from_u64(seed);
-        let (mut store, marked) = written(&mut dice);
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let (mut store, marked) = written(&mut rng);
         store.sync();
         let pages = |(log, of): (usize, &Log)| {
             let end = of.synced;
@@ -248,65 +252,59 @@ fn what_was_synced_and_is_gone_is_always_damage() {
                 .map(move |page| (log, page..end.min(page + PAGE)))
         };
         let pages: Vec<_> = store.logs.iter().enumerate().flat_map(pages).collect();
-        match dice.random() {
-            true => store.note(store.durable),
+        match rng.random() {
+            true => store.write_reached(store.durable),
             false => {
-                store.note(0);
+                store.write_reached(0);
                 store.write(marked);
             }
         }
         let mut logs: Vec<_> = store.logs.iter().map(|log| log.bytes.clone()).collect();
-        let (log, page) = pages[dice.random_range(0..pages.len())].clone();
-        match dice.random() {
+        let (log, page) = pages[rng.random_range(0..pages.len())].clone();
+        match rng.random() {
             true => logs[log][page].fill(0),
-            false => dice.fill(&mut logs[log][page]),
+            false => rng.fill(&mut logs[log][page]),
         }
-        store.place(logs.into_iter());
+        store.write_logs(logs.into_iter());
         let opened = store.open();
         assert!(
-            matches!(opened, Err(Unfit::Damaged(_))),
+            matches!(opened, Err(RecoveryError::Damaged(_))),
             "seed {seed}: {opened:?}"
         );
     }
 }
 
-/// The managers of the first release synced several writes together, marked none and left no note.
+/// Managers of the first release synced writes in groups, with no marks and no `REACHED` file.
 #[test]
 fn a_store_without_a_note_may_end_in_unmarked_writes_that_were_not_synced() {
     for seed in 0..50 {
-        let mut dice = ChaCha8Rng::seed_from_u64(seed);
-        let mut store = Store::new(&mut dice);
-        for _ in 0..dice.random_range(2..WRITES) {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut store = Store::new(&mut rng);
+        for _ in 0..rng.random_range(2..WRITES) {
             store.write(false);
-            if dice.random_bool(0.2) {
+            if rng.random_bool(0.2) {
                 store.sync();
             }
         }
-        let left = store.logs[0].after_a_cut(&mut dice);
-        store.place(std::iter::once(left));
-        let held = store
-            .open()
-            .unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-        assert!(
-            (store.durable..=store.written).contains(&held),
-            "seed {seed}"
-        );
+        let left = store.logs[0].after_power_cut(&mut rng);
+        store.write_logs(std::iter::once(left));
+        store.open_with_all_synced(seed);
     }
 }
 
-/// A start keeps the logs and writes on in a new one. The manifest is then newer than all that the old ones hold.
+/// A restart keeps the old logs and continues in a new one. The manifest is then newer than everything in the old logs.
 #[test]
 fn logs_of_an_earlier_start_that_lost_their_beginning_are_damage() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let keeping = options().get_options_from_string("avoid_flush_during_recovery=true");
     let keeping = keeping.unwrap();
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
     for writes in [0..5_u64, 5..6] {
-        let logs = wal::mend(folder.path()).unwrap();
+        let logs = wal::recover(dir.path()).unwrap();
         let families = FAMILIES.map(|name| (name, options()));
-        let db = DB::open_cf_with_opts(&keeping, folder.path(), families).unwrap();
-        let reached = logs.opened(db.latest_sequence_number()).unwrap();
+        let db = DB::open_cf_with_opts(&keeping, dir.path(), families).unwrap();
+        let reached = logs.on_opened(db.latest_sequence_number()).unwrap();
         for write in writes {
             let family = db.cf_handle(FAMILIES[0]).unwrap();
             db.put_cf_opt(family, write.to_be_bytes(), "x", &synced)
@@ -314,24 +312,27 @@ fn logs_of_an_earlier_start_that_lost_their_beginning_are_damage() {
             reached.write(db.latest_sequence_number());
         }
     }
-    let files = fs::read_dir(folder.path()).unwrap();
+    let files = fs::read_dir(dir.path()).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     let first = names.filter(|name| name.ends_with(".log")).min().unwrap();
-    let whole = fs::read(folder.path().join(&first)).unwrap();
-    assert!(wal::mend(copied(folder.path()).path()).is_ok());
-    for lost in [1, whole.len()] {
-        let copy = copied(folder.path());
-        let mut log = whole.clone();
+    let intact = fs::read(dir.path().join(&first)).unwrap();
+    assert!(wal::recover(copied(dir.path()).path()).is_ok());
+    for lost in [1, intact.len()] {
+        let copy = copied(dir.path());
+        let mut log = intact.clone();
         log[..lost].fill(0xaa);
         fs::write(copy.path().join(&first), log).unwrap();
-        let mended = wal::mend(copy.path());
-        assert!(matches!(mended, Err(Unfit::Damaged(_))), "{mended:?}");
+        let repaired = wal::recover(copy.path());
+        assert!(
+            matches!(repaired, Err(RecoveryError::Damaged(_))),
+            "{repaired:?}"
+        );
     }
 }
 
-/// Each flush adds an edit to the manifest. One that crosses a page is there in part after a power cut.
+/// Each flush adds an edit to the manifest. A power cut can tear an edit that crosses a page boundary.
 #[test]
-fn a_manifest_whose_last_edit_is_torn_is_cut_off_and_the_logs_tell_the_rest() {
+fn torn_last_manifest_edit_is_truncated_and_recovered_from_the_logs() {
     let live = tempfile::tempdir().unwrap();
     let db = open(live.path());
     let mut torn = 0;
@@ -360,9 +361,9 @@ fn a_manifest_whose_last_edit_is_torn_is_cut_off_and_the_logs_tell_the_rest() {
                 false => manifest[old.len()..boundary].fill(0),
             }
             fs::write(image.path().join(name), manifest).unwrap();
-            let logs = wal::mend(image.path()).unwrap();
+            let logs = wal::recover(image.path()).unwrap();
             let opened = open(image.path());
-            logs.opened(opened.latest_sequence_number()).unwrap();
+            logs.on_opened(opened.latest_sequence_number()).unwrap();
             for name in FAMILIES {
                 let family = opened.cf_handle(name).unwrap();
                 let all =
@@ -374,9 +375,9 @@ fn a_manifest_whose_last_edit_is_torn_is_cut_off_and_the_logs_tell_the_rest() {
     assert!(torn > 1);
 }
 
-fn copied(folder: &Path) -> TempDir {
+fn copied(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for file in fs::read_dir(folder).unwrap() {
+    for file in fs::read_dir(dir).unwrap() {
         let from = file.unwrap().path();
         fs::copy(&from, copy.path().join(from.file_name().unwrap())).unwrap();
     }

@@ -1,27 +1,27 @@
-//! A copy goes into a backup and comes back into another store.
+//! Tests backing up a replica and restoring it into another store.
 
-use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, undo};
+use crate::world::{Disk, Killed, SHARD, Store, batch, contents, orphan, puts, trim_log, undo};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
 use understudy_protocol::request::Op;
 use understudy_protocol::saved::{
-    LogEnd, OfShard, Restoring, SavedHead, SavedPart, restore_orphans,
+    LogEnd, Restoring, SavedHead, SavedPart, SavedShardPart, restore_orphans,
 };
 use understudy_protocol::startup::{self, Window};
 use understudy_protocol::store::{StoreChange, Stored};
 use understudy_protocol::testing::History;
 
-/// So small that each kind of part comes more than once.
+/// Small enough that each kind of part occurs several times.
 const PART_BYTES: usize = 300;
 const OBJECTS: u64 = 20;
 
-fn saved(disk: &Disk) -> Vec<OfShard> {
+fn saved(disk: &Disk) -> Vec<SavedShardPart> {
     saved_since(disk, None)
 }
 
-fn saved_since(disk: &Disk, since: Option<LogEnd>) -> Vec<OfShard> {
+fn saved_since(disk: &Disk, since: Option<LogEnd>) -> Vec<SavedShardPart> {
     let mut parts = Vec::new();
     let mut take = |part| {
         parts.push(part);
@@ -33,32 +33,33 @@ fn saved_since(disk: &Disk, since: Option<LogEnd>) -> Vec<OfShard> {
     parts
 }
 
-fn head(parts: &[OfShard]) -> &SavedHead {
+fn head(parts: &[SavedShardPart]) -> &SavedHead {
     match &parts[0].1 {
         SavedPart::Head(head) => head,
         other => panic!("{other:?}"),
     }
 }
 
-/// Without `end` it breaks off before.
-fn restore(disk: &mut Disk, parts: Vec<OfShard>, end: bool) {
+/// Restores the parts. With `end` false, the restore is interrupted before the end marker.
+fn restore(disk: &mut Disk, parts: Vec<SavedShardPart>, end: bool) {
     restore_until(disk, parts, end, None);
 }
 
-/// Up to when it is known, where that is earlier.
+/// Restores up to `until_ms`. Returns the time actually reached, if that is earlier.
 fn restore_until(
     disk: &mut Disk,
-    parts: Vec<OfShard>,
+    parts: Vec<SavedShardPart>,
     end: bool,
     until_ms: Option<u64>,
 ) -> Option<u64> {
     restore_keeping(disk, parts, end, u64::MAX, until_ms)
 }
 
-/// Also looks after each part that no more log is there than that, and what one part has.
+/// Like `restore_until`, and asserts after each part that the log does not exceed `log_bytes` by much more than one
+/// part.
 fn restore_keeping(
     disk: &mut Disk,
-    parts: Vec<OfShard>,
+    parts: Vec<SavedShardPart>,
     end: bool,
     log_bytes: u64,
     until_ms: Option<u64>,
@@ -76,14 +77,14 @@ fn restore_keeping(
                 restoring = Some(begun);
                 changes
             }
-            (part, restoring) => restoring.as_mut().unwrap().take(part).unwrap(),
+            (part, restoring) => restoring.as_mut().unwrap().add_part(part).unwrap(),
         };
         if end || !is_end {
             write(disk, changes);
         }
         let restoring = restoring.as_mut().unwrap();
-        while restoring.lacks() {
-            let changes = restoring.hold(&*disk.database).unwrap();
+        while restoring.has_unapplied() {
+            let changes = restoring.apply_records(&*disk.database).unwrap();
             write(disk, changes);
         }
         if is_lazy {
@@ -91,7 +92,7 @@ fn restore_keeping(
             assert!(log_size(disk, 1) <= most);
         }
     }
-    restoring.and_then(|restored| restored.reaches_ms())
+    restoring.and_then(|restored| restored.complete_until_ms())
 }
 
 fn log_size(disk: &Disk, generation: u32) -> u64 {
@@ -101,7 +102,7 @@ fn log_size(disk: &Disk, generation: u32) -> u64 {
     sizes.map(|record| record.bytes.len() as u64).sum()
 }
 
-/// `level`: from some on, the store leaves dedup entries to the log.
+/// Returns a store with `OBJECTS` puts. At higher feature levels, dedup entries are stored only in the log.
 fn filled(level: FeatureLevel) -> Disk {
     let mut disk = Disk::new();
     disk.database.raise_feature_level(level);
@@ -119,7 +120,7 @@ fn a_restored_copy_has_all_that_was_saved() {
         let parts = saved(&from);
         assert!(parts.len() > 5, "{}", parts.len());
         let mut to = Disk::new();
-        // What was there before goes.
+        // The restore replaces existing data.
         for each in puts(SHARD, 3).1 {
             to.write(each);
         }
@@ -133,7 +134,9 @@ fn a_restored_copy_has_all_that_was_saved() {
             let end = |saved: &understudy_protocol::store::Saved| {
                 let live = &saved.meta.live;
                 let last = saved.last.as_ref();
-                last.map_or((live.base, live.base_checksum), |it| (it.pair, it.checksum))
+                last.map_or((live.base, live.base_checksum), |it| {
+                    (it.position, it.checksum)
+                })
             };
             assert_eq!(end(&new), end(&old));
             assert_eq!(new.meta.live.epoch_starts, old.meta.live.epoch_starts);
@@ -156,7 +159,7 @@ fn a_restored_copy_has_all_that_was_saved() {
 }
 
 #[test]
-fn what_an_in_sync_shard_had_not_committed_comes_back_as_records() {
+fn uncommitted_records_of_an_in_sync_shard_are_restored_as_records() {
     const COMMITTED: u64 = 12;
     for level in [FeatureLevel::RELEASED, FeatureLevel::KNOWN] {
         let mut from = Disk::new();
@@ -173,7 +176,7 @@ fn what_an_in_sync_shard_had_not_committed_comes_back_as_records() {
         let change = StoreChange::PutMeta(Box::new(meta.clone()));
         from.write(batch(SHARD, OBJECTS + 2, vec![change]));
         let mut to = Disk::new();
-        // However little log is to stay.
+        // Even with a log limit of 0.
         restore_keeping(&mut to, saved(&from), true, 0, None);
         let restored = to.database.open_shard(SHARD).unwrap().meta.live;
         assert_eq!(restored.applied, meta.live.applied);
@@ -187,7 +190,7 @@ fn what_an_in_sync_shard_had_not_committed_comes_back_as_records() {
 }
 
 #[test]
-fn a_restore_that_broke_off_leaves_a_copy_that_is_not_complete() {
+fn interrupted_restore_leaves_an_incomplete_replica() {
     let from = filled(FeatureLevel::KNOWN);
     let mut to = Killed::new();
     restore(&mut to.0, saved(&from), false);
@@ -198,7 +201,7 @@ fn a_restore_that_broke_off_leaves_a_copy_that_is_not_complete() {
     assert_eq!(to.open_shard(SHARD).unwrap().meta.staging, None);
 }
 
-/// What a copy has: its objects, how many requests it knows, and where its log ends.
+/// A replica's objects, its number of dedup entries, and the end of its log.
 type Contents = (Vec<(Bytes, Object)>, usize, LogPosition);
 
 fn all(disk: &Disk) -> Contents {
@@ -209,11 +212,13 @@ fn all(disk: &Disk) -> Contents {
         .database
         .objects_after(SHARD, generation, None, usize::MAX);
     let (_, _, requests) = contents(&*disk.database, SHARD, generation);
-    let last = saved.last.map_or(saved.meta.live.base, |last| last.pair);
+    let last = saved
+        .last
+        .map_or(saved.meta.live.base, |last| last.position);
     (page.unwrap().items, requests, last)
 }
 
-/// Deletes, counts and appends; what was there before is changed.
+/// Returns writes that delete, add to, append to and create objects.
 fn change(history: &mut History, round: u64) -> Vec<Vec<StoreChange>> {
     let key = |number| Bytes::from(format!("k{number}"));
     let ops = [
@@ -235,9 +240,9 @@ fn change(history: &mut History, round: u64) -> Vec<Vec<StoreChange>> {
     changes
 }
 
-/// Three backups, of which each but the first goes on from the one before; and what the copy had then.
+/// A full backup and two incremental ones. A restore to each point in time must match the replica at that time.
 #[test]
-fn what_came_since_a_backup_is_taken_in_up_to_a_time() {
+fn incremental_backups_restore_to_a_point_in_time() {
     for level in [FeatureLevel::RELEASED, FeatureLevel::KNOWN] {
         let mut disk = Disk::new();
         disk.database.raise_feature_level(level);
@@ -261,7 +266,7 @@ fn what_came_since_a_backup_is_taken_in_up_to_a_time() {
             moments.push((history.time_ms, all(&disk)));
             if round % 2 == 0 {
                 let later = saved_since(&disk, Some(since));
-                assert!(head(&later).continues && head(&later).written_ms == history.time_ms);
+                assert!(head(&later).is_incremental && head(&later).written_ms == history.time_ms);
                 since = head(&later).end;
                 chain.pop();
                 chain.extend(later);
@@ -280,8 +285,9 @@ fn what_came_since_a_backup_is_taken_in_up_to_a_time() {
     }
 }
 
-/// A whole copy and what came since, in as many rounds as there are times.
-fn chain_of(times_ms: &[u64]) -> (Disk, Vec<OfShard>, Vec<Contents>) {
+/// Returns a store, a full and an incremental backup with one round of writes per time, and the contents after each
+/// round.
+fn chain_of(times_ms: &[u64]) -> (Disk, Vec<SavedShardPart>, Vec<Contents>) {
     let mut disk = Disk::new();
     disk.database.raise_feature_level(FeatureLevel::KNOWN);
     let (mut history, batches) = puts(SHARD, OBJECTS);
@@ -316,7 +322,7 @@ fn no_more_log_is_restored_than_a_primary_keeps() {
         for _ in 0..2 {
             assert_eq!(all(&to), all(&disk));
             let opened = to.database.open_shard(SHARD).unwrap();
-            let found = startup::check(SHARD, &opened, &*to.database, Window::of_one(1));
+            let found = startup::check(SHARD, &opened, &*to.database, Window::per_copy(1));
             let found = found.unwrap();
             assert!(found.examined > 0 && found.mismatches.is_empty());
             assert_eq!(found.repairs, []);
@@ -326,7 +332,7 @@ fn no_more_log_is_restored_than_a_primary_keeps() {
 }
 
 #[test]
-fn what_a_clock_that_was_ahead_hides_is_told() {
+fn restore_reports_the_time_reached_if_a_clock_was_ahead() {
     let (_, chain, moments) = chain_of(&[1_000, 2_000, 9_000, 3_000, 4_000]);
     for (until_ms, there, reaches) in [
         (2_500, 1, None),
@@ -341,10 +347,10 @@ fn what_a_clock_that_was_ahead_hides_is_told() {
 }
 
 #[test]
-fn a_copy_whose_log_is_another_one_is_saved_whole() {
+fn replica_with_a_different_log_gets_a_full_backup() {
     let mut disk = filled(FeatureLevel::KNOWN);
     let end = head(&saved(&disk)).end;
-    assert!(head(&saved_since(&disk, Some(end))).continues);
+    assert!(head(&saved_since(&disk, Some(end))).is_incremental);
     let elsewhere = LogEnd {
         checksum: end.checksum + 1,
         ..end
@@ -354,30 +360,27 @@ fn a_copy_whose_log_is_another_one_is_saved_whole() {
         ..end
     };
     for since in [elsewhere, beyond, LogEnd::default()] {
-        let whole = saved_since(&disk, Some(since));
-        assert_eq!(head(&whole).continues, since == LogEnd::default());
+        let parts = saved_since(&disk, Some(since));
+        assert_eq!(head(&parts).is_incremental, since == LogEnd::default());
     }
-    // The records up to half of it are trimmed.
+    // Trim the first half of the log.
     let half = disk.database.record(SHARD, 0, (OBJECTS / 2).into());
     let half = half.unwrap().unwrap();
     let mut meta = disk.database.open_shard(SHARD).unwrap().meta;
-    (meta.live.base, meta.live.base_checksum) = (half.pair, half.checksum);
-    let trim = StoreChange::TrimLog {
-        generation: 0,
-        upto: half.pair.version,
-    };
+    (meta.live.base, meta.live.base_checksum) = (half.position, half.checksum);
+    let trim = trim_log(half.position.version);
     let changes = vec![trim, StoreChange::PutMeta(Box::new(meta))];
     disk.write(batch(SHARD, OBJECTS + 2, changes));
-    assert!(!head(&saved_since(&disk, Some(LogEnd::default()))).continues);
+    assert!(!head(&saved_since(&disk, Some(LogEnd::default()))).is_incremental);
     let kept = LogEnd {
-        position: half.pair,
+        position: half.position,
         checksum: half.checksum,
     };
-    assert!(head(&saved_since(&disk, Some(kept))).continues);
+    assert!(head(&saved_since(&disk, Some(kept))).is_incremental);
 }
 
 #[test]
-fn records_that_do_not_follow_on_each_other_are_refused() {
+fn non_consecutive_records_are_rejected() {
     let from = filled(FeatureLevel::KNOWN);
     let mut parts = saved(&from);
     let records = parts
@@ -394,14 +397,14 @@ fn records_that_do_not_follow_on_each_other_are_refused() {
             SavedPart::Head(head) => {
                 restoring = Some(Restoring::begin(shard, head, 0, None).unwrap().0)
             }
-            part => refused |= restoring.as_mut().unwrap().take(part).is_err(),
+            part => refused |= restoring.as_mut().unwrap().add_part(part).is_err(),
         }
     }
     assert!(refused);
 }
 
 #[test]
-fn orphans_come_back_into_the_orphan_log() {
+fn orphans_are_restored_into_the_orphan_log() {
     const TIME_MS: u64 = 7;
     let mut from = Disk::new();
     let (mut history, batches) = puts(SHARD, 3);
@@ -419,8 +422,8 @@ fn orphans_come_back_into_the_orphan_log() {
     };
     from.database.save_orphans(PART_BYTES, &mut take).unwrap();
     let orphans = vec![orphan(last)];
-    let shown = (SHARD, SavedPart::Orphans(orphans.clone()));
-    assert_eq!((found.len(), &found[0]), (2, &shown));
+    let expected = (SHARD, SavedPart::Orphans(orphans.clone()));
+    assert_eq!((found.len(), &found[0]), (2, &expected));
     let mut to = Disk::new();
     let changes = restore_orphans(orphans.clone(), Some(TIME_MS)).unwrap();
     to.write(batch(SHARD, 1, changes));

@@ -1,6 +1,7 @@
-//! What a subscriber lacks, read from a store: changes where the log tells them, else the state with the names of what it has.
+//! Tests a subscriber's catch-up from a store: a delta if the log reaches back, otherwise the full state with only the
+//! keys of unchanged objects.
 
-use crate::world::{Disk, SHARD, Store, batch, puts};
+use crate::world::{Disk, SHARD, Store, batch, puts, trim_log};
 use bytes::Bytes;
 use understudy_proto::scope::Scope;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, SubscriberId};
@@ -8,7 +9,7 @@ use understudy_protocol::consent::{Consent, OpenUpdate, Subscriber, open_key, su
 use understudy_protocol::object::{LastWrite, Object};
 use understudy_protocol::store::StoreChange;
 use understudy_protocol::time::Duration;
-use understudy_store::storage::{CatchUp, Has};
+use understudy_store::storage::{CatchUp, HeldState};
 
 const OBJECTS: u64 = 20;
 
@@ -16,26 +17,31 @@ fn scope(prefixes: &[&'static str]) -> Scope {
     Scope::new(prefixes.iter().map(|prefix| Bytes::from(*prefix))).unwrap()
 }
 
-/// Whether it is the whole state, whether the subscriber's was cut off, the keys with values, and those without.
-fn lacks(disk: &Disk, wanted: &Scope, has: Option<Has>) -> (bool, bool, Vec<String>, Vec<String>) {
-    let (mut told, mut ended) = ((false, false, Vec::new(), Vec::new()), false);
+/// Returns whether the full state was sent, whether the subscriber had diverged, the keys with values, and those
+/// without.
+fn catch_up(
+    disk: &Disk,
+    scope: &Scope,
+    has: Option<HeldState>,
+) -> (bool, bool, Vec<String>, Vec<String>) {
+    let (mut result, mut ended) = ((false, false, Vec::new(), Vec::new()), false);
     let text = |key: Bytes| String::from_utf8(key.to_vec()).unwrap();
     let mut take = |piece| {
         assert!(!ended, "something follows the end");
         match piece {
             CatchUp::Begins {
                 through,
-                whole,
+                is_full,
                 cut_off,
             } => {
                 assert_eq!(through, LogPosition::new(1, OBJECTS + 1));
-                (told.0, told.1) = (whole, cut_off);
+                (result.0, result.1) = (is_full, cut_off);
             }
-            CatchUp::Objects(objects) => {
-                told.2.extend(objects.into_iter().map(|(key, _)| text(key)))
-            }
+            CatchUp::Objects(objects) => result
+                .2
+                .extend(objects.into_iter().map(|(key, _)| text(key))),
             CatchUp::Deleted(keys) | CatchUp::Unchanged(keys) => {
-                told.3.extend(keys.into_iter().map(text))
+                result.3.extend(keys.into_iter().map(text))
             }
             CatchUp::End(open) => ended = open.is_empty(),
             CatchUp::Behind => panic!("the copy has all"),
@@ -44,10 +50,10 @@ fn lacks(disk: &Disk, wanted: &Scope, has: Option<Has>) -> (bool, bool, Vec<Stri
     };
     let read = disk
         .database
-        .catch_up(SHARD, wanted, has.as_ref(), 60, &mut take);
+        .catch_up(SHARD, scope, has.as_ref(), 60, &mut take);
     read.unwrap();
     assert!(ended);
-    told
+    result
 }
 
 #[test]
@@ -59,54 +65,48 @@ fn a_subscriber_gets_what_it_lacks_and_no_more() {
     }
     let has = |version, prefixes| {
         let at = LogPosition::new(1, version);
-        Some(Has {
+        Some(HeldState {
             at,
             scope: scope(prefixes),
         })
     };
     let all = scope(&["k"]);
-    let (whole, cut_off, values, names) = lacks(&disk, &all, None);
+    let (is_full, cut_off, values, names) = catch_up(&disk, &all, None);
     assert_eq!(
-        (whole, cut_off, values.len(), names.len()),
+        (is_full, cut_off, values.len(), names.len()),
         (true, false, 20, 0)
     );
-    let (whole, _, values, names) = lacks(&disk, &all, has(19, &["k"]));
+    let (is_full, _, values, names) = catch_up(&disk, &all, has(19, &["k"]));
     assert_eq!(
-        (whole, values, names.len()),
+        (is_full, values, names.len()),
         (false, vec!["k19".to_string(), "k20".to_string()], 0)
     );
     assert_eq!(
-        lacks(&disk, &all, has(21, &["k"])),
+        catch_up(&disk, &all, has(21, &["k"])),
         (false, false, vec![], vec![])
     );
-    // With another scope all names come, and the values that it never had.
-    let (whole, _, values, names) = lacks(&disk, &all, has(21, &["k1"]));
-    assert_eq!((whole, values.len(), names.len()), (true, 9, 11));
-    // What it has may be of another branch.
-    let other = Has {
+    // With a wider scope, the subscriber gets all keys, and the values that it never had.
+    let (is_full, _, values, names) = catch_up(&disk, &all, has(21, &["k1"]));
+    assert_eq!((is_full, values.len(), names.len()), (true, 9, 11));
+    // The subscriber's state may be from another branch of the log.
+    let other = HeldState {
         at: LogPosition::new(0, 5),
         scope: all.clone(),
     };
-    let (whole, cut_off, values, names) = lacks(&disk, &all, Some(other));
+    let (is_full, cut_off, values, names) = catch_up(&disk, &all, Some(other));
     assert_eq!(
-        (whole, cut_off, values.len(), names.len()),
+        (is_full, cut_off, values.len(), names.len()),
         (true, true, 20, 0)
     );
 
-    // The log is trimmed: it still gets what it lacks, and the names of the rest.
+    // After a trim, the subscriber still gets the missing values, and the keys of the rest.
     let mut meta = disk.database.open_shard(SHARD).unwrap().meta;
     meta.live.base = LogPosition::new(1, 20);
-    let changes = vec![
-        StoreChange::TrimLog {
-            generation: 0,
-            upto: 20.into(),
-        },
-        StoreChange::PutMeta(Box::new(meta)),
-    ];
+    let changes = vec![trim_log(20.into()), StoreChange::PutMeta(Box::new(meta))];
     disk.write(batch(SHARD, OBJECTS + 2, changes));
-    let (whole, cut_off, values, names) = lacks(&disk, &all, has(19, &["k"]));
+    let (is_full, cut_off, values, names) = catch_up(&disk, &all, has(19, &["k"]));
     assert_eq!(
-        (whole, cut_off, values.len(), names.len()),
+        (is_full, cut_off, values.len(), names.len()),
         (true, false, 2, 18)
     );
     let mut ahead = false;
@@ -122,7 +122,7 @@ fn a_subscriber_gets_what_it_lacks_and_no_more() {
 }
 
 #[test]
-fn what_waits_for_consent_and_who_is_asked_is_read_once() {
+fn open_updates_and_subscribers_are_read_once() {
     let mut disk = Disk::new();
     for each in puts(SHARD, OBJECTS).1 {
         disk.write(each);

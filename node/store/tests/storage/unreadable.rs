@@ -1,14 +1,14 @@
-//! A block that cannot be read, in a closed store, where no read comes and every compaction does.
+//! Plants a corrupt block in a closed store, where no read touches it but every compaction does.
 
 use rocksdb::{ColumnFamilyDescriptor, DB, Options};
 use std::path::Path;
 use understudy_proto::ShardId;
 use understudy_store::storage::keys::{self, Family};
 
-/// So many tables in level 0 RocksDB sorts into each other as soon as it opens the store.
+/// With this many SST files in level 0, RocksDB compacts them as soon as it opens the store.
 pub const TABLES: u64 = 5;
 
-/// There is no shard 0, and its keys come before all others: whoever looks for a key passes them by.
+/// Plants the block in shard 0, which does not exist. Its keys sort first, so no lookup reads them.
 pub fn plant(data: &Path) {
     let store = data.join("store");
     let mut options = Options::default();
@@ -19,7 +19,7 @@ pub fn plant(data: &Path) {
     let [key, last] =
         [b"planted".as_slice(), b"planted too"].map(|name| keys::object(ShardId(0), 0, name));
     for n in 0..TABLES {
-        // The same two keys in each: else the tables would be moved, and not read.
+        // Overlapping keys, or the compaction would move the files without reading them.
         db.put_cf(objects, &key, [n as u8; 100]).unwrap();
         db.put_cf(objects, &last, b"").unwrap();
         db.flush_cf(objects).unwrap();

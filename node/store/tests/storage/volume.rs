@@ -1,6 +1,6 @@
-//! A million objects: how much memory they take and how fast they go in. Left out unless asked for (`--run-ignored all`).
+//! Measures memory use and write speed for a million objects. Runs only with `--run-ignored all`.
 
-use crate::world::{Node, batch};
+use crate::world::{Node, batch, trim_log};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,7 +18,7 @@ const OBJECTS: u64 = 1_000_000;
 const SHARDS: u64 = 16;
 const MEMORY_BYTES_MAX: u64 = 500 * 1024 * 1024;
 
-/// What a primary stores for one put of 256 bytes that do not compress.
+/// The changes that a primary stores for one put of 256 incompressible bytes.
 fn put(shard: ShardId, version: u64) -> Vec<StoreChange> {
     let key = Bytes::from(format!("key-{version:08}"));
     let mut noise = version ^ shard.0.rotate_left(32);
@@ -29,7 +29,7 @@ fn put(shard: ShardId, version: u64) -> Vec<StoreChange> {
     .take(256)
     .collect();
     let value = Bytes::from(value);
-    let pair = LogPosition::new(1, version);
+    let position = LogPosition::new(1, version);
     let id = RequestId {
         client: ClientId(u128::from(1 + version % 64)),
         sequence: Sequence(version),
@@ -44,7 +44,7 @@ fn put(shard: ShardId, version: u64) -> Vec<StoreChange> {
     let record = Record {
         format: Format::default(),
         shard,
-        pair,
+        position,
         previous: LogPosition::new(1, version - 1),
         previous_epoch_start: LogPosition::new(1, 1),
         previous_checksum: 0,
@@ -68,7 +68,10 @@ fn put(shard: ShardId, version: u64) -> Vec<StoreChange> {
     };
     let generation = 0;
     let entry = record.dedup().map(|(_, entry)| entry);
-    let last = LastWrite { pair, request: id };
+    let last = LastWrite {
+        pair: position,
+        request: id,
+    };
     vec![
         StoreChange::AppendRecord {
             generation,
@@ -100,8 +103,8 @@ fn resident(line: &str) -> u64 {
 #[test]
 #[ignore = "takes a minute"]
 fn a_million_objects_fit_in_memory() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = Arc::new(Database::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let database = Arc::new(Database::open(dir.path(), &Options::default()).unwrap());
     let node = Node::start(&database, Arc::new(|_| Ok(())));
     let began = Instant::now();
     for version in 1..=OBJECTS / SHARDS {
@@ -136,17 +139,14 @@ fn a_million_objects_fit_in_memory() {
     assert!(resident("VmHWM") < MEMORY_BYTES_MAX);
 }
 
-/// The log keeps its last 16,000 records; trimmed in steps.
+/// Trims the logs to their last 16,000 records, once every 4,096 versions.
 fn trim(node: &Node, version: u64) {
     if !version.is_multiple_of(4096) || version < 16_384 {
         return;
     }
     for shard in 1..=SHARDS {
         let upto = Version(version - 16_000);
-        let change = StoreChange::TrimLog {
-            generation: 0,
-            upto,
-        };
+        let change = trim_log(upto);
         let trim = batch(ShardId(shard), version, vec![change]);
         node.submitter.submit(vec![trim]).unwrap();
     }

@@ -1,4 +1,4 @@
-//! The two stores behind one face, and the batches the tests write.
+//! Test support: one trait over the RocksDB store and the in-memory store, and builders for batches.
 
 use bytes::Bytes;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use tempfile::TempDir;
-use understudy_proto::{LogPosition, ShardId};
+use understudy_proto::{LogPosition, ShardId, Version};
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::{Batch, Orphan, Page, Saved, StoreChange, StoreError, Stored};
 use understudy_protocol::testing::{History, MemoryStore};
@@ -18,13 +18,12 @@ use understudy_store::storage::{
 
 pub const SHARD: ShardId = ShardId(5);
 
-/// What the contract asks of a store, and how a test opens it again.
+/// The store operations that the contract tests need.
 pub trait Store {
     fn new() -> Self;
     fn stored(&self) -> &dyn Stored;
-    /// Durable when it returns.
+    /// Writes a batch and waits until it is durable.
     fn write(&mut self, batch: Batch);
-    /// Closes and opens.
     fn reopen(&mut self);
     fn open_shard(&mut self, shard: ShardId) -> Result<Saved, StoreError>;
     fn shards(&self) -> Vec<ShardId>;
@@ -64,14 +63,14 @@ impl Store for MemoryStore {
     }
 }
 
-/// A store in a folder, with its writer.
+/// A store in a directory, with its writer.
 pub struct Disk {
     pub database: Arc<Database>,
     pub node: Node,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-/// One submitter of a writer and its mailbox.
+/// A writer with one submitter, and that submitter's reports.
 pub struct Node {
     pub submitter: Submitter,
     pub reports: Receiver<Report>,
@@ -82,18 +81,18 @@ struct Mailbox(Sender<Report>);
 
 impl Sink for Mailbox {
     fn report(&self, report: Report) {
-        // A test that has seen enough does not listen any more.
+        // The test may have dropped the receiver.
         let _ = self.0.send(report);
     }
 }
 
-/// Another submitter of a writer.
+/// Adds a submitter to a writer, and returns it with its reports.
 pub fn submitter(writer: &Writer) -> (Submitter, Receiver<Report>) {
     let (sender, reports) = channel();
     (writer.submitter(Mailbox(sender)), reports)
 }
 
-/// By which no sync is quick: all rounds are for the writer's thread.
+/// A clock on which every sync looks slow, so that the writer's thread writes all rounds.
 pub fn clock() -> Clock {
     let (start, ahead) = (std::time::Instant::now(), AtomicU64::new(1));
     Arc::new(move || Instant(ahead.fetch_add(301, Relaxed) + start.elapsed().as_micros() as u64))
@@ -110,16 +109,16 @@ impl Node {
         }
     }
 
-    /// The next report, or the test fails.
+    /// Returns the next report. Panics after 30 s.
     pub fn report(&self) -> Report {
         self.reports
             .recv_timeout(Duration::from_secs(30))
             .expect("the writer reports in time")
     }
 
-    /// Waits for a state.
-    pub fn wait_for(&self, wanted: &State) {
-        while self.report() != Report::State(wanted.clone()) {}
+    /// Waits until the writer reports this state.
+    pub fn wait_for(&self, state: &State) {
+        while self.report() != Report::State(state.clone()) {}
     }
 
     /// Waits until a shard's batch of this number is reported.
@@ -133,7 +132,7 @@ impl Node {
     }
 }
 
-/// Memory that suits many stores at once.
+/// Options with little memory, so that many stores can be open at once.
 pub fn small() -> Options {
     Options {
         cache_bytes: 8 << 20,
@@ -143,41 +142,41 @@ pub fn small() -> Options {
     }
 }
 
-pub fn open(folder: &Path) -> Arc<Database> {
-    let database = Database::open(folder, &small()).unwrap();
-    // Its primary is here: what was written lately is read from memory.
-    database.serves(SHARD, true);
+pub fn open(dir: &Path) -> Arc<Database> {
+    let database = Database::open(dir, &small()).unwrap();
+    // As on a primary: recent writes are read from memory.
+    database.set_primary(SHARD, true);
     Arc::new(database)
 }
 
 impl Disk {
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     pub fn submit(&self, batch: Batch) {
         self.node.submitter.submit(vec![batch]).unwrap();
     }
 
-    /// Closes the store and gives its folder.
+    /// Closes the store and returns its directory.
     pub fn close(self) -> TempDir {
         drop(self.node);
         let database = Arc::into_inner(self.database);
         drop(database.expect("nobody else has it open"));
-        self.folder
+        self.dir
     }
 
-    pub fn of(folder: TempDir) -> Disk {
-        Disk::with_hook(folder, Arc::new(|_| Ok(())))
+    pub fn of(dir: TempDir) -> Disk {
+        Disk::with_hook(dir, Arc::new(|_| Ok(())))
     }
 
-    pub fn with_hook(folder: TempDir, hook: Hook) -> Disk {
-        let database = open(folder.path());
+    pub fn with_hook(dir: TempDir, hook: Hook) -> Disk {
+        let database = open(dir.path());
         let node = Node::start(&database, hook);
         Disk {
             database,
             node,
-            folder,
+            dir,
         }
     }
 }
@@ -214,7 +213,7 @@ impl Store for Disk {
     }
 }
 
-/// A store of the newest format, whose process is killed instead of closing it.
+/// A store of the newest format that is reopened as after a kill, without a clean close.
 pub struct Killed(pub Disk);
 
 impl Killed {
@@ -237,9 +236,9 @@ impl Store for Killed {
         self.0.write(batch);
     }
 
-    /// The files as they are while the store is open.
+    /// Reopens a copy of the files, taken while the store is open.
     fn reopen(&mut self) {
-        *self = Killed::of(Disk::of(copied(self.0.folder())));
+        *self = Killed::of(Disk::of(copied(self.0.dir())));
     }
 
     fn open_shard(&mut self, shard: ShardId) -> Result<Saved, StoreError> {
@@ -255,27 +254,28 @@ impl Store for Killed {
     }
 }
 
-/// A copy of a data folder. Of an open store it is what a kill leaves: the files must not change while they are copied.
-pub fn copied(folder: &Path) -> TempDir {
+/// Copies a data directory, retrying until no file changed meanwhile. For an open store, the copy is what a kill would
+/// leave.
+pub fn copied(dir: &Path) -> TempDir {
     let files = || {
-        let files = std::fs::read_dir(folder.join("store")).unwrap();
+        let files = std::fs::read_dir(dir.join("store")).unwrap();
         let length = |file: &std::fs::DirEntry| file.metadata().map(|it| it.len()).ok();
         Vec::from_iter(files.flatten().map(|it| (it.file_name(), length(&it))))
     };
     loop {
         let before = files();
-        let copy = try_copy(folder);
+        let copy = try_copy(dir);
         if files() == before {
             return copy.unwrap();
         }
     }
 }
 
-/// An error: a file went meanwhile.
-fn try_copy(folder: &Path) -> std::io::Result<TempDir> {
+/// Fails if a file is deleted during the copy.
+fn try_copy(dir: &Path) -> std::io::Result<TempDir> {
     let copy = tempfile::tempdir()?;
     std::fs::create_dir(copy.path().join("store"))?;
-    for file in std::fs::read_dir(folder.join("store"))? {
+    for file in std::fs::read_dir(dir.join("store"))? {
         let file = file?;
         let to = copy.path().join("store").join(file.file_name());
         std::fs::copy(file.path(), to)?;
@@ -283,7 +283,7 @@ fn try_copy(folder: &Path) -> std::io::Result<TempDir> {
     Ok(copy)
 }
 
-/// Replaces a disk by what is made of it; in between an empty one stands in its place.
+/// Replaces `disk` by `change(disk)`, using an empty store as a placeholder.
 fn take_mut(disk: &mut Disk, change: impl FnOnce(Disk) -> Disk) {
     let old = std::mem::replace(disk, Disk::new());
     *disk = change(old);
@@ -297,7 +297,15 @@ pub fn batch(shard: ShardId, number: u64, changes: Vec<StoreChange>) -> Batch {
     }
 }
 
-/// The batches of a shard that starts its epoch and puts so many objects: `k1 = v1` and so on.
+/// Returns the change that trims the log of generation 0.
+pub fn trim_log(upto: Version) -> StoreChange {
+    StoreChange::TrimLog {
+        generation: 0,
+        upto,
+    }
+}
+
+/// Returns the batches that start an epoch and put `count` objects: `k1 = v1` and so on.
 pub fn puts(shard: ShardId, count: u64) -> (History, Vec<Batch>) {
     let mut history = History::new(shard);
     let mut batches = vec![batch(shard, 1, history.start_epoch())];
@@ -308,7 +316,7 @@ pub fn puts(shard: ShardId, count: u64) -> (History, Vec<Batch>) {
     (history, batches)
 }
 
-/// Everything that a generation holds, to compare.
+/// Returns a generation's object keys, log positions and number of dedup entries.
 pub fn contents(
     stored: &dyn Stored,
     shard: ShardId,
@@ -325,12 +333,12 @@ pub fn contents(
         .unwrap();
     (
         objects.items.into_iter().map(|(key, _)| key).collect(),
-        records.into_iter().map(|record| record.pair).collect(),
+        records.into_iter().map(|record| record.position).collect(),
         dedup.items.len(),
     )
 }
 
-/// The record as the orphan log keeps it in these tests: of a branch with one epoch.
+/// The record as an orphan of a branch with one epoch.
 pub fn orphan(record: &understudy_protocol::record::EncodedRecord) -> Orphan {
     Orphan {
         record: record.clone(),
@@ -338,7 +346,7 @@ pub fn orphan(record: &understudy_protocol::record::EncodedRecord) -> Orphan {
     }
 }
 
-/// Takes the record back into the orphan log.
+/// The change that moves the record from the log to the orphan log.
 pub fn undo(record: &understudy_protocol::record::EncodedRecord) -> StoreChange {
     StoreChange::MoveToOrphans {
         generation: 0,

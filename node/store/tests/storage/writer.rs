@@ -1,4 +1,4 @@
-//! The writer: order, one report to each submitter of a round, full and failed disks, probes, and the bound of its queue.
+//! Tests the writer: ordering, one report per submitter and round, full and failed disks, probes, and the queue limit.
 
 use crate::world::{Disk, Node, SHARD, Store, batch, open, puts, small, submitter};
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +16,7 @@ use understudy_store::storage::{
     Clock, Database, Hook, Options, Report, Sink, Stage, State, WriteFailure, Writer,
 };
 
-/// Holds the writer at the beginning of each round until it is let go, and makes writes fail.
+/// A hook that blocks the writer at the start of each round while closed, and injects write failures.
 #[derive(Default)]
 struct Gate {
     inner: Mutex<GateState>,
@@ -26,7 +26,7 @@ struct Gate {
 #[derive(Default)]
 struct GateState {
     closed: bool,
-    /// Rounds that came to the gate.
+    /// The number of rounds that have reached the gate.
     arrived: u64,
     failure: Option<(Stage, WriteFailure)>,
 }
@@ -37,7 +37,7 @@ impl Gate {
         self.changed.notify_all();
     }
 
-    /// Waits until so many rounds came.
+    /// Waits until `count` rounds have reached the gate.
     fn wait_arrived(&self, count: u64) {
         let state = self.inner.lock().unwrap();
         let not_yet = |state: &mut GateState| state.arrived < count;
@@ -77,7 +77,7 @@ fn failure(reason: Reason) -> WriteFailure {
 }
 
 #[test]
-fn what_waits_shares_a_round_and_each_submitter_gets_one_report() {
+fn queued_batches_share_a_round_and_each_submitter_gets_one_report() {
     let (gate, disk) = gated();
     let (other, other_reports) = submitter(&disk.node.writer);
     gate.set(|g| g.closed = true);
@@ -109,7 +109,7 @@ fn what_waits_shares_a_round_and_each_submitter_gets_one_report() {
 }
 
 #[test]
-fn what_is_reported_is_readable_and_in_order() {
+fn reported_batches_are_readable_and_in_order() {
     let disk = Disk::new();
     let (history, batches) = puts(SHARD, 200);
     for batch in batches {
@@ -129,7 +129,7 @@ fn what_is_reported_is_readable_and_in_order() {
 }
 
 #[test]
-fn a_round_is_bounded_and_a_submitter_hears_of_room() {
+fn round_is_bounded_and_submitter_is_notified_of_free_capacity() {
     let (gate, disk) = gated();
     let mut history = History::new(SHARD);
     let mut number = 1;
@@ -140,17 +140,17 @@ fn a_round_is_bounded_and_a_submitter_hears_of_room() {
     gate.set(|g| g.closed = true);
     disk.submit(next(history.start_epoch()));
     gate.wait_arrived(1);
-    assert!(disk.node.submitter.has_room());
-    while disk.node.submitter.has_room() {
+    assert!(disk.node.submitter.has_capacity());
+    while disk.node.submitter.has_capacity() {
         let value = vec![7; 1 << 20];
         disk.submit(next(history.put("large", value)));
     }
     gate.set(|g| g.closed = false);
-    let mut room = 0;
+    let mut capacity_reports = 0;
     let mut rounds = 0;
     loop {
         match disk.node.report() {
-            Report::Room => room += 1,
+            Report::Capacity => capacity_reports += 1,
             Report::Persisted(list) => {
                 rounds += 1;
                 if list[0].1 == number - 1 {
@@ -161,7 +161,7 @@ fn a_round_is_bounded_and_a_submitter_hears_of_room() {
         }
     }
     assert!(rounds >= 3, "64 MiB of large values in rounds of 32 MiB");
-    assert!(room == 1 && disk.node.submitter.has_room());
+    assert!(capacity_reports == 1 && disk.node.submitter.has_capacity());
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_full_disk_is_tried_again_in_the_same_order() {
     }
     disk.node.wait_for(&State::Full);
     assert_eq!(disk.database.open_shard(SHARD).unwrap().last, None);
-    // Its progress is told by probes all the same.
+    // Probes still show the writer's progress.
     let before = disk.node.writer.progress().syncs.load(Relaxed);
     disk.node.writer.probe();
     let synced = || disk.node.writer.progress().syncs.load(Relaxed) > before;
@@ -186,14 +186,14 @@ fn a_full_disk_is_tried_again_in_the_same_order() {
     assert_eq!(saved.last, history.records.last().cloned());
 }
 
-/// After a quota, say: the disk has room, and RocksDB never takes a write again.
+/// As with a quota: the disk has free space, but RocksDB never accepts a write again.
 #[test]
-fn a_store_that_is_refused_room_that_is_there_has_failed() {
-    let folder = tempfile::tempdir().unwrap();
+fn store_fails_if_writes_report_a_full_disk_despite_free_space() {
+    let dir = tempfile::tempdir().unwrap();
     let seconds = AtomicU64::new(1);
     let clock: Clock = Arc::new(move || Instant(seconds.fetch_add(10, Relaxed) * 1_000_000));
     let hook: Hook = Arc::new(|_| Err(failure(Reason::StorageFull)));
-    let writer = Writer::start_with_hook(open(folder.path()), clock, hook);
+    let writer = Writer::start_with_hook(open(dir.path()), clock, hook);
     let (submitter, _reports) = submitter(&writer);
     submitter.submit(puts(SHARD, 1).1).unwrap();
     let failed = || match writer.state() {
@@ -204,7 +204,7 @@ fn a_store_that_is_refused_room_that_is_there_has_failed() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_reported_any_more_and_reads_go_on() {
+fn after_a_failed_write_nothing_is_reported_and_reads_continue() {
     for (stage, landed) in [(Stage::Writing, false), (Stage::Written, true)] {
         for reason in [Reason::StorageFailed, Reason::StorageCorrupt] {
             let (gate, disk) = gated();
@@ -228,7 +228,7 @@ fn after_a_failed_write_nothing_is_reported_any_more_and_reads_go_on() {
             let (_later, reports) = submitter(&disk.node.writer);
             assert_eq!(reports.try_recv(), Ok(Report::State(failed)));
             assert_eq!(disk.database.object(SHARD, 0, b"k2"), Ok(None));
-            // The failed write itself may have landed: what was not acknowledged may be found.
+            // The failed write itself may have landed: unacknowledged data may be readable.
             let found = disk.database.object(SHARD, 0, b"k1").unwrap().is_some();
             assert_eq!(found, landed);
         }
@@ -247,7 +247,7 @@ fn a_probe_is_a_synced_write_of_its_own_when_nothing_waits() {
 }
 
 #[test]
-fn what_waits_is_written_before_the_writer_ends_and_nothing_is_taken_after() {
+fn queue_is_written_before_the_writer_ends_and_later_batches_are_refused() {
     let (gate, disk) = gated();
     gate.set(|g| g.closed = true);
     let (history, batches) = puts(SHARD, 50);
@@ -273,13 +273,13 @@ fn eventually(mut holds: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// The room that a folder's files take on the disk, also what is set aside for them.
-fn room_taken(folder: &Path) -> u64 {
-    let files = std::fs::read_dir(folder).unwrap();
+/// The disk space that a directory's files use, including preallocated blocks.
+fn disk_usage(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap();
     let of = |file: std::io::Result<std::fs::DirEntry>| {
         let file = file.unwrap();
         match file.metadata().unwrap() {
-            inner if inner.is_dir() => room_taken(&file.path()),
+            inner if inner.is_dir() => disk_usage(&file.path()),
             inner => inner.blocks() * 512,
         }
     };
@@ -287,22 +287,22 @@ fn room_taken(folder: &Path) -> u64 {
 }
 
 #[test]
-fn a_store_takes_the_room_of_what_was_written() {
+fn disk_usage_is_proportional_to_the_data() {
     let mut disk = Disk::new();
     for batch in puts(SHARD, 100).1 {
         disk.write(batch);
     }
-    let taken = room_taken(disk.folder());
+    let taken = disk_usage(disk.dir());
     assert!(taken < 1 << 20, "{taken} bytes for a hundred objects");
     disk.reopen();
-    let taken = room_taken(disk.folder());
+    let taken = disk_usage(disk.dir());
     assert!(taken < 1 << 20, "{taken} bytes after a restart");
 }
 
 #[test]
-fn what_was_written_slowly_leaves_the_logs_after_a_while() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = open(folder.path());
+fn idle_store_eventually_flushes_its_write_ahead_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
     let minutes = Arc::new(AtomicU64::new(1));
     let of_clock = minutes.clone();
     let clock: Clock = Arc::new(move || Instant(of_clock.load(Relaxed) * 60_000_000));
@@ -316,7 +316,7 @@ fn what_was_written_slowly_leaves_the_logs_after_a_while() {
         ])
         .unwrap();
     let logged = || {
-        let files = std::fs::read_dir(folder.path().join("store")).unwrap();
+        let files = std::fs::read_dir(dir.path().join("store")).unwrap();
         let logs = files.filter_map(|file| {
             let file = file.unwrap();
             let is_log = file.file_name().to_str().unwrap().ends_with(".log");
@@ -330,15 +330,15 @@ fn what_was_written_slowly_leaves_the_logs_after_a_while() {
     assert!(eventually(|| logged() < 1 << 20), "{} bytes", logged());
 }
 
-/// Memtables of a few hundred KiB and as many files: what comes in is always ahead of flushes and compactions.
+/// With tiny memtables and files, writes always outpace flushes and compactions.
 #[test]
 fn load_slows_writes_down_and_rocksdb_never_stops_them() {
     let options = Options {
         write_buffer_bytes: 256 << 10,
         ..small()
     };
-    let folder = tempfile::tempdir().unwrap();
-    let database = Arc::new(Database::open(folder.path(), &options).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let database = Arc::new(Database::open(dir.path(), &options).unwrap());
     let node = Node::start(&database, Arc::new(|_| Ok(())));
     let mut history = History::new(SHARD);
     let begin = batch(SHARD, 1, history.start_epoch());
@@ -352,7 +352,7 @@ fn load_slows_writes_down_and_rocksdb_never_stops_them() {
             node.wait_persisted(SHARD, number);
         }
     }
-    let held_back = node.writer.progress().held_back_us.load(Relaxed);
+    let held_back = node.writer.progress().throttled_us.load(Relaxed);
     assert!(held_back > 0, "{:?}", database.backlog());
     assert_eq!(database.stalls(), 0);
 }
@@ -363,35 +363,36 @@ fn a_higher_feature_level_is_kept_with_the_next_round() {
     let (released, known) = (FeatureLevel::RELEASED, FeatureLevel::KNOWN);
     disk.database.raise_feature_level(known);
     assert_eq!(disk.database.feature_level(), released, "not durable yet");
-    // The second is told by who has not heard of it.
+    // The second level comes from a caller that has not seen the raise.
     for (number, level) in [(1, known), (2, released)] {
         disk.database.raise_feature_level(level);
         disk.submit(batch(SHARD, number, vec![]));
         disk.node.wait_persisted(SHARD, number);
         assert_eq!(disk.database.feature_level(), known);
     }
-    let folder = disk.close();
-    assert_eq!(open(folder.path()).feature_level(), known);
+    let dir = disk.close();
+    assert_eq!(open(dir.path()).feature_level(), known);
 }
 
-/// By which every sync takes as many microseconds as the number says.
+/// A clock on which every sync takes `us` microseconds.
 fn syncs_take(us: &Arc<AtomicU64>) -> Clock {
     let (us, now) = (us.clone(), AtomicU64::new(1));
     Arc::new(move || Instant(now.fetch_add(us.load(Relaxed), Relaxed)))
 }
 
-/// Writes as a data thread does, and says whether this thread did it.
+/// Writes a batch as a data thread does, and returns whether the calling thread wrote it itself.
 fn writes_itself(node: &Node, batch: Batch) -> bool {
-    let count = || node.writer.progress().rounds_of_submitters.load(Relaxed);
+    let count = || node.writer.progress().inline_rounds.load(Relaxed);
     let (before, shard, number) = (count(), batch.shard, batch.number);
     node.submitter.submit(vec![batch]).unwrap();
     node.wait_persisted(shard, number);
     count() > before
 }
 
-/// On a disk whose syncs take no time, after so many empty batches of another shard that the writer knows it.
-fn on_a_quick_disk(folder: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Database>, Node) {
-    let database = open(folder);
+/// Starts a writer on a simulated fast disk, and writes empty batches of another shard until the writer has noticed
+/// that.
+fn on_a_quick_disk(dir: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Database>, Node) {
+    let database = open(dir);
     database.raise_feature_level(FeatureLevel::KNOWN);
     let writer = Writer::start_with_hook(database.clone(), syncs_take(us), hook);
     let (submitter, reports) = submitter(&writer);
@@ -405,14 +406,14 @@ fn on_a_quick_disk(folder: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Datab
 }
 
 fn is_quick_again(node: &Node) -> bool {
-    // The writer's thread may not have ended its turn when the next batch comes.
+    // The writer's thread may still be finishing its round when the next batch arrives.
     (1..2_000).any(|number| writes_itself(node, batch(ShardId(99), number, vec![])))
 }
 
 #[test]
 fn a_submitter_writes_only_what_is_small_and_only_while_the_disk_is_quick() {
-    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
-    let (_, node) = on_a_quick_disk(folder.path(), &us, Arc::new(|_| Ok(())));
+    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let (_, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
     let mut history = History::new(SHARD);
     assert!(writes_itself(&node, batch(SHARD, 1, history.start_epoch())));
     let large = history.put("k", vec![7; 1 << 20]);
@@ -435,8 +436,8 @@ fn a_submitter_writes_only_what_is_small_and_only_while_the_disk_is_quick() {
 
 #[test]
 fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread() {
-    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
-    let (database, node) = on_a_quick_disk(folder.path(), &us, Arc::new(|_| Ok(())));
+    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let (database, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
     let write = |shard: ShardId| {
         let (submitter, reports) = submitter(&node.writer);
         let (history, batches) = puts(shard, 300);
@@ -448,7 +449,7 @@ fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread()
                 _ => submitter.submit(vec![batch]),
             }
             .unwrap();
-            // Two are under way at most.
+            // At most two batches are in flight.
             while durable + u64::from(number < 301) < number {
                 let Ok(Report::Persisted(list)) = reports.recv_timeout(Duration::from_secs(30))
                 else {
@@ -470,11 +471,11 @@ fn submitters_that_write_keep_the_order_with_each_other_and_the_writers_thread()
 
 #[test]
 fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
-    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
     let gate = Arc::new(Gate::default());
     let of_hook = gate.clone();
     let hook: Hook = Arc::new(move |stage| of_hook.pass(stage));
-    let (database, node) = on_a_quick_disk(folder.path(), &us, hook);
+    let (database, node) = on_a_quick_disk(dir.path(), &us, hook);
     let mut batches = puts(SHARD, 2).1.into_iter().map(|batch| vec![batch]);
     let mut next = || node.submitter.submit(batches.next().unwrap());
     gate.set(|g| g.failure = Some((Stage::Taken, failure(Reason::StorageFull))));
@@ -497,31 +498,31 @@ fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
     );
 }
 
-/// Its thread loses the processor just as it is to hear that the disk is full.
-struct Late;
+/// A sink that stalls on the report that the disk is full, as if its thread were descheduled.
+struct SlowSink;
 
-impl Sink for Late {
+impl Sink for SlowSink {
     fn report(&self, report: Report) {
         if report == Report::State(State::Full) {
-            // Longer than the writer's thread takes to look at the room again.
+            // Longer than the writer's thread takes to check the free space again.
             std::thread::sleep(Duration::from_secs(3));
         }
     }
 }
 
 #[test]
-fn the_state_that_is_told_last_is_the_one_that_holds() {
-    let (folder, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+fn last_reported_state_is_the_current_one() {
+    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
     let once = Arc::new(Mutex::new(None));
     let of_hook = once.clone();
     let hook: Hook = Arc::new(move |_| of_hook.lock().unwrap().take().map_or(Ok(()), Err));
-    let (_, node) = on_a_quick_disk(folder.path(), &us, hook);
-    let _late = node.writer.submitter(Late);
+    let (_, node) = on_a_quick_disk(dir.path(), &us, hook);
+    let _late = node.writer.submitter(SlowSink);
     let (_other, reports) = submitter(&node.writer);
     *once.lock().unwrap() = Some(failure(Reason::StorageFull));
     node.submitter.submit(puts(SHARD, 0).1).unwrap();
     node.wait_persisted(SHARD, 1);
     drop(node);
-    let told = Vec::from_iter(reports.try_iter());
-    assert_eq!(told, [State::Full, State::Writing].map(Report::State));
+    let reported = Vec::from_iter(reports.try_iter());
+    assert_eq!(reported, [State::Full, State::Writing].map(Report::State));
 }

@@ -1,7 +1,7 @@
-//! The calls of a program in README.md and docs/: whole commands in code blocks, and pieces of them in sentences and tables. Each
-//! has to be one that the program's own definitions accept.
+//! Finds the invocations of a program in README.md and docs/: complete commands in code blocks, and fragments in
+//! sentences and tables. The program's clap definitions must accept each of them.
 //!
-//! The tests of `understudy-jepsen` use this too, for a program with other definitions.
+//! The tests of `understudy-jepsen` use this module too, with that program's definitions.
 
 pub mod shell;
 
@@ -10,7 +10,7 @@ use clap::error::ErrorKind;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What stands for the words in capitals.
+/// Example values for the placeholders in capitals.
 const PLACEHOLDERS: [(&str, &str); 13] = [
     ("CLIENT", shell::PRINTED),
     ("COMMAND", "put"),
@@ -33,22 +33,22 @@ pub struct Page {
     pub text: String,
 }
 
-/// Words that somebody may type, and where they stand, like `docs/cli.md:47`.
+/// A command line from the documentation, with its location, like `docs/cli.md:47`.
 pub struct Call {
-    pub place: String,
+    pub location: String,
     pub words: Vec<String>,
-    /// In a sentence the name of a command may be enough.
-    pub whole: bool,
+    /// Whether required arguments must be present. In a sentence, the name of a command may be enough.
+    pub is_complete: bool,
 }
 
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// README.md, all of docs/, and the page of the checker, in the order of their names.
+/// Returns README.md, all of docs/, and the checker's README, sorted by name.
 pub fn pages() -> Vec<Page> {
-    let folder = fs::read_dir(root().join("docs")).expect("docs/ is there");
-    let names = folder.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let dir = fs::read_dir(root().join("docs")).expect("docs/ is there");
+    let names = dir.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let names = names.filter(|name| name.ends_with(".md"));
     let mut names: Vec<String> = names.map(|name| format!("docs/{name}")).collect();
     names.push("README.md".to_string());
@@ -62,23 +62,23 @@ pub fn pages() -> Vec<Page> {
 }
 
 impl Page {
-    /// The commands of all blocks that name no other language.
+    /// Returns the commands of all code blocks that name no language.
     pub fn commands(&self) -> Vec<Call> {
         let mut calls = Vec::new();
         for (first, language, text) in self.blocks() {
             if language.is_empty() {
                 let commands = shell::commands(&text).into_iter();
                 calls.extend(commands.map(|command| Call {
-                    place: format!("{}:{}", self.name, first + command.line),
+                    location: format!("{}:{}", self.name, first + command.line),
                     words: command.words,
-                    whole: true,
+                    is_complete: true,
                 }));
             }
         }
         calls
     }
 
-    /// Number of the first line, language and content of each code block.
+    /// Returns the first line number, the language and the content of each code block.
     pub fn blocks(&self) -> Vec<(usize, &str, String)> {
         let mut blocks = Vec::new();
         let mut open: Option<(usize, &str, String)> = None;
@@ -94,7 +94,7 @@ impl Page {
         blocks
     }
 
-    /// What stands between backquotes outside of code blocks, as words.
+    /// Returns the inline code spans outside code blocks, split into words.
     pub fn spans(&self) -> Vec<Call> {
         let mut calls = Vec::new();
         let (mut in_block, mut in_span) = (false, false);
@@ -114,9 +114,9 @@ impl Page {
                 if index > 0 {
                     if in_span {
                         calls.push(Call {
-                            place: format!("{}:{number}", self.name),
+                            location: format!("{}:{number}", self.name),
                             words: words(&std::mem::take(&mut span)),
-                            whole: false,
+                            is_complete: false,
                         });
                     }
                     in_span = !in_span;
@@ -134,7 +134,7 @@ impl Page {
     }
 }
 
-/// Without the marks for what may be left out, or goes on.
+/// Splits a span into words, without the brackets of optional parts and without ellipses.
 fn words(span: &str) -> Vec<String> {
     let words = span.split_whitespace();
     let words = words.map(|word| word.trim_matches(['[', ']', '…']).trim_end_matches("..."));
@@ -142,7 +142,8 @@ fn words(span: &str) -> Vec<String> {
     words.map(str::to_string).collect()
 }
 
-/// Fails with every call of this program that its definitions do not accept. `package`: what `cargo run` calls it.
+/// Panics with a list of the documented invocations that the program's definitions reject. `package` is the program's
+/// name for `cargo run`.
 pub fn are_accepted<P: Parser>(program: &str, package: &str) {
     let pages = pages();
     let calls = pages
@@ -154,11 +155,15 @@ pub fn are_accepted<P: Parser>(program: &str, package: &str) {
     });
     let calls: Vec<Call> = calls.collect();
     assert!(calls.len() > 10, "the calls of {program} were not found");
-    let wrong: Vec<String> = calls.iter().filter_map(refused::<P>).collect();
-    assert!(wrong.is_empty(), "{program} refuses:\n{}", wrong.join("\n"));
+    let errors: Vec<String> = calls.iter().filter_map(refused::<P>).collect();
+    assert!(
+        errors.is_empty(),
+        "{program} refuses:\n{}",
+        errors.join("\n")
+    );
 }
 
-/// What the program is given, if it is this one.
+/// Returns the arguments if the command invokes this program.
 fn arguments<'a>(words: &'a [String], program: &str, package: &str) -> Option<&'a [String]> {
     let (first, rest) = words.split_first()?;
     if first == program || first.ends_with(&format!("/{program}")) {
@@ -170,23 +175,23 @@ fn arguments<'a>(words: &'a [String], program: &str, package: &str) -> Option<&'
     (run && !other).then(|| &rest[end + 1..])
 }
 
-/// Why the definitions do not accept it, in a line.
+/// Returns one line with the reason if the definitions reject the invocation.
 pub fn refused<P: Parser>(call: &Call) -> Option<String> {
     let words = call.words.iter().map(|word| filled(word));
     let error = P::try_parse_from(std::iter::once(String::new()).chain(words)).err()?;
-    let fine = match error.kind() {
+    let is_accepted = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
         ErrorKind::MissingRequiredArgument
         | ErrorKind::MissingSubcommand
-        | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => !call.whole,
+        | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => !call.is_complete,
         _ => false,
     };
     let text = error.to_string();
     let why = text.lines().next().unwrap_or_default();
-    (!fine).then(|| format!("{}: {}: {why}", call.place, call.words.join(" ")))
+    (!is_accepted).then(|| format!("{}: {}: {why}", call.location, call.words.join(" ")))
 }
 
-/// With an example for each placeholder.
+/// Replaces each placeholder with its example value.
 fn filled(word: &str) -> String {
     let mut filled = String::new();
     for piece in word.split_inclusive(|c: char| !c.is_alphanumeric()) {

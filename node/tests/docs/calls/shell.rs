@@ -1,20 +1,20 @@
-//! As much of a shell's grammar as the pages use: quotes, variables, redirections, documents after `<<`, and commands inside of
-//! commands.
+//! Parses the subset of shell syntax that the docs use: quotes, variables, redirections, here-documents and command
+//! substitution.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Stands for what a command inside of another one prints. It will do as a client id.
+/// The stand-in for the output of a command substitution. The value is also a valid client id.
 pub const PRINTED: &str = "01a20480-5567-7b5f-89b8-fa73fbb9dc77";
 
 pub struct Command {
-    /// How many lines of the script are above it.
+    /// The zero-based line in the script.
     pub line: usize,
     pub words: Vec<String>,
 }
 
-/// The commands of a script. Variables that are set for one command alone are left out.
+/// Returns the commands of a script, without variable assignments that apply to a single command.
 pub fn commands(script: &str) -> Vec<Command> {
     let mut shell = Shell {
         rest: script.chars().peekable(),
@@ -32,13 +32,13 @@ struct Shell<'a> {
     rest: Peekable<Chars<'a>>,
     line: usize,
     variables: BTreeMap<String, String>,
-    /// By which lines the documents end that begin with the next line.
+    /// The delimiters of the here-documents that begin on the next line.
     documents: Vec<String>,
     found: Vec<Command>,
 }
 
 impl Shell<'_> {
-    /// Up to the end, or to the parenthesis that closes a command inside of another one.
+    /// Parses up to the end, or to the parenthesis that closes a command substitution.
     fn commands(&mut self) {
         let mut words = Vec::new();
         let mut line = self.line;
@@ -90,7 +90,7 @@ impl Shell<'_> {
         }
     }
 
-    /// `None`: only the end of a line that goes on with the next one.
+    /// Parses a word. Returns `None` if there is only a line continuation.
     fn word(&mut self) -> Option<String> {
         let mut word: Option<String> = None;
         while let Some(&next) = self.rest.peek() {
@@ -135,7 +135,7 @@ impl Shell<'_> {
         }
     }
 
-    /// After a dollar sign.
+    /// Parses the expansion after a dollar sign.
     fn value(&mut self) -> String {
         if self.rest.next_if_eq(&'(').is_some() {
             self.commands();

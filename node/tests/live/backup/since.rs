@@ -1,6 +1,6 @@
-//! Backups that go on from each other, and a restore of what was there between two of them.
+//! Tests incremental backups, and a restore to a point in time between two of them.
 
-use super::{NAMESPACES, make, run};
+use super::{NAMESPACES, create_namespace, run};
 use crate::real;
 use serde_json::Value;
 use std::path::Path;
@@ -9,11 +9,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::sleep;
 use understudy_client::{Client, Namespace};
-use understudy_tools::local_cluster::ready::{START_LIMIT, patient_client, wait_whole};
+use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client, wait_healthy};
 
 const KEYS: usize = 60;
 
-/// Times in a backup are whole seconds, rounded so that all in it is between them.
+/// Sleeps until the next second. A backup's times are whole seconds, rounded outwards to enclose its content.
 async fn next_second() {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let rest = 1_000_000_000 - since.subsec_nanos();
@@ -27,7 +27,7 @@ async fn put(objects: &Namespace, from: usize, value: &str) {
     }
 }
 
-/// The values of all keys, one after the other; `-` where there is none.
+/// Returns the values of all keys in order, with `-` for an absent key.
 async fn values(objects: &Namespace) -> Vec<String> {
     let mut values = Vec::new();
     for number in 0..KEYS {
@@ -58,23 +58,23 @@ async fn create(endpoints: &[String], to: &Path, since: Option<&Path>) -> Value 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_cluster_goes_back_to_a_time_between_two_backups() {
-    let folder = tempfile::tempdir().unwrap();
-    let [monday, tuesday, away] = ["monday", "tuesday", "away"].map(|it| folder.path().join(it));
-    let (cluster, old_folder) = real::cluster(1, 2, &[]).await;
+async fn cluster_is_restored_to_a_time_between_two_backups() {
+    let dir = tempfile::tempdir().unwrap();
+    let [monday, tuesday, away] = ["monday", "tuesday", "away"].map(|it| dir.path().join(it));
+    let (cluster, old_dir) = real::cluster(1, 2, &[]).await;
     let endpoints = cluster.endpoints();
-    let client = patient_client(endpoints.clone()).await.unwrap();
+    let client = control_client(endpoints.clone()).await.unwrap();
     for (name, mode) in NAMESPACES {
-        make(&client, name, mode).await;
+        create_namespace(&client, name, mode).await;
     }
-    wait_whole(&client, 2, START_LIMIT).await.unwrap();
+    wait_healthy(&client, 2, START_TIMEOUT).await.unwrap();
     let each = || NAMESPACES.map(|(name, _)| client.namespace(name));
     for objects in each() {
         put(&objects, 0, "first").await;
     }
-    let whole = create(&endpoints, &monday, None).await;
+    let full = create(&endpoints, &monday, None).await;
     assert_eq!(
-        (&whole["since"], &whole["whole_shards"]),
+        (&full["since"], &full["whole_shards"]),
         (&Value::Null, &6.into())
     );
     next_second().await;
@@ -96,13 +96,16 @@ async fn a_cluster_goes_back_to_a_time_between_two_backups() {
         (&"monday".into(), &0.into())
     );
     assert!(since["records"].as_u64() > Some(KEYS as u64), "{since}");
-    drop((client, cluster, old_folder));
+    drop((client, cluster, old_dir));
 
-    let (cluster, _folder) = real::cluster(1, 3, &[]).await;
+    let (cluster, _dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints();
-    let place = tuesday.to_str().unwrap();
+    let backup_path = tuesday.to_str().unwrap();
     std::fs::rename(&monday, &away).unwrap();
-    for verb in [&["backup", "verify", place][..], &["restore", place]] {
+    for verb in [
+        &["backup", "verify", backup_path][..],
+        &["restore", backup_path],
+    ] {
         let refused = run(&endpoints, verb).await;
         assert_eq!((refused.status, refused.stderr.lines().count()), (2, 1));
         assert!(
@@ -112,7 +115,11 @@ async fn a_cluster_goes_back_to_a_time_between_two_backups() {
         );
     }
     std::fs::rename(&away, &monday).unwrap();
-    let early = run(&endpoints, &["restore", place, "--until", "2020-01-01"]).await;
+    let early = run(
+        &endpoints,
+        &["restore", backup_path, "--until", "2020-01-01"],
+    )
+    .await;
     assert!(
         early.status == 2 && early.stderr.contains("any time from"),
         "{}",
@@ -120,20 +127,20 @@ async fn a_cluster_goes_back_to_a_time_between_two_backups() {
     );
 
     for (until, there) in [(Some(&time), good), (None, newest)] {
-        // Another one each time: what it saw before is gone.
-        let client = patient_client(endpoints.clone()).await.unwrap();
-        let mut args = vec!["restore", place, "-o", "json"];
+        // Use a new client each time, because the state that the old one saw is gone.
+        let client = control_client(endpoints.clone()).await.unwrap();
+        let mut args = vec!["restore", backup_path, "-o", "json"];
         args.extend(until.iter().flat_map(|time| ["--until", time.as_str()]));
         let restored = run(&endpoints, &args).await;
         assert_eq!(restored.status, 0, "{}", restored.stderr);
-        let told: Value = serde_json::from_str(&restored.stdout).unwrap();
+        let report: Value = serde_json::from_str(&restored.stdout).unwrap();
         let count = there.iter().flatten().filter(|value| *value != "-").count();
-        assert_eq!(told["objects"], count, "{told}");
+        assert_eq!(report["objects"], count, "{report}");
         for partial in ["earlier_shards", "namespaces_left_out"] {
-            assert_eq!(told[partial], Value::Array(Vec::new()), "{told}");
+            assert_eq!(report[partial], Value::Array(Vec::new()), "{report}");
         }
-        // Namespaces with in-sync copies take reads at once, and writes when these are there.
-        wait_whole(&client, 3, START_LIMIT).await.unwrap();
+        // `in_sync` namespaces serve reads at once, and writes when their replicas are complete.
+        wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();
         assert_eq!(all_values(&client).await, there, "until {until:?}");
         for (name, _) in NAMESPACES {
             let objects = client.namespace(name);

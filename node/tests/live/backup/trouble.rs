@@ -1,21 +1,20 @@
-//! A backup while a primary dies, and of a cluster that no restore could take in.
+//! Tests backups under faults: a primary dies, orphans are outstanding, or the cluster is too large to restore.
 
 use super::run;
-use crate::real;
+use crate::polling::{Polling, pause};
+use crate::{real, serving};
 use serde_json::Value;
 use std::path::Path;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::Shape;
+use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client, wait_healthy};
 use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::Shape;
-use understudy_tools::local_cluster::ready::{START_LIMIT, patient_client, wait_whole};
 
 const OBJECTS: usize = 12;
 
-/// The shard whose file is being written.
+/// Waits for the first shard file, and returns the shard that is being backed up.
 async fn being_read(backup: &Path) -> u64 {
-    let began = Instant::now();
+    let polling = Polling::every_ms(20, START_TIMEOUT);
     loop {
         let files = std::fs::read_dir(backup).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
@@ -23,8 +22,7 @@ async fn being_read(backup: &Path) -> u64 {
         if let Some(newest) = shards.max() {
             return newest;
         }
-        assert!(began.elapsed() < START_LIMIT, "no shard is read");
-        sleep(Duration::from_millis(20)).await;
+        pause!(polling, "no shard is read");
     }
 }
 
@@ -39,80 +37,65 @@ async fn primary_of(client: &Client, shard: u64) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_shard_whose_primary_dies_is_read_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("b");
-    let place = backup.to_str().unwrap().to_string();
-    let (mut cluster, _folder) = real::cluster(1, 3, &[]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("b");
+    let backup_path = backup.to_str().unwrap().to_string();
+    let (mut cluster, _dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints();
-    let client = patient_client(endpoints.clone()).await.unwrap();
-    let policy = NamespacePolicy {
-        shards: 2,
-        copies: 3,
-        ..NamespacePolicy::default()
-    };
-    let made = client.cluster().create_namespace("n", policy, false).await;
-    made.unwrap();
-    wait_whole(&client, 3, START_LIMIT).await.unwrap();
+    let client = control_client(endpoints.clone()).await.unwrap();
+    let policy = serving::policy(2, 3);
+    serving::create(&client, 3, "n", policy).await;
     for number in 0..OBJECTS {
         let large = vec![number as u8; 900_000];
         let put = client.namespace("n").put(format!("k{number}"), large);
-        // Else the failover may cut it off.
+        // Wait for the other replicas, or the failover may lose the write.
         assert_eq!(put.copies(2).send().await.unwrap().copies_durable, 2);
     }
-    // Slowly enough that the primary dies before its shard was read.
-    let asked = endpoints.clone();
+    // Throttle the backup, so that the primary dies before its shard has been read.
+    let targets = endpoints.clone();
     let making = tokio::spawn(async move {
         let slowly = ["--bytes-per-second", "1048576", "-o", "json"];
-        let args = [&["backup", "create", &*place][..], &slowly].concat();
-        run(&asked, &args).await
+        let args = [&["backup", "create", &*backup_path][..], &slowly].concat();
+        run(&targets, &args).await
     });
     let shard = being_read(&backup).await;
     let primary = primary_of(&client, shard).await;
     cluster.kill(&primary).await.unwrap();
     let made = making.await.unwrap();
     assert_eq!(made.status, 0, "{}", made.stderr);
-    let told: Value = serde_json::from_str(&made.stdout).unwrap();
-    assert_eq!(told["objects"], OBJECTS);
-    let lacks = told["lacks"].to_string();
+    let report: Value = serde_json::from_str(&made.stdout).unwrap();
+    assert_eq!(report["objects"], OBJECTS);
+    let lacks = report["lacks"].to_string();
     assert!(lacks.contains("got another primary"), "{lacks}");
     let verified = run(&[], &["backup", "verify", backup.to_str().unwrap()]).await;
     assert_eq!(verified.status, 0, "{}", verified.stderr);
 }
 
-/// Whether their node answers or not: they may still be in its log, where no backup reads them.
+/// Whether or not their node responds, such writes may still be in its log, where no backup reads them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_backup_names_the_shard_whose_cut_off_writes_have_not_come_back() {
-    let (mut cluster, folder) = real::cluster(1, 2, &[]).await;
+async fn backup_names_shards_with_outstanding_orphans() {
+    let (mut cluster, dir) = real::cluster(1, 2, &[]).await;
     let endpoints = cluster.endpoints();
-    let client = patient_client(endpoints.clone()).await.unwrap();
-    let policy = NamespacePolicy {
-        shards: 1,
-        copies: 2,
-        ..NamespacePolicy::default()
-    };
-    let made = client.cluster().create_namespace("n", policy, false).await;
-    made.unwrap();
-    wait_whole(&client, 2, START_LIMIT).await.unwrap();
-    let row = async || {
-        client
-            .cluster()
-            .shards(Some("n"))
-            .await
-            .unwrap()
-            .shards
-            .remove(0)
-    };
+    let client = control_client(endpoints.clone()).await.unwrap();
+    let policy = serving::policy(1, 2);
+    serving::create(&client, 2, "n", policy).await;
+    let row = async || serving::shards(&client, "n").await.remove(0);
     let until_cuts = async |open: bool| {
-        let began = Instant::now();
+        let polling = Polling::every_ms(50, START_TIMEOUT);
         while row().await.open_cuts.is_empty() == open {
-            assert!(began.elapsed() < START_LIMIT, "{:?}", row().await);
-            sleep(Duration::from_millis(50)).await;
+            pause!(polling, "{:?}", row().await);
         }
     };
     let lacks = async |name: &str| {
-        let place = folder.path().join(name);
-        let args = ["backup", "create", place.to_str().unwrap(), "-o", "json"];
+        let backup_path = dir.path().join(name);
+        let args = [
+            "backup",
+            "create",
+            backup_path.to_str().unwrap(),
+            "-o",
+            "json",
+        ];
         let made = run(&endpoints, &args).await;
         assert_eq!(made.status, 0, "{}", made.stderr);
         serde_json::from_str::<Value>(&made.stdout).unwrap()["lacks"].to_string()
@@ -121,62 +104,58 @@ async fn a_backup_names_the_shard_whose_cut_off_writes_have_not_come_back() {
     let primary = primary_of(&client, row().await.shard).await;
     cluster.kill(&primary).await.unwrap();
     until_cuts(true).await;
-    let told = lacks("open").await;
-    assert!(told.contains("shard 0 of n waits for writes"), "{told}");
+    let report = lacks("open").await;
+    assert!(report.contains("shard 0 of n waits for writes"), "{report}");
 
     cluster.restart(&primary).unwrap();
     until_cuts(false).await;
-    let told = lacks("closed").await;
-    assert!(!told.contains("waits for writes"), "{told}");
+    let report = lacks("closed").await;
+    assert!(!report.contains("waits for writes"), "{report}");
 }
 
 /// 64 sites with long names take 16 KiB, and all namespaces have to fit in 2 MiB.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_backup_that_no_restore_would_take_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("b");
-    let place = backup.to_str().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("b");
+    let backup_path = backup.to_str().unwrap();
     let shape = Shape {
         sites: vec![("here".to_string(), 1)],
-        ..real::shape(1, 1, &folder.path().join("cluster"))
+        ..real::shape(1, 1, &dir.path().join("cluster"))
     };
     let cluster = real::start(&shape).await;
     let endpoints = cluster.endpoints();
-    let client = patient_client(endpoints.clone()).await.unwrap();
+    let client = control_client(endpoints.clone()).await.unwrap();
     let others = (1..64).map(|number| format!("{number:0>255}"));
     let sites: Vec<String> = others.chain(["here".to_string()]).collect();
     for number in 0..130 {
         let policy = NamespacePolicy {
-            shards: 1,
-            copies: 1,
             sites: sites.clone(),
-            ..NamespacePolicy::default()
+            ..serving::policy(1, 1)
         };
-        let (cluster, name) = (client.cluster(), format!("n{number}"));
-        let made = cluster.create_namespace(&name, policy, false).await;
-        made.unwrap();
+        serving::start_creating(&client, &format!("n{number}"), policy).await;
     }
-    wait_whole(&client, 1, START_LIMIT).await.unwrap();
-    let refused = run(&endpoints, &["backup", "create", place]).await;
+    wait_healthy(&client, 1, START_TIMEOUT).await.unwrap();
+    let refused = run(&endpoints, &["backup", "create", backup_path]).await;
     assert_eq!(refused.status, 1, "{}", refused.stderr);
-    let told = &refused.stderr;
+    let stderr = &refused.stderr;
     assert!(
-        told.contains("could not be restored") && told.contains("delete namespaces"),
-        "{told}"
+        stderr.contains("could not be restored") && stderr.contains("delete namespaces"),
+        "{stderr}"
     );
-    let verified = run(&[], &["backup", "verify", place]).await;
+    let verified = run(&[], &["backup", "verify", backup_path]).await;
     assert!(
         verified.stderr.contains("was interrupted"),
         "{}",
         verified.stderr
     );
-    // With fewer it is made in the same place.
+    // With fewer namespaces, the backup succeeds in the same directory.
     for number in 0..10 {
         let name = format!("n{number}");
         let deleted = run(&endpoints, &["namespace", "delete", &name]).await;
         assert_eq!(deleted.status, 0, "{}", deleted.stderr);
     }
-    let made = run(&endpoints, &["backup", "create", place]).await;
+    let made = run(&endpoints, &["backup", "create", backup_path]).await;
     assert_eq!(made.status, 0, "{}", made.stderr);
 }

@@ -1,31 +1,32 @@
-//! What a cluster of real processes says of itself and of requests holds: nobody's request runs later, a process that cannot
-//! do its work says so, and a reader that stands still holds up nobody.
+//! Tests that a real cluster's reports hold: a request that was not found never runs later, an unhealthy process
+//! reports it, and a stalled reader blocks no other client.
 
+use crate::polling::{Polling, pause};
 use crate::real;
 use crate::serving;
 use rustix::process::Signal;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use understudy_client::{Client, Error, Event};
+use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, http_get};
 use understudy_proto::failure::Reason;
-use understudy_tools::local_cluster::{LocalCluster, MemberRole, http_get};
 
 const NAMESPACE: &str = "notes";
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Many times less than the managers stand still.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Much shorter than the time for which the managers are paused.
 const DEADLINE: Duration = Duration::from_millis(700);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_nobody_has_never_runs() {
-    let (cluster, _folder, client) = serving::cluster(1, 2, NAMESPACE, 2).await;
+async fn request_that_was_not_found_never_runs() {
+    let (cluster, _dir, client) = serving::cluster(1, 2, NAMESPACE, 2).await;
     let notes = client.namespace(NAMESPACE);
     notes.put("first", "1").await.unwrap();
 
-    // An attempt that comes after the question.
+    // The attempt arrives after the outcome lookup.
     let late = client.session().next_request_id();
-    let looked = notes.outcome(late).look_only().await.unwrap();
-    assert!(looked.found.is_empty());
+    let peeked = notes.outcome(late).look_only().await.unwrap();
+    assert!(peeked.found.is_empty());
     let traces = notes.outcome(late).await.unwrap();
     assert!(
         traces.found.is_empty() && traces.is_complete(),
@@ -34,9 +35,9 @@ async fn what_nobody_has_never_runs() {
     let refused = notes.put("late", "1").request_id(late).send().await;
     match refused {
         Err(Error::Invalid(failure)) => assert_eq!(failure.reason, Reason::RequestIdReused),
-        other => panic!("{late} ran after nobody had it: {other:?}"),
+        other => panic!("{late} ran after a lookup did not find it: {other:?}"),
     }
-    // Asked again it is the same, and what ran is found.
+    // A second lookup gives the same result, and a request that ran is found.
     assert!(notes.outcome(late).await.unwrap().is_complete());
     let ran = notes.put("ran", "1").await.unwrap();
     assert_eq!(notes.outcome(ran.request_id).await.unwrap().found.len(), 1);
@@ -59,10 +60,10 @@ async fn what_nobody_has_never_runs() {
         "nobody could register the client"
     );
     cluster.signal("manager-1", Signal::CONT).unwrap();
-    // Registered with the same answer that the first write waited for.
+    // The response that registers this client is the one that the first write waited for.
     theirs
         .put("registered", "1")
-        .deadline(PATIENCE)
+        .deadline(TIMEOUT)
         .await
         .unwrap();
     assert!(notes.get("waited").await.unwrap().is_none());
@@ -71,13 +72,13 @@ async fn what_nobody_has_never_runs() {
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-/// So many were more than could be visited one after the other.
+/// More shards than a sequential lookup can visit in time.
 const MANY_SHARDS: u32 = 3_000;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_request_is_looked_for_in_thousands_of_shards() {
-    let (cluster, _folder, client) = serving::cluster(1, 2, NAMESPACE, MANY_SHARDS).await;
+async fn outcome_lookup_covers_thousands_of_shards() {
+    let (cluster, _dir, client) = serving::cluster(1, 2, NAMESPACE, MANY_SHARDS).await;
     let notes = client.namespace(NAMESPACE);
     let ran = notes.put("ran", "1").await.unwrap();
     let traces = notes.outcome(ran.request_id).await.unwrap();
@@ -87,7 +88,7 @@ async fn a_request_is_looked_for_in_thousands_of_shards() {
     let began = Instant::now();
     let traces = loop {
         let traces = notes.outcome(nowhere).await.unwrap();
-        if traces.is_complete() || began.elapsed() > PATIENCE {
+        if traces.is_complete() || began.elapsed() > TIMEOUT {
             break traces;
         }
     };
@@ -101,20 +102,14 @@ async fn a_request_is_looked_for_in_thousands_of_shards() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_process_that_cannot_do_its_work_says_so() {
-    let (mut cluster, _folder) = real::cluster(3, 1, &[]).await;
-    // The third manager is left alone; the node keeps its lease of nobody, as it has no primary.
+async fn unhealthy_process_reports_its_condition() {
+    let (mut cluster, _dir) = real::cluster(3, 1, &[]).await;
+    // The third manager is left without a majority. The node has no primary, so it needs no lease.
     cluster.kill("manager-1").await.unwrap();
     cluster.kill("manager-2").await.unwrap();
-    until(
-        &cluster,
-        "manager-3",
-        503,
-        "majority is reached|no majority",
-    )
-    .await;
+    wait_for_readyz(&cluster, "manager-3", 503, "leads a majority|no majority").await;
     let port = cluster.member("node-1").unwrap().ports.admin;
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let (_, text) = http_get(port, "/status").await.unwrap();
         let status: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -122,30 +117,30 @@ async fn a_process_that_cannot_do_its_work_says_so() {
             assert_eq!(status["ready"], true, "{text}");
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{text}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{text}");
     }
     cluster.restart("manager-1").unwrap();
-    until(&cluster, "manager-3", 200, "ready").await;
+    wait_for_readyz(&cluster, "manager-3", 200, "ready").await;
     let (why, help) = (
         "no answer from manager 2",
         "`understudy cluster replace --manager 2 ",
     );
-    is_told(&cluster, "managers", why, help).await;
+    wait_until_reported(&cluster, "managers", why, help).await;
     cluster.kill("node-1").await.unwrap();
     let (why, help) = (
         "no heartbeat from node 1 (node-1)",
         "`understudy cluster replace 1`",
     );
-    is_told(&cluster, "nodes", why, help).await;
+    wait_until_reported(&cluster, "nodes", why, help).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-/// What is missing elsewhere stands in the cluster's status, with the command that helps, and, at the leader, in its log and its metrics.
-async fn is_told(cluster: &LocalCluster, condition: &str, why: &str, help: &str) {
-    let client = serving::client(cluster, PATIENCE).await;
+/// Waits until a problem appears in the cluster status, with the command that fixes it, and in the leader's log and
+/// metrics.
+async fn wait_until_reported(cluster: &LocalCluster, condition: &str, why: &str, help: &str) {
+    let client = serving::client(cluster, TIMEOUT).await;
     let metric = format!("understudy_condition{{name=\"{condition}\"}} 1");
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let status = client.cluster().status().await.unwrap();
         let leader = cluster.member(&format!("manager-{}", status.leader));
@@ -159,42 +154,40 @@ async fn is_told(cluster: &LocalCluster, condition: &str, why: &str, help: &str)
         {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{status:?}\n{metrics}\n{log}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{status:?}\n{metrics}\n{log}");
     }
 }
 
-/// Waits until `/readyz` answers so, with one of these words.
-async fn until(cluster: &LocalCluster, member: &str, wanted: u16, words: &str) {
+/// Waits until `/readyz` returns `expected` and one of the `|`-separated `texts`.
+async fn wait_for_readyz(cluster: &LocalCluster, member: &str, expected: u16, texts: &str) {
     let port = cluster.member(member).unwrap().ports.admin;
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let (status, text) = http_get(port, "/readyz").await.unwrap();
-        if status == wanted && words.split('|').any(|word| text.contains(word)) {
+        if status == expected && texts.split('|').any(|word| text.contains(word)) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{member}: {status} {text}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{member}: {status} {text}");
     }
 }
 
-/// Together they can hold more than the window of one connection.
-const STANDING: usize = 6;
+/// Together, this many stalled watches can fill the flow-control window of one connection.
+const STALLED: usize = 6;
 const VALUE: usize = 256 * 1024;
 const WRITES: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_watch_that_stands_still_holds_up_nobody_and_ends_with_its_namespace() {
-    let (cluster, _folder, _) = serving::cluster(1, 2, NAMESPACE, 2).await;
-    let client = serving::client(&cluster, PATIENCE).await;
+async fn stalled_watch_blocks_no_other_and_watches_end_with_their_namespace() {
+    let (cluster, _dir, _) = serving::cluster(1, 2, NAMESPACE, 2).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
     let notes = client.namespace(NAMESPACE);
-    let mut standing = Vec::new();
-    for _ in 0..STANDING {
+    let mut stalled = Vec::new();
+    for _ in 0..STALLED {
         let mut watch = notes.watch("");
-        // It has begun, and is never read again.
+        // The watch has started, and is never read again.
         watch.next().await.unwrap();
-        standing.push(watch);
+        stalled.push(watch);
     }
     let mut reading = notes.watch("");
     while reading.positions().len() < 2 {
@@ -210,10 +203,10 @@ async fn a_watch_that_stands_still_holds_up_nobody_and_ends_with_its_namespace()
             seen += change.changes.len();
         }
     }
-    drop(standing);
+    drop(stalled);
 
     client.cluster().delete_namespace(NAMESPACE).await.unwrap();
-    let ended = timeout(PATIENCE, async {
+    let ended = timeout(TIMEOUT, async {
         loop {
             if let Err(error) = reading.next().await {
                 return error;

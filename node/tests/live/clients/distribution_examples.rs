@@ -1,25 +1,26 @@
-//! The examples of distributions against a real cluster: a hundred web servers of which one refuses a setting, and programs in Python
-//! that read a folder, and that are asked themselves.
+//! Runs the distribution examples against a real cluster: a hundred web servers, one of which refuses a setting, and
+//! Python programs that read a subscribed directory or give consent themselves.
 
 use crate::asked::{Ended, ask, command};
+use crate::running::Running;
 use crate::serving;
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 use understudy_client::Client;
-use understudy_tools::local_cluster::{LocalCluster, http_get};
+use understudy_devcluster::local_cluster::{LocalCluster, http_get};
 
 const LIMIT: Duration = Duration::from_secs(90);
 const SERVERS: usize = 100;
 const CONSENT: &str = "30000";
 
-/// A program of the examples, and the lines that it prints.
+/// A running example program, and the lines that it prints.
 struct Program {
-    process: Child,
+    _process: Running,
     lines: Receiver<String>,
 }
 
@@ -31,44 +32,40 @@ impl Program {
             panic!("{program}: {error}; the examples are built with the tests of all packages");
         });
         let output = BufReader::new(process.stdout.take().unwrap());
-        let (tell, lines) = channel();
+        let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                let _ = tell.send(line);
+                let _ = sender.send(line);
             }
         });
-        Program { process, lines }
+        Program {
+            _process: Running(process),
+            lines,
+        }
     }
 
     fn next(&self) -> String {
         self.lines.recv_timeout(LIMIT).expect("it tells something")
     }
 
-    /// Gives the line.
-    fn until(&self, wanted: &str) -> String {
+    /// Returns the next line that contains `expected`.
+    fn until(&self, expected: &str) -> String {
         let mut before = VecDeque::new();
         let until = Instant::now() + LIMIT;
         while let Ok(line) = self
             .lines
             .recv_timeout(until.saturating_duration_since(Instant::now()))
         {
-            if line.contains(wanted) {
+            if line.contains(expected) {
                 return line;
             }
             before.push_back(line);
         }
-        panic!("'{wanted}' does not come after {before:?}");
+        panic!("'{expected}' does not come after {before:?}");
     }
 }
 
-impl Drop for Program {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-/// Runs the commands with which the example begins, up to its own start.
+/// Runs the setup commands from the example's header comment.
 async fn distribution(cluster: &LocalCluster) -> (Client, String) {
     let client = serving::client(cluster, LIMIT).await;
     let endpoints = cluster.endpoints().join(",");
@@ -80,25 +77,25 @@ async fn distribution(cluster: &LocalCluster) -> (Client, String) {
     for command in commands {
         let words: Vec<&str> = command.split_whitespace().collect();
         let ended = ask(&endpoints, &words, b"");
-        assert_eq!(ended.status, 0, "{command}: {}", told(&ended));
+        assert_eq!(ended.status, 0, "{command}: {}", output(&ended));
         count += 1;
     }
     assert_eq!(count, 3, "{example}");
     (client, endpoints)
 }
 
-/// Who is not known yet is not asked.
-async fn until_asked(client: &Client, count: usize) {
+/// Waits for `count` registered subscribers. An update does not wait for the consent of an unregistered one.
+async fn wait_for_subscribers(client: &Client, count: usize) {
     let until = Instant::now() + LIMIT;
     loop {
         let listed = client.namespace("config").subscribers().await.unwrap();
-        let asked = listed
+        let registered = listed
             .subscribers
             .iter()
             .filter(|each| each.since.is_some());
-        match asked.count() {
-            asked if asked >= count => return,
-            asked => assert!(Instant::now() < until, "{asked} of {count} are asked"),
+        match registered.count() {
+            registered if registered >= count => return,
+            registered => assert!(Instant::now() < until, "{registered} of {count} are asked"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -109,14 +106,14 @@ fn publish(endpoints: &str, key: &str, value: &str) -> Ended {
     ask(endpoints, &args, b"")
 }
 
-fn told(ended: &Ended) -> String {
+fn output(ended: &Ended) -> String {
     format!("{}{}", ended.stdout, ended.stderr)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn none_of_a_hundred_web_servers_uses_what_one_of_them_refuses() {
-    let (cluster, folder) = crate::real::cluster(1, 3, &[]).await;
+    let (cluster, dir) = crate::real::cluster(1, 3, &[]).await;
     let (client, endpoints) = distribution(&cluster).await;
     let config = client.namespace("config");
 
@@ -128,7 +125,7 @@ async fn none_of_a_hundred_web_servers_uses_what_one_of_them_refuses() {
         let most = if number == 37 { "200" } else { "500" };
         let mut command = Command::new(&example);
         let command = command.arg(&endpoints).arg(&name);
-        Program::start(command.arg(folder.path().join(&name)).arg(most))
+        Program::start(command.arg(dir.path().join(&name)).arg(most))
     };
     let servers: Vec<Program> = (0..SERVERS).map(start).collect();
     let port = |server: &Program| -> u16 {
@@ -140,12 +137,12 @@ async fn none_of_a_hundred_web_servers_uses_what_one_of_them_refuses() {
         port.unwrap_or_else(|| panic!("'{address}' is an address"))
     };
     let ports: Vec<u16> = servers.iter().map(port).collect();
-    until_asked(&client, SERVERS).await;
+    wait_for_subscribers(&client, SERVERS).await;
 
     let refused = publish(&endpoints, "web/connections", "300");
-    assert_eq!(refused.status, 4, "{}", told(&refused));
-    for told_of in ["web-37", "300 connections are more than 200"] {
-        assert!(told(&refused).contains(told_of), "{}", told(&refused));
+    assert_eq!(refused.status, 4, "{}", output(&refused));
+    for expected in ["web-37", "300 connections are more than 200"] {
+        assert!(output(&refused).contains(expected), "{}", output(&refused));
     }
     assert_eq!(
         config
@@ -163,11 +160,11 @@ async fn none_of_a_hundred_web_servers_uses_what_one_of_them_refuses() {
             (200, "hello".to_string())
         );
     }
-    // Corrected, and with another greeting: all take both.
+    // All servers accept the corrected value and a new greeting.
     let accepted = publish(&endpoints, "web/connections", "150");
-    assert_eq!(accepted.status, 0, "{}", told(&accepted));
+    assert_eq!(accepted.status, 0, "{}", output(&accepted));
     let accepted = publish(&endpoints, "web/greeting", "two");
-    assert_eq!(accepted.status, 0, "{}", told(&accepted));
+    assert_eq!(accepted.status, 0, "{}", output(&accepted));
     let until = Instant::now() + LIMIT;
     for port in &ports {
         while http_get(*port, "/").await.unwrap().1 != "two" {
@@ -182,11 +179,11 @@ async fn none_of_a_hundred_web_servers_uses_what_one_of_them_refuses() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn programs_in_python_read_the_folder_and_consent_themselves() {
+async fn programs_in_python_read_the_dir_and_consent_themselves() {
     let python = std::env::var_os("UNDERSTUDY_PYTHON").expect(
         "UNDERSTUDY_PYTHON names a Python with the packages of the example; run: bash .ci/run live",
     );
-    let (cluster, folder) = crate::real::cluster(1, 3, &[]).await;
+    let (cluster, temp_dir) = crate::real::cluster(1, 3, &[]).await;
     let (client, endpoints) = distribution(&cluster).await;
     client
         .namespace("config")
@@ -202,7 +199,7 @@ async fn programs_in_python_read_the_folder_and_consent_themselves() {
         command
     };
 
-    let kept = folder.path().join("kept");
+    let kept = temp_dir.path().join("kept");
     let dir = kept.to_str().unwrap();
     let subscribe = ["subscribe", "-n", "config", "--scope", "all/", "--dir", dir];
     let subscribe = [&subscribe[..], &["--name", "folder", "-o", "json"]].concat();
@@ -212,7 +209,7 @@ async fn programs_in_python_read_the_folder_and_consent_themselves() {
     let reads = Program::start(program("settings.py").arg(&kept));
     reads.until("{'threads': '4'}");
 
-    let file = folder.path().join("settings.json");
+    let file = temp_dir.path().join("settings.json");
     let consents = || {
         let mut command = program("consent.py");
         let command = command
@@ -220,24 +217,24 @@ async fn programs_in_python_read_the_folder_and_consent_themselves() {
             .arg(&file);
         Program::start(command)
     };
-    let asked = consents();
-    asked.until(r#"uses {"all/threads": "4"}"#);
-    until_asked(&client, 2).await;
+    let consenting = consents();
+    consenting.until(r#"uses {"all/threads": "4"}"#);
+    wait_for_subscribers(&client, 2).await;
     let refused = publish(&endpoints, "all/threads", "many");
-    assert_eq!(refused.status, 4, "{}", told(&refused));
+    assert_eq!(refused.status, 4, "{}", output(&refused));
     assert!(
-        told(&refused).contains("'many' is no number of threads"),
+        output(&refused).contains("'many' is no number of threads"),
         "{}",
-        told(&refused)
+        output(&refused)
     );
-    asked.until("refuses: 'many' is no number");
+    consenting.until("refuses: 'many' is no number");
     let accepted = publish(&endpoints, "all/threads", "8");
-    assert_eq!(accepted.status, 0, "{}", told(&accepted));
-    asked.until(r#"uses {"all/threads": "8"}"#);
+    assert_eq!(accepted.status, 0, "{}", output(&accepted));
+    consenting.until(r#"uses {"all/threads": "8"}"#);
     reads.until("{'threads': '8'}");
 
-    // Without the cluster it begins with what it has.
-    drop(asked);
+    // Without the cluster, the program starts with its saved settings.
+    drop(consenting);
     cluster.stop().await;
     assert_eq!(consents().next(), r#"uses {"all/threads": "8"}"#);
 }

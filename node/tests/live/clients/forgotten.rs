@@ -1,31 +1,28 @@
-//! The lifetime of outcomes on real processes: what a client needs no more is forgotten, its numbers never run again, at no later
-//! primary; what is kept gets its first answer.
+//! Tests the expiry of outcomes on real processes. An outcome that a client no longer needs is forgotten, and its
+//! request never runs again, not even at a later primary. A request whose outcome is kept gets its first response.
 
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
 use understudy_client::{Error, Namespace, RequestId};
+use understudy_devcluster::local_cluster::MemberRole;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::get_outcome_response::found::Where;
-use understudy_tools::local_cluster::MemberRole;
-use understudy_tools::local_cluster::ready::wait_whole;
 
 const NODES: u16 = 2;
 const WRITES: u64 = 400;
 const KEPT: u32 = 64;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_forgotten_number_never_runs_again() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
-    let client = serving::client(&cluster, PATIENCE).await;
+async fn expired_request_never_runs_again() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
     let policy = NamespacePolicy {
-        shards: 1,
-        copies: u32::from(NODES),
         dedup_entries: KEPT,
-        ..NamespacePolicy::default()
+        ..serving::policy(1, u32::from(NODES))
     };
     serving::create(&client, NODES, "orders", policy).await;
     let orders = client.namespace("orders");
@@ -38,20 +35,12 @@ async fn a_forgotten_number_never_runs_again() {
     let (first, last) = (ids[0], ids[ids.len() - 1]);
     wait_until_forgotten(&orders, first).await;
     check(&orders, first, last).await;
-    let nodes: Vec<String> = cluster
-        .members()
-        .iter()
-        .filter(|member| member.role == MemberRole::Node)
-        .map(|member| member.name.clone())
-        .collect();
+    let nodes = serving::names(&cluster, MemberRole::Node);
     for node in &nodes {
         cluster.kill(node).await.unwrap();
         check(&orders, first, last).await;
-        cluster.restart(node).unwrap();
-        cluster.wait_member_ready(node, PATIENCE).await.unwrap();
-        wait_whole(&client, u32::from(NODES), PATIENCE)
-            .await
-            .unwrap();
+        serving::restart(&mut cluster, node, TIMEOUT).await;
+        serving::until_healthy(&client, NODES, TIMEOUT).await;
     }
     check(&orders, first, last).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
@@ -63,26 +52,25 @@ async fn add(orders: &Namespace, id: RequestId) -> Result<bool, Error> {
 }
 
 async fn wait_until_forgotten(orders: &Namespace, id: RequestId) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     while found(orders, id).await != [Where::Expired] {
-        assert!(began.elapsed() < PATIENCE, "the primary forgets {id}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "the primary forgets {id}");
     }
 }
 
 async fn found(orders: &Namespace, id: RequestId) -> Vec<Where> {
     let began = Instant::now();
     loop {
-        let told = orders.outcome(id).send().await.unwrap();
-        // On a busy machine the primary may be silent for a moment.
-        if told.unserved_shards.is_empty() {
-            return told.found.iter().map(|trace| trace.place).collect();
+        let traces = orders.outcome(id).send().await.unwrap();
+        // On a busy machine the primary may briefly not respond.
+        if traces.unserved_shards.is_empty() {
+            return traces.found.iter().map(|trace| trace.place).collect();
         }
-        assert!(began.elapsed() < PATIENCE, "{told:?}");
+        assert!(began.elapsed() < TIMEOUT, "{traces:?}");
     }
 }
 
-/// The first number is refused and the last one known; neither runs.
+/// Asserts that neither request runs: the first is refused as expired, and the last is a duplicate.
 async fn check(orders: &Namespace, first: RequestId, last: RequestId) {
     let refused = add(orders, first).await;
     assert!(

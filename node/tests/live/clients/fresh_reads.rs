@@ -1,10 +1,11 @@
-//! Reads at copies of a real cluster: a session sees its write at each of them, a copy knows how old it is, and one that
-//! nobody tells anything any more refuses what it cannot promise.
+//! Tests reads at the replicas of a real cluster. A session sees its writes at each replica, a replica knows its
+//! staleness, and an isolated replica refuses reads that it cannot guarantee.
 
 use crate::serving;
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 use understudy_client::ReadLevel;
+use understudy_devcluster::local_cluster::MemberRole;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_proto::v1::objects_client::ObjectsClient;
@@ -12,14 +13,12 @@ use understudy_proto::v1::{
     NamespacePolicy, Pair, ReadLevel as Level, ReadRequest, ReadResponse, ScanRequest,
     SessionTokens,
 };
-use understudy_tools::local_cluster::MemberRole;
-use understudy_tools::local_cluster::ready::wait_whole;
 
 const NODES: u16 = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "default";
 
-fn question(level: Level) -> ReadRequest {
+fn read_request(level: Level) -> ReadRequest {
     ReadRequest {
         namespace: NAMESPACE.to_string(),
         keys: vec!["k".into()],
@@ -34,7 +33,7 @@ fn session(token: Pair) -> ReadRequest {
     ReadRequest {
         token: Some(token),
         deadline_ms: 10_000,
-        ..question(Level::Session)
+        ..read_request(Level::Session)
     }
 }
 
@@ -53,19 +52,19 @@ fn session_scan(token: Pair) -> ScanRequest {
 fn bounded(staleness_ms: u32) -> ReadRequest {
     ReadRequest {
         staleness_ms,
-        ..question(Level::Bounded)
+        ..read_request(Level::Bounded)
     }
 }
 
-async fn read(endpoint: &str, question: ReadRequest) -> Result<ReadResponse, Failure> {
+async fn read(endpoint: &str, request: ReadRequest) -> Result<ReadResponse, Failure> {
     let mut objects = ObjectsClient::connect(endpoint.to_string()).await.unwrap();
-    match objects.read(question).await {
+    match objects.read(request).await {
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) => Err(Failure::from_status(&status).unwrap_or_else(|| panic!("{status}"))),
     }
 }
 
-fn reads(answer: &ReadResponse, value: &str) -> bool {
+fn has_value(answer: &ReadResponse, value: &str) -> bool {
     let object = answer.objects[0].object.as_ref();
     let component = object.and_then(|object| object.components.first());
     let held = component.and_then(|c| c.value.as_ref()?.kind.clone());
@@ -74,13 +73,13 @@ fn reads(answer: &ReadResponse, value: &str) -> bool {
     ))
 }
 
-/// Asks until the copy is as fresh as that.
+/// Retries a bounded read until the replica is fresh enough.
 async fn becomes_fresh(endpoint: &str, staleness_ms: u32) -> ReadResponse {
     let began = Instant::now();
     loop {
         match read(endpoint, bounded(staleness_ms)).await {
             Ok(answer) => return answer,
-            Err(failure) => assert!(began.elapsed() < PATIENCE, "{failure}"),
+            Err(failure) => assert!(began.elapsed() < TIMEOUT, "{failure}"),
         }
     }
 }
@@ -88,21 +87,12 @@ async fn becomes_fresh(endpoint: &str, staleness_ms: u32) -> ReadResponse {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn scans_of_an_in_sync_shard_are_answered_while_others_write() {
-    let (cluster, _folder, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
+    let (cluster, _dir, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
-        copies: u32::from(NODES),
-        shards: 1,
-        ..NamespacePolicy::default()
+        ..serving::policy(1, u32::from(NODES))
     };
-    let made = client
-        .cluster()
-        .create_namespace("strict", policy, false)
-        .await;
-    made.unwrap();
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    serving::create(&client, NODES, "strict", policy).await;
     let strict = client.namespace("strict");
     let writing = tokio::spawn({
         let strict = strict.clone();
@@ -149,8 +139,8 @@ async fn scans_of_an_in_sync_shard_are_answered_while_others_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
-    let (cluster, _folder, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
+async fn replicas_serve_reads_that_they_can_guarantee_and_refuse_the_rest() {
+    let (cluster, _dir, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
     let nodes = client.cluster().nodes().await.unwrap().nodes;
     let endpoint = |id: u64| {
         let node = nodes.iter().find(|node| node.node == id).unwrap();
@@ -160,7 +150,7 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
         )
     };
 
-    // Each copy shows the session its writes, one after the other, itself.
+    // Each replica serves the session's writes itself, without forwarding.
     let shop = client.namespace(NAMESPACE);
     for round in 0..20 {
         let value = format!("v{round}");
@@ -178,7 +168,7 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
             assert!(page.tokens[&0].version >= token.version, "{page:?}");
             let answer = read(&endpoint, session(token)).await.unwrap();
             assert_eq!(answer.node, node.node);
-            assert!(reads(&answer, &value), "{answer:?}");
+            assert!(has_value(&answer, &value), "{answer:?}");
         }
         let own = shop.scan().level(ReadLevel::Session).next_page().await;
         let own = own.unwrap().unwrap();
@@ -187,14 +177,8 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
         assert_eq!(get.unwrap().value().unwrap(), value.as_str());
     }
 
-    // And knows that it is about as old as the heartbeats are apart.
-    let shard = client
-        .cluster()
-        .shards(Some(NAMESPACE))
-        .await
-        .unwrap()
-        .shards[0]
-        .clone();
+    // Each secondary knows that its staleness is about one heartbeat interval.
+    let shard = serving::shards(&client, NAMESPACE).await[0].clone();
     let (primary_name, primary) = endpoint(shard.primary);
     for id in &shard.secondaries {
         let answer = becomes_fresh(&endpoint(*id).1, 2_000).await;
@@ -208,7 +192,7 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
         .level(ReadLevel::Bounded(Duration::from_secs(2)));
     assert!(get.await.unwrap().is_some());
 
-    // The primary and the only manager stand still: the secondaries hear nothing, and nobody takes over.
+    // Pause the primary and the only manager, so that the secondaries get no messages and no failover happens.
     cluster.signal("manager-1", Signal::STOP).unwrap();
     cluster.signal(&primary_name, Signal::STOP).unwrap();
     tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -219,7 +203,7 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
         let age: u64 = refused.metadata["age_ms"].parse().unwrap();
         assert!(age > 1_000, "{refused}");
         let patient = read(&endpoint, bounded(60_000)).await.unwrap();
-        assert!(reads(&patient, "v19"), "{patient:?}");
+        assert!(has_value(&patient, "v19"), "{patient:?}");
         let scan = |staleness_ms| ScanRequest {
             namespace: NAMESPACE.to_string(),
             level: Level::Bounded.into(),
@@ -234,7 +218,7 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
         assert_eq!(refused.reason, Reason::CopyBehind);
         let page = objects.scan(scan(60_000)).await.unwrap().into_inner();
         assert_eq!(page.objects.len(), 1);
-        // What a session saw here before, it sees again.
+        // A session can still read the state that it saw here before.
         let token = patient.token.unwrap();
         assert!(read(&endpoint, session(token)).await.is_ok());
         let ahead = Pair {
@@ -259,12 +243,10 @@ async fn copies_answer_what_they_can_promise_and_refuse_the_rest() {
 
     cluster.signal(&primary_name, Signal::CONT).unwrap();
     cluster.signal("manager-1", Signal::CONT).unwrap();
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    serving::until_healthy(&client, NODES, TIMEOUT).await;
     for node in &nodes {
         let answer = becomes_fresh(&endpoint(node.node).1, 1_000).await;
-        assert!(reads(&answer, "v19"), "{answer:?}");
+        assert!(has_value(&answer, "v19"), "{answer:?}");
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

@@ -1,31 +1,31 @@
-//! Who may do what, in a cluster of real processes: by certificate and by token, until it is revoked.
+//! Tests permissions in a cluster of real processes: by certificate and by token, until they are revoked.
 
 use super::tls::World;
 use crate::asked::{Ended, command, run};
+use crate::polling::{Polling, pause};
 use serde_json::{Value, json};
 use std::path::Path;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::tls::{Files, Tls};
-use understudy_tools::local_cluster::http_get_over;
+use understudy_devcluster::local_cluster::http_get_over;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn document(ended: &Ended) -> Value {
     assert_eq!(ended.status, 0, "{}", ended.stderr);
     serde_json::from_str(&ended.stdout).expect("one JSON document")
 }
 
-/// With a token, and no certificate.
-fn ask_with_token(world: &World, token: &Path, args: &[&str]) -> Ended {
-    let mut asking = command(&world.endpoints(), args);
-    asking.env("UNDERSTUDY_TOKEN_FILE", token);
-    asking.env("UNDERSTUDY_TLS_CA", world.certificate("ca"));
-    run(&mut asking, b"")
+/// Runs a command with a token and without a certificate.
+fn run_with_token(world: &World, token: &Path, args: &[&str]) -> Ended {
+    let mut cli = command(&world.endpoints(), args);
+    cli.env("UNDERSTUDY_TOKEN_FILE", token);
+    cli.env("UNDERSTUDY_TLS_CA", world.certificate("ca"));
+    run(&mut cli, b"")
 }
 
-/// Whether whoever shows that certificate is told how the agent's processes are.
-async fn is_told_by_agent(world: &mut World, name: &str) -> bool {
+/// Returns whether the agent reports the status of its processes to the holder of that certificate.
+async fn can_read_agent_status(world: &mut World, name: &str) -> bool {
     let tls = Tls::load(Files::beside(world.certificate(name))).unwrap();
     let port = world.agent_admin_port();
     let answered = http_get_over(Some(&tls), port, "/status").await;
@@ -34,43 +34,36 @@ async fn is_told_by_agent(world: &mut World, name: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn an_agent_tells_how_it_is_to_those_who_may_read_the_cluster() {
+async fn agent_status_needs_the_right_to_read_the_cluster() {
     let mut world = World::start().await;
     world.certify(&["create-client", "bob"]);
-    let began = Instant::now();
+    let polling = Polling::every_ms(200, TIMEOUT);
     while world.ask("alice", &["grants", "on"]).status != 0 {
-        assert!(began.elapsed() < PATIENCE, "grants stay off");
-        sleep(Duration::from_millis(200)).await;
+        pause!(polling, "grants stay off");
     }
-    for told in [false, true] {
-        if told {
+    for is_granted in [false, true] {
+        if is_granted {
             let grant = ["grant", "bob", "read", "--cluster", "-o", "json"];
             document(&world.ask("alice", &grant));
         }
-        let began = Instant::now();
-        while is_told_by_agent(&mut world, "bob").await != told {
-            assert!(began.elapsed() < PATIENCE, "bob is told: {}", !told);
-            sleep(Duration::from_millis(200)).await;
+        let polling = Polling::every_ms(200, TIMEOUT);
+        while can_read_agent_status(&mut world, "bob").await != is_granted {
+            pause!(polling, "bob can read the status: {}", !is_granted);
         }
-        assert!(is_told_by_agent(&mut world, "alice").await);
+        assert!(can_read_agent_status(&mut world, "alice").await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_name_may_do_what_was_granted_until_it_is_revoked() {
+async fn grant_applies_until_it_is_revoked() {
     let world = World::start().await;
     world.certify(&["create-client", "bob"]);
     let alice = |args: &[&str]| world.ask("alice", &[args, &["-o", "json"]].concat());
-    // A new cluster first finds out that all its members know grants.
-    let began = Instant::now();
+    // A new cluster first has to learn that all its members support grants.
+    let polling = Polling::every_ms(200, Duration::from_secs(60));
     while alice(&["grants", "on"]).status != 0 {
-        assert!(
-            began.elapsed() < Duration::from_secs(60),
-            "{}",
-            alice(&["grants", "on"]).stderr
-        );
-        sleep(Duration::from_millis(200)).await;
+        pause!(polling, "{}", alice(&["grants", "on"]).stderr);
     }
     document(&alice(&["namespace", "create", "shop"]));
 
@@ -112,7 +105,7 @@ async fn a_name_may_do_what_was_granted_until_it_is_revoked() {
     );
     assert_eq!(put("a/1").status, 1);
 
-    let token = world.folder().join("robot.token");
+    let token = world.dir().join("robot.token");
     let made = document(&alice(&[
         "token",
         "create",
@@ -121,7 +114,7 @@ async fn a_name_may_do_what_was_granted_until_it_is_revoked() {
         token.to_str().unwrap(),
     ]));
     document(&alice(&["grant", "robot", "read", "shop"]));
-    let get = |world: &World| ask_with_token(world, &token, &["get", "a/1", "-n", "shop"]);
+    let get = |world: &World| run_with_token(world, &token, &["get", "a/1", "-n", "shop"]);
     assert_eq!(get(&world).stdout.trim(), "1", "{}", get(&world).stderr);
     let mut plain = command(&world.endpoints(), &["get", "a/1", "-n", "shop"]);
     let plain = run(plain.env("UNDERSTUDY_TOKEN_FILE", &token), b"");

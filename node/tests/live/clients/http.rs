@@ -1,4 +1,5 @@
-//! The store over HTTP/1.1, as `curl` uses it: a plain socket, against real nodes of which one has to pass each call on.
+//! Tests the HTTP/1.1 API as `curl` uses it: over a plain socket, against two real nodes, one of which has to forward
+//! each call.
 
 use crate::{real, serving};
 use serde_json::{Value, json};
@@ -6,9 +7,9 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Http<'a> {
     cluster: &'a LocalCluster,
@@ -19,14 +20,14 @@ impl Http<'_> {
     fn send(&self, head: &str, body: &str) -> TcpStream {
         let port = self.cluster.member(self.node).unwrap().ports.public;
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let request = format!("{head}\r\nHost: localhost\r\nConnection: close\r\n\r\n{body}");
         stream.write_all(request.as_bytes()).unwrap();
         stream
     }
 
-    /// Status and document. Asks again as long as the answer says so.
-    fn ask(&self, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
+    /// Returns the status and the JSON body. Retries while the status is 503.
+    fn request(&self, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let about_body = match body.len() {
             0 => String::new(),
@@ -37,17 +38,17 @@ impl Http<'_> {
         let head = format!("{method} {path} HTTP/1.1{about_body}");
         let began = Instant::now();
         loop {
-            let answer = heard(self.send(&head, &body));
+            let answer = read_response(self.send(&head, &body));
             println!("{method} {path}: {answer:?}");
             // On a slow machine the managers may not have registered a new client yet.
-            if answer.0 != 503 || began.elapsed() > PATIENCE {
+            if answer.0 != 503 || began.elapsed() > TIMEOUT {
                 return answer;
             }
         }
     }
 }
 
-fn heard(mut stream: TcpStream) -> (u16, Value) {
+fn read_response(mut stream: TcpStream) -> (u16, Value) {
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -58,14 +59,14 @@ fn heard(mut stream: TcpStream) -> (u16, Value) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_socket_is_enough_to_use_the_store() {
-    let (cluster, _folder) = real::cluster(1, 2, &[]).await;
+    let (cluster, _dir) = real::cluster(1, 2, &[]).await;
     let client = serving::namespace(&cluster, 2, "shop", 4).await;
     let [one, other] = ["node-1", "node-2"].map(|node| Http {
         cluster: &cluster,
         node,
     });
 
-    // A watch from before the first change, until it has told of it.
+    // Start a watch before the first change, and keep it until it has reported the change.
     let watch = one.send(
         "GET /v1/shop/watch?prefix=users/&progress=true HTTP/1.1",
         "",
@@ -82,87 +83,87 @@ async fn a_socket_is_enough_to_use_the_store() {
         begun.extend(shards.cloned());
     }
 
-    // One of the nodes passes each call on.
+    // One of the nodes forwards each call.
     let path = "/v1/shop/objects/users/7";
-    let (status, written) = one.ask("PUT", path, Some(json!({"value": "Ada"})));
+    let (status, written) = one.request("PUT", path, Some(json!({"value": "Ada"})));
     assert_eq!((status, &written["outcome"]), (200, &json!("applied")));
-    let (status, read) = other.ask("GET", path, None);
+    let (status, read) = other.request("GET", path, None);
     assert_eq!((status, &read["key"]), (200, &json!("users/7")));
     assert_eq!(
         (&read["value"], &read["pair"]),
         (&json!("Ada"), &written["pair"])
     );
-    let told = events.find(|event| event["event"] == "change").unwrap();
-    assert_eq!(told["request_id"], written["request_id"]);
-    assert_eq!(told["changes"][0]["components"][0]["new"], "Ada");
+    let change = events.find(|event| event["event"] == "change").unwrap();
+    assert_eq!(change["request_id"], written["request_id"]);
+    assert_eq!(change["changes"][0]["components"][0]["new"], "Ada");
     drop(events);
 
-    // The same id twice, through two nodes: once with the same content, once with other.
+    // Reuse a request id through two nodes: once with the same content, once with different content.
     let id = client.session().next_request_id();
     let sale = format!("/v1/shop/transactions?request_id={id}");
     let add = |delta: i64| json!({"ops": [{"op": "add", "key": "sold", "delta": delta}]});
-    let (_, first) = one.ask("POST", &sale, Some(add(2)));
-    let (status, again) = other.ask("POST", &sale, Some(add(2)));
+    let (_, first) = one.request("POST", &sale, Some(add(2)));
+    let (status, again) = other.request("POST", &sale, Some(add(2)));
     assert_eq!((status, &again["duplicate"]), (200, &json!(true)));
     assert_eq!(first["results"], json!([{"counter": 2}]));
     assert_eq!(first["results"], again["results"]);
-    let (status, refused) = one.ask("POST", &sale, Some(add(3)));
+    let (status, refused) = one.request("POST", &sale, Some(add(3)));
     assert_eq!(
         (status, &refused["reason"], &refused["applied"]),
         (400, &json!("REQUEST_ID_REUSED"), &json!("no"))
     );
-    let (status, found) = one.ask("GET", &format!("/v1/shop/requests/{id}"), None);
+    let (status, found) = one.request("GET", &format!("/v1/shop/requests/{id}"), None);
     assert_eq!((status, &found["found"][0]["where"]), (200, &json!("log")));
 
-    // What is wrong is told with its reason.
-    let (status, absent) = one.ask("GET", "/v1/shop/objects/nobody", None);
+    // Errors carry their reason.
+    let (status, absent) = one.request("GET", "/v1/shop/objects/nobody", None);
     assert_eq!((status, &absent["absent"]), (404, &json!(true)));
-    let (status, unmet) = one.ask("DELETE", &format!("{path}?if_absent=true"), None);
+    let (status, unmet) = one.request("DELETE", &format!("{path}?if_absent=true"), None);
     assert_eq!(
         (status, &unmet["outcome"]),
         (412, &json!("condition_failed"))
     );
     let too_long = format!("/v1/shop/objects/{}", "k".repeat(4_097));
-    let (status, refused) = one.ask("GET", &too_long, None);
+    let (status, refused) = one.request("GET", &too_long, None);
     assert_eq!((status, &refused["reason"]), (413, &json!("TOO_LARGE")));
-    let (status, refused) = one.ask("GET", "/v1/nowhere/objects/k", None);
+    let (status, refused) = one.request("GET", "/v1/nowhere/objects/k", None);
     assert_eq!(
         (status, &refused["reason"]),
         (404, &json!("NAMESPACE_UNKNOWN"))
     );
-    let (status, refused) = one.ask("GET", "/v1/shop/objects?limt=2", None);
+    let (status, refused) = one.request("GET", "/v1/shop/objects?limt=2", None);
     assert_eq!((status, &refused["reason"]), (400, &json!("FIELD_INVALID")));
     let head = format!(
         "PUT {path} HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: {}",
         6 * 1024 * 1024
     );
-    let (status, refused) = heard(one.send(&head, ""));
+    let (status, refused) = read_response(one.send(&head, ""));
     assert_eq!(
         (status, &refused["metadata"]["field"]),
         (413, &json!("body"))
     );
 
-    // A page in a browser could send this much to any host.
+    // A web page could send this request to any host without a preflight.
     let head = "POST /understudy.v1.Objects/Execute HTTP/1.1\r\nContent-Type: text/plain\r\nContent-Length: 5";
-    let (status, refused) = heard(one.send(head, "\0\0\0\0\0"));
+    let (status, refused) = read_response(one.send(head, "\0\0\0\0\0"));
     assert_eq!((status, &refused["reason"]), (415, &json!("UNIMPLEMENTED")));
 
-    // Clients shorten an address with such a key, and in hex nothing is to be shortened.
+    // HTTP clients normalise a URL with such a key, but leave its hex form alone.
     let dots = "/v1/shop/objects/612f2e2e2f62?encoding=hex";
-    let (status, _) = one.ask("PUT", dots, Some(json!({"value": "dots"})));
-    let (_, got) = other.ask("GET", dots, None);
+    let (status, _) = one.request("PUT", dots, Some(json!({"value": "dots"})));
+    let (_, got) = other.request("GET", dots, None);
     assert_eq!((status, &got["key"]), (200, &json!("a/../b")));
 
-    // Bytes that are no text, and pages.
+    // Binary keys and values, and paging.
     for n in 0..5 {
         let item = format!("/v1/shop/objects/ff0{n}?encoding=hex");
-        let (status, _) = one.ask("PUT", &item, Some(json!({"value": {"hex": "00ff"}})));
+        let (status, _) = one.request("PUT", &item, Some(json!({"value": {"hex": "00ff"}})));
         assert_eq!(status, 200);
     }
     let (mut keys, mut pages, mut token) = (Vec::new(), 0, String::new());
     loop {
         let page = format!("/v1/shop/objects?prefix=ff&encoding=hex&limit=2&page_token={token}");
-        let (status, page) = other.ask("GET", &page, None);
+        let (status, page) = other.request("GET", &page, None);
         assert_eq!(status, 200);
         for object in page["objects"].as_array().unwrap() {
             assert_eq!(object["value"], json!({"base64": "AP8="}));
@@ -178,7 +179,7 @@ async fn a_socket_is_enough_to_use_the_store() {
     assert_eq!(keys, expected.map(|key| json!({"base64": key})));
     assert!(pages >= 3, "{pages}");
 
-    let (status, openapi) = one.ask("GET", "/openapi.json", None);
+    let (status, openapi) = one.request("GET", "/openapi.json", None);
     assert_eq!((status, &openapi["openapi"]), (200, &json!("3.1.0")));
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

@@ -1,5 +1,5 @@
-//! Many readers of large objects at the same time: a node reads its store for few of them at once. Each read beside others takes a thread
-//! with memory of its own, and with hundreds of them a node would have no time left for its leases.
+//! Tests that a node limits concurrent store reads when many clients read large objects. Each concurrent read takes a
+//! thread and its own memory, and hundreds of them would leave no time to renew leases.
 
 use crate::serving;
 use futures::future::try_join_all;
@@ -9,10 +9,10 @@ use understudy_client::{Client, Error};
 const NAMESPACE: &str = "wide";
 const SHARDS: u32 = 64;
 const OBJECTS: usize = 128;
-/// A page has place for eleven, and each shard gives one at least.
+/// Eleven objects fit into a page, and each shard returns at least one.
 const OBJECT_BYTES: usize = 90_000;
 const READERS: usize = 8;
-/// Each asks for some twenty shards at a time.
+/// The allowed number of extra threads, although each reader scans about twenty shards at a time.
 const THREADS_MAX: usize = 32;
 
 async fn read_all(client: &Client) -> Result<usize, Error> {
@@ -33,7 +33,7 @@ fn threads(pid: u32) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn readers_of_large_objects_take_few_threads() {
-    let (cluster, _folder, client) = serving::cluster(1, 1, NAMESPACE, SHARDS).await;
+    let (cluster, _dir, client) = serving::cluster(1, 1, NAMESPACE, SHARDS).await;
     let node = cluster.member("node-1").unwrap().pid().unwrap();
     let objects = client.namespace(NAMESPACE);
     for number in 0..OBJECTS {

@@ -1,4 +1,4 @@
-//! What clients are promised: answers that stay true, reads as fresh as asked for, certificates that count.
+//! Tests the guarantees for clients: outcomes that stay true, reads as fresh as requested, and enforced certificates.
 
 mod certain_answers;
 mod distribution_examples;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// Of the whole program; it takes a few seconds.
+/// The timeout for the entire program, which normally takes a few seconds.
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -17,12 +17,12 @@ async fn a_python_program_without_generated_code_survives_a_failover() {
     let python = std::env::var_os("UNDERSTUDY_PYTHON").expect(
         "UNDERSTUDY_PYTHON names a Python with the packages of the example; run: bash .ci/run live",
     );
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut cluster = real::start(&real::shape(3, 3, folder.path())).await;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = real::start(&real::shape(3, 3, dir.path())).await;
 
     let example =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/examples/python/example.py");
-    // It can be run again and again.
+    // The example can be run repeatedly.
     let once = Command::new(&python)
         .arg(&example)
         .args(["--endpoints", &cluster.endpoints().join(",")])
@@ -38,14 +38,14 @@ async fn a_python_program_without_generated_code_survives_a_failover() {
         .spawn()
         .expect("Python starts");
     let mut output = BufReader::new(program.stdout.take().expect("it was piped")).lines();
-    let mut said = String::new();
+    let mut printed = String::new();
     let address = loop {
         let line = output
             .next()
             .expect("it says where the primary is")
             .expect("its output is text");
-        said.push_str(&line);
-        said.push('\n');
+        printed.push_str(&line);
+        printed.push('\n');
         if let Some((_, address)) = line.split_once("address=") {
             break address.to_string();
         }
@@ -62,9 +62,9 @@ async fn a_python_program_without_generated_code_survives_a_failover() {
     stdin.write_all(b"killed\n").expect("the program listens");
 
     let status = wait(&mut program);
-    said.extend(output.map_while(Result::ok).map(|line| line + "\n"));
-    assert!(status.success(), "{status}; it said:\n{said}");
-    assert!(said.ends_with("all well\n"), "it said:\n{said}");
+    printed.extend(output.map_while(Result::ok).map(|line| line + "\n"));
+    assert!(status.success(), "{status}; it said:\n{printed}");
+    assert!(printed.ends_with("all well\n"), "it said:\n{printed}");
 }
 
 fn wait(program: &mut Child) -> ExitStatus {

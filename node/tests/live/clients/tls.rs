@@ -1,37 +1,37 @@
-//! A cluster of real processes over TLS: three commands make it, a renewed certificate disturbs nobody, a revoked one ends what it was
-//! used for.
+//! Tests a cluster of real processes over TLS. Three commands set it up, renewing a certificate disturbs no client, and
+//! revoking one ends its access.
 
 use crate::asked::{self, Ended};
+use crate::polling::{Polling, pause};
 use crate::real;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::tls::{Files, Tls};
 use understudy_client::{Client, Settings};
-use understudy_tools::local_cluster::{LocalCluster, Shape, http_get, http_get_over};
+use understudy_devcluster::local_cluster::{LocalCluster, Shape, http_get, http_get_over};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub struct World {
     cluster: LocalCluster,
     certificates: PathBuf,
-    /// As the processes show themselves.
+    /// The identity that the server processes use.
     tls: Tls,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-fn certify(folder: &Path, args: &[&str]) {
-    let folder = folder.to_str().unwrap();
+fn certify(dir: &Path, args: &[&str]) {
+    let dir = dir.to_str().unwrap();
     let args: Vec<&str> = ["cert"].iter().chain(args).copied().collect();
-    let ended = asked::ask("", &[&args[..], &["--dir", folder]].concat(), b"");
+    let ended = asked::ask("", &[&args[..], &["--dir", dir]].concat(), b"");
     assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
 }
 
 impl World {
     pub async fn start() -> World {
-        let folder = tempfile::tempdir().unwrap();
-        let certificates = folder.path().join("certs");
+        let dir = tempfile::tempdir().unwrap();
+        let certificates = dir.path().join("certs");
         certify(&certificates, &["create-ca"]);
         certify(
             &certificates,
@@ -47,7 +47,7 @@ impl World {
         certify(&certificates, &["create-client", "alice", "--admin"]);
         let tls = Tls::load(Files::beside(certificates.join("here.crt"))).unwrap();
         let audit = |role: &str| {
-            let file = folder.path().join(format!("{role}.audit"));
+            let file = dir.path().join(format!("{role}.audit"));
             vec![format!("--audit-file={}", file.display())]
         };
         let shape = Shape {
@@ -55,14 +55,14 @@ impl World {
             node_flags: audit("nodes"),
             agent: true,
             tls: Some(tls.clone()),
-            ..real::shape(3, 3, folder.path())
+            ..real::shape(3, 3, dir.path())
         };
         let cluster = real::start(&shape).await;
         World {
             cluster,
             certificates,
             tls,
-            folder,
+            dir,
         }
     }
 
@@ -70,7 +70,7 @@ impl World {
         certify(&self.certificates, args);
     }
 
-    /// Of a node's ports, a manager's, and the agent's: all services are there.
+    /// Returns addresses of a node, a manager and the agent, which together offer all services.
     pub fn addresses(&mut self) -> Vec<String> {
         let members = ["node-1", "manager-1"].map(|name| self.cluster.member(name).unwrap().ports);
         let ports = members
@@ -98,8 +98,8 @@ impl World {
         self.cluster.endpoints().join(",")
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     pub async fn stop(self) -> Vec<String> {
@@ -111,7 +111,7 @@ impl World {
         file.display().to_string()
     }
 
-    /// Asks with that certificate; an empty name: with none.
+    /// Runs a command with the certificate `name`, or without one if the name is empty.
     pub fn ask(&self, name: &str, args: &[&str]) -> Ended {
         let mut command = asked::command(&self.endpoints(), args);
         if !name.is_empty() {
@@ -132,17 +132,16 @@ impl World {
         client.await.unwrap()
     }
 
-    /// Waits until the status names such certificates that end soon.
-    async fn until_ending(&self, wanted: impl Fn(&Value) -> bool) {
-        let began = Instant::now();
+    /// Waits until the status's list of expiring certificates satisfies `predicate`.
+    async fn until_ending(&self, predicate: impl Fn(&Value) -> bool) {
+        let polling = Polling::every_ms(200, TIMEOUT);
         loop {
             let ended = self.ask("alice", &["cluster", "status", "-o", "json"]);
             let status: Value = serde_json::from_str(&ended.stdout).unwrap_or_default();
-            if wanted(&status["certificates_ending"]) {
+            if predicate(&status["certificates_ending"]) {
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "{status} {}", ended.stderr);
-            sleep(Duration::from_millis(200)).await;
+            pause!(polling, "{status} {}", ended.stderr);
         }
     }
 }
@@ -165,7 +164,7 @@ async fn three_commands_make_an_encrypted_cluster_and_certificates_come_and_go()
     let shop = client.namespace("shop");
     shop.put("apple", "3 baskets").copies(2).await.unwrap();
 
-    // Nobody without a certificate.
+    // A client without a certificate is refused.
     let refused = world.ask("", &["get", "apple", "-n", "shop"]);
     assert_ne!(refused.status, 0);
     assert!(refused.stderr.contains("--tls-cert"), "{}", refused.stderr);
@@ -183,7 +182,7 @@ async fn three_commands_make_an_encrypted_cluster_and_certificates_come_and_go()
     let described = http_get_over(Some(&world.tls), public, "/openapi.json").await;
     assert_eq!(described.unwrap().0, 200, "HTTP goes over TLS, too");
 
-    // Every process takes the new certificate by itself, and what is open goes on.
+    // Every process reloads the certificate by itself, and open connections continue.
     certify(
         &world.certificates,
         &["create-server", "here", "--renew", "--days", "20"],
@@ -201,10 +200,9 @@ async fn three_commands_make_an_encrypted_cluster_and_certificates_come_and_go()
     let granted = world.ask("alice", &["grant", "bob", "read", "shop"]);
     assert_eq!(granted.status, 0, "{}", granted.stderr);
     certify(&world.certificates, &["revoke", "alice"]);
-    let began = Instant::now();
+    let polling = Polling::every_ms(200, TIMEOUT);
     while shop.put("apple", "none").await.is_ok() {
-        assert!(began.elapsed() < PATIENCE, "she still writes");
-        sleep(Duration::from_millis(200)).await;
+        pause!(polling, "she still writes");
     }
     let refused = shop.put("apple", "none").await.unwrap_err().to_string();
     assert!(refused.contains("was revoked"), "{refused}");

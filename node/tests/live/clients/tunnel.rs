@@ -1,4 +1,5 @@
-//! A port that leads to one node, as `kubectl port-forward` and `ssh -L` make it: the addresses that the nodes tell lead nowhere.
+//! Tests access through a tunnel to one node, as with `kubectl port-forward` or `ssh -L`. The addresses that the nodes
+//! advertise are unreachable. `ask` runs a CLI command against an endpoint, and returns its exit status and output.
 
 use crate::asked::{ask, command};
 use crate::real;
@@ -7,9 +8,10 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::process::Stdio;
 use std::time::Duration;
-use understudy_tools::local_cluster::{LocalCluster, Shape};
+use understudy_devcluster::local_cluster::{LocalCluster, Shape};
 
-/// Stands for the addresses inside: it takes nobody.
+/// Returns an address that closes every connection. It stands in for an address inside the cluster's network, which the
+/// client cannot reach. The tests also advertise it as the outside address, so that no advertised address works.
 fn inside() -> String {
     let inside = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = inside.local_addr().unwrap().to_string();
@@ -17,7 +19,7 @@ fn inside() -> String {
     address
 }
 
-/// Where the first member of that kind is reached.
+/// Returns the endpoint of the first member whose name starts with `kind`.
 fn endpoint(cluster: &LocalCluster, kind: &str) -> String {
     let mut members = cluster.members().iter();
     let member = members.find(|member| member.name.starts_with(kind));
@@ -34,8 +36,9 @@ async fn commands_work_through_the_one_node_that_is_reached() {
         "--advertise-outside",
         &address,
     ];
-    let (cluster, _folder) = real::cluster(1, 1, &flags).await;
+    let (cluster, _dir) = real::cluster(1, 1, &flags).await;
     let (manager, node) = (endpoint(&cluster, "m"), endpoint(&cluster, "n"));
+    // `made` is first the arguments of the command, and then its result.
     let made = ["namespace", "create", "x", "--copies", "1", "--shards", "4"];
     let made = ask(&manager, &made, b"");
     assert_eq!(made.status, 0, "{}", made.stderr);
@@ -45,7 +48,7 @@ async fn commands_work_through_the_one_node_that_is_reached() {
         let got = ask(&node, &["get", key, "-n", "x"], b"");
         assert_eq!(got.stdout, "1\n", "{key}: {}", got.stderr);
     }
-    // A manager passes nothing on: then the error says whose address it is that nobody answers at.
+    // A manager does not forward requests, so the error says that the advertised address does not respond.
     let silent = ask(
         &manager,
         &["get", "a", "-n", "x", "--deadline-ms", "2000"],
@@ -55,24 +58,26 @@ async fn commands_work_through_the_one_node_that_is_reached() {
     assert!(silent.stderr.contains("advertises"), "{}", silent.stderr);
 }
 
-/// Of two nodes each has half of the data. They reach one another, and the client reaches one of them.
+/// Each of two nodes has half of the data. The nodes reach each other, and the client reaches only one.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn what_lasts_works_through_one_node_as_well() {
+async fn streams_and_scans_work_through_one_node() {
     let address = inside();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let shape = Shape {
         sites: vec![("inside".to_string(), 2)],
         node_flags: vec![format!("--advertise-outside={address}")],
-        ..real::shape(1, 2, folder.path())
+        ..real::shape(1, 2, dir.path())
     };
     let cluster = real::start(&shape).await;
     let (manager, node) = (endpoint(&cluster, "m"), endpoint(&cluster, "n"));
+    // `done` runs a CLI command against the endpoint `through`, asserts success, and returns the standard output.
     let done = |through: &str, args: &[&str]| {
         let ended = ask(through, args, b"");
         assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
         ended.stdout
     };
+    // `of_x` and, below, `of_config` are the flags that create the namespaces `x` and `config`.
     let of_x = ["--copies", "1", "--shards", "4"];
     done(
         &manager,
@@ -91,9 +96,9 @@ async fn what_lasts_works_through_one_node_as_well() {
     let changes = ["watch", "", "-n", "x", "--limit", "8", "-o", "json"];
     let mut watch = command(&node, &changes);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
-    let told = BufReader::new(watch.stdout.take().unwrap());
+    let output = BufReader::new(watch.stdout.take().unwrap());
     let writes = std::thread::spawn(move || {
-        // A watch tells of what comes after its beginning.
+        // A watch reports only changes after its start.
         while watch.try_wait().unwrap().is_none() {
             for key in keys {
                 let put = ask(&node, &["put", key, "2", "-n", "x"], b"");
@@ -103,21 +108,22 @@ async fn what_lasts_works_through_one_node_as_well() {
         }
         node
     });
-    assert_eq!(told.lines().count(), 8);
+    assert_eq!(output.lines().count(), 8);
     let node = writes.join().unwrap();
 
-    // One of the two nodes has no copy of it.
+    // One of the two nodes has no replica of this namespace.
     let of_config = ["--copies", "1", "--shards", "1", "--mode", "in_sync"];
     let of_config = [&of_config[..], &["--min-in-sync", "1"]].concat();
     let config = ["namespace", "create", "config"];
     done(&manager, &[&config[..], &of_config].concat());
     done(&node, &["put", "all/motd", "hello", "-n", "config"]);
+    // `others` is all data nodes, so a subscriber is tested both at the node with the replica and at the one without.
     let others = cluster
         .members()
         .iter()
         .filter(|it| it.name.starts_with('n'));
     for (at, member) in others.enumerate() {
-        let dir = folder.path().join(format!("subscriber-{at}"));
+        let dir = dir.path().join(format!("subscriber-{at}"));
         let subscriber = Subscribing::start(&member.endpoint(), &dir, "web-1", "true");
         subscriber.next("applied");
         assert_eq!(subscriber.read("motd"), "hello");

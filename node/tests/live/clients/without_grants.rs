@@ -1,4 +1,4 @@
-//! Every call of every service at the ports of real processes, by somebody to whom nothing was granted.
+//! Calls every method of every service on real processes, as a client without any grant.
 
 use super::tls::World;
 use std::collections::BTreeSet;
@@ -8,33 +8,33 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
-use understudy_ports::tls::{Files, Tls};
-use understudy_ports::transport::connector;
+use understudy_devcluster::local_cluster::http_get_over;
 use understudy_proto::Call;
 use understudy_proto::failure::Reason;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::stream_item::Kind;
 use understudy_proto::v1::{self, stream_answer};
-use understudy_tools::local_cluster::http_get_over;
+use understudy_runtime::tls::{Files, Tls};
+use understudy_runtime::transport::connector;
 
 const LIMIT: Duration = Duration::from_secs(10);
-/// Everybody may know whom to ask.
+/// Every client may look up routes.
 const ROUTES: [&str; 2] = ["Naming.Route", "Naming.WatchRoutes"];
-/// What it is asked for comes later, and is refused by itself.
+/// This stream's requests arrive after the call, and are refused individually.
 const STREAM: &str = "Objects.ExecuteStream";
 
-/// With an empty message, which every method takes.
+/// Calls a method with an empty message, which every method can decode.
 async fn call(channel: &Channel, path: String) -> Result<(), Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.expect("the port is reached");
     let codec = ProstCodec::<(), ()>::default();
     let path = path.parse().expect("a path");
-    let asked = client.unary(Request::new(()), path, codec);
-    let answer = timeout(LIMIT, asked).await.expect("it is answered");
+    let response = client.unary(Request::new(()), path, codec);
+    let answer = timeout(LIMIT, response).await.expect("it is answered");
     answer.map(drop)
 }
 
-/// A write on a stream.
+/// Sends a write on a stream, and returns its failure.
 async fn write(channel: &Channel) -> v1::StreamFailure {
     let mut client = ObjectsClient::new(channel.clone());
     let item = v1::StreamItem {
@@ -46,8 +46,8 @@ async fn write(channel: &Channel) -> v1::StreamFailure {
         items,
         ..v1::StreamRequest::default()
     };
-    let asked = client.execute_stream(tokio_stream::iter([message]));
-    let mut answers = asked.await.unwrap().into_inner();
+    let response = client.execute_stream(tokio_stream::iter([message]));
+    let mut answers = response.await.unwrap().into_inner();
     let answer = timeout(LIMIT, answers.message()).await.unwrap().unwrap();
     let answer = answer.unwrap().answers.remove(0);
     let Some(stream_answer::Kind::Failure(failure)) = answer.kind else {
@@ -84,7 +84,7 @@ async fn nothing_is_answered_without_its_grant() {
             let answered = match name.as_str() {
                 STREAM => continue,
                 name if ROUTES.contains(&name) => continue,
-                // An agent hears soon after the members that grants are on.
+                // An agent learns that grants are on shortly after the members do.
                 _ if service == "Agent" => loop {
                     let answered = call(&channel, path.clone()).await;
                     if answered.is_err() || on.elapsed() > LIMIT {
@@ -95,7 +95,7 @@ async fn nothing_is_answered_without_its_grant() {
                 _ => call(&channel, path).await,
             };
             match answered.as_ref().map_err(Status::code) {
-                // Of another port.
+                // The service is on another port.
                 Err(Code::Unimplemented) => {}
                 Err(Code::PermissionDenied) => drop(refused.insert(name)),
                 _ => panic!("{name} at {address}: {answered:?}"),
@@ -132,8 +132,8 @@ async fn nothing_is_answered_without_its_grant() {
         let answer = http_get_over(Some(&tls), port, path).await.unwrap();
         assert_eq!(answer.0, expected, "{path}: {}", answer.1);
     }
-    let told = async |file: &str, words: [&str; 3]| {
-        let (file, began) = (world.folder().join(file), Instant::now());
+    let wait_for_audit = async |file: &str, words: [&str; 3]| {
+        let (file, began) = (world.dir().join(file), Instant::now());
         loop {
             let text = std::fs::read_to_string(&file).unwrap();
             if text
@@ -147,9 +147,9 @@ async fn nothing_is_answered_without_its_grant() {
         }
     };
     let made = ["admin alice", "create namespace shop", "\"done\""];
-    told("managers.audit", made).await;
+    wait_for_audit("managers.audit", made).await;
     let refused = ["client mallory", "Objects/Read", "\"allowed\":false"];
-    told("nodes.audit.refused", refused).await;
+    wait_for_audit("nodes.audit.refused", refused).await;
     let unclean = world.stop().await;
     assert!(unclean.is_empty(), "{unclean:?}");
 }

@@ -1,12 +1,13 @@
-//! Wrong and hostile input against a real cluster: each wrong request is refused in words that say what to do, noise on any
-//! port stops nobody, and nothing changes: no object, no version, no primary.
+//! Sends invalid and hostile input to a real cluster. Each invalid request gets an error that says what to do, garbage
+//! on any port stops no process, and no object, version or primary changes.
 //!
-//! What needs no cluster (settings, ports, foreign folders) is in `usage.rs`; ids used twice, transactions across shards
-//! and wrong lines of an import are in `verbs.rs`.
+//! Cases that need no cluster (settings, ports, foreign directories) are in `usage.rs`. Reused ids, transactions across
+//! shards and invalid import lines are in `verbs.rs`.
 
 use super::http2::Http2;
 use crate::asked::{self, Ended, run};
 use crate::real;
+use crate::serving;
 use futures::future::join_all;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -16,25 +17,25 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use understudy_client::Class;
+use understudy_devcluster::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::ready::control_client;
 use understudy_proto::failure::Reason;
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::ready::patient_client;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 struct World {
     cluster: LocalCluster,
     endpoints: String,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start(nodes: u16) -> World {
-        let (cluster, folder) = real::cluster(1, nodes, &[]).await;
+        let (cluster, dir) = real::cluster(1, nodes, &[]).await;
         let world = World {
             endpoints: cluster.endpoints().join(","),
             cluster,
-            folder,
+            dir,
         };
         let made = world.ask(&["namespace", "create", "default", "--shards", "4"], b"");
         assert_eq!(made.status, 0, "{}", made.stderr);
@@ -55,8 +56,8 @@ impl World {
         ended.stdout
     }
 
-    /// Every object with its pair, and who is the primary of each shard in which epoch.
-    fn everything(&self) -> (String, Vec<Value>) {
+    /// Returns every object with its log position, and each shard's epoch and primary.
+    fn snapshot(&self) -> (String, Vec<Value>) {
         let shards: Value =
             serde_json::from_str(&self.read(&["cluster", "shards", "-o", "json"])).unwrap();
         let rows = shards["shards"].as_array().unwrap().iter();
@@ -74,8 +75,8 @@ impl World {
     }
 }
 
-/// One line for what, one for why, one for what to do; and the status.
-fn told(ended: &Ended, status: i32, words: &[&str]) {
+/// Asserts the exit status, and an error of at most three lines (error, why, to do) that contains `words`.
+fn assert_error(ended: &Ended, status: i32, words: &[&str]) {
     let text = &ended.stderr;
     assert_eq!(ended.status, status, "{text}");
     assert!(ended.stdout.is_empty(), "{}", ended.stdout);
@@ -99,18 +100,18 @@ fn told(ended: &Ended, status: i32, words: &[&str]) {
     );
 }
 
-/// The status, the verb, what is on its standard input, and words that it has to say.
-type Wrong<'a> = (i32, &'a [&'a str], &'a [u8], &'a [&'a str]);
+/// A case: the exit status, the arguments, the standard input, and words that the error must contain.
+type BadCase<'a> = (i32, &'a [&'a str], &'a [u8], &'a [&'a str]);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn what_is_wrong_is_told_in_words_and_changes_nothing() {
+async fn invalid_input_gets_a_clear_error_and_changes_nothing() {
     let world = World::start(2).await;
-    let before = world.everything();
+    let before = world.snapshot();
     let (longest, too_long) = ("k".repeat(4_096), "k".repeat(4_097));
     let name = "n".repeat(256);
     let value = vec![b'v'; 1024 * 1024 + 1];
-    let wrong: [Wrong<'_>; 10] = [
+    let wrong: [BadCase<'_>; 10] = [
         (2, &["put", &too_long, "v"], b"", &["4096"]),
         (2, &["put", "", "v"], b"", &["key"]),
         (2, &["get", ""], b"", &["key"]),
@@ -136,26 +137,26 @@ async fn what_is_wrong_is_told_in_words_and_changes_nothing() {
         let ended = world.ask(args, input);
         let shown: Vec<&str> = args.iter().map(|arg| &arg[..arg.len().min(20)]).collect();
         println!("{shown:?}: {} {}", ended.status, ended.stderr);
-        told(&ended, status, words);
+        assert_error(&ended, status, words);
     }
-    assert_eq!(world.everything(), before);
+    assert_eq!(world.snapshot(), before);
     let namespaces = world.read(&["namespace", "list", "-o", "json"]);
     assert!(
         !namespaces.contains("many") && !namespaces.contains("nn"),
         "{namespaces}"
     );
-    // At the limit it is right.
+    // A key and a value exactly at the limits are accepted.
     let kept = world.ask(&["put", &longest], &value[1..]);
     assert_eq!(kept.status, 0, "{}", kept.stderr);
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
 
-/// A write may read 4 MiB. With long keys that is more than a message may have.
+/// A write may read 4 MiB of values. With long keys, the response then exceeds the message limit.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn an_answer_that_is_too_large_fails_alone() {
     let world = World::start(1).await;
-    let client = patient_client(world.cluster.endpoints()).await.unwrap();
+    let client = control_client(world.cluster.endpoints()).await.unwrap();
     let objects = client.namespace("default");
     let keys: Vec<String> = (0..700).map(|n| format!("{{tag}}{n:04000}")).collect();
     for some in keys.chunks(350) {
@@ -183,10 +184,10 @@ async fn an_answer_that_is_too_large_fails_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_folder_in_use_or_of_another_cluster_is_status_3_and_left_alone() {
+async fn a_dir_in_use_or_of_another_cluster_is_status_3_and_left_alone() {
     let mut world = World::start(1).await;
     let other = World::start(1).await;
-    let data = world.folder.path().join("node-1");
+    let data = world.dir.path().join("node-1");
     let identity = std::fs::read(data.join("CLUSTER")).unwrap();
     let managers = |world: &World| {
         format!(
@@ -210,7 +211,7 @@ async fn a_folder_in_use_or_of_another_cluster_is_status_3_and_left_alone() {
             .arg("--data-dir")
             .arg(&data);
         let ended = run(&mut command, b"");
-        // It tells its ports first, as it was asked to.
+        // The node prints its ports first, because of `--port-base 0`.
         let lines: Vec<&str> = ended.stderr.lines().collect();
         (ended.status, lines.join("\n"))
     };
@@ -243,22 +244,17 @@ async fn a_folder_in_use_or_of_another_cluster_is_status_3_and_left_alone() {
         serde_json::from_str(&other.read(&["cluster", "nodes", "-o", "json"])).unwrap();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 1);
 
-    // It is still good where it belongs.
-    world.cluster.restart("node-1").unwrap();
-    world
-        .cluster
-        .wait_member_ready("node-1", LIMIT)
-        .await
-        .unwrap();
+    // The directory still works in its own cluster.
+    serving::restart(&mut world.cluster, "node-1", LIMIT).await;
     assert_eq!(world.read(&["get", "key-3"]), "value 3\n");
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
     assert_eq!(other.cluster.stop().await, Vec::<String>::new());
 }
 
-/// The name of a container is another one whenever it is made anew.
+/// A container gets a new host name whenever it is recreated.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_folder_of_another_node_is_refused_and_a_node_without_a_name_keeps_its_own() {
+async fn a_dir_of_another_node_is_refused_and_a_node_without_a_name_keeps_its_own() {
     let mut world = World::start(1).await;
     world.cluster.stop_member("node-1").await.unwrap();
     let manager = world.cluster.member("manager-1").unwrap().ports.internal;
@@ -268,7 +264,7 @@ async fn a_folder_of_another_node_is_refused_and_a_node_without_a_name_keeps_its
             .args(["node", "--port-base=0"])
             .arg(format!("--managers=127.0.0.1:{manager}"))
             .arg("--data-dir")
-            .arg(world.folder.path().join("node-1"));
+            .arg(world.dir.path().join("node-1"));
         command
     };
     let swapped = run(node().arg("--name=another"), b"");
@@ -290,11 +286,11 @@ async fn a_folder_of_another_node_is_refused_and_a_node_without_a_name_keeps_its
 
 // --- noise -----------------------------------------------------------------------------------------------------------
 
-/// The methods of the .proto files: what a stranger who read them would call.
+/// Returns the paths of all methods in the .proto files.
 fn methods() -> Vec<String> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/understudy/v1");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/understudy/v1");
     let mut methods = Vec::new();
-    for file in std::fs::read_dir(folder).unwrap() {
+    for file in std::fs::read_dir(dir).unwrap() {
         let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
         let mut service = "";
         for line in text.lines() {
@@ -313,24 +309,24 @@ fn methods() -> Vec<String> {
     methods
 }
 
-/// Messages that no right client sends: with the gRPC head of five bytes, which may lie about the length.
-fn bodies(dice: &mut ChaCha8Rng) -> Vec<Vec<u8>> {
+/// Returns malformed message bodies, most with the five-byte gRPC header, whose length may be wrong.
+fn bodies(rng: &mut ChaCha8Rng) -> Vec<Vec<u8>> {
     let message = |body: &[u8]| [&[0], &(body.len() as u32).to_be_bytes()[..], body].concat();
-    let noise: Vec<u8> = (0..200).map(|_| dice.random()).collect();
+    let noise: Vec<u8> = (0..200).map(|_| rng.random()).collect();
     vec![
         Vec::new(),
         message(b""),
         message(&noise),
-        message(&[0xff; 11]), // a number that never ends
+        message(&[0xff; 11]), // a varint that never ends
         message(&[0x0a, 0xff, 0xff, 0xff, 0xff, 0x0f]), // a field of 4 GiB
-        message(&[0x0a, 0x05, b'a']), // cut off
-        message(&[0x0a, 0x02, 0xff, 0xfe]), // text that is no UTF-8
+        message(&[0x0a, 0x05, b'a']), // truncated
+        message(&[0x0a, 0x02, 0xff, 0xfe]), // text that is not UTF-8
         message(&[0x0b; 300]), // groups in groups
         message(&[0x0a, 0x00].repeat(2_000)), // the same empty field again and again
         vec![0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3], // 4 GiB are announced
-        vec![0, 0, 0, 1, 0, 1, 2, 3], // cut off in the message
-        vec![1, 0, 0, 0, 3, 1, 2, 3], // compressed, it says
-        vec![0, 0, 0],        // cut off in the head
+        vec![0, 0, 0, 1, 0, 1, 2, 3], // truncated in the message
+        vec![1, 0, 0, 0, 3, 1, 2, 3], // marked as compressed
+        vec![0, 0, 0],        // truncated in the header
         noise,
     ]
 }
@@ -345,14 +341,14 @@ fn connect(port: u16) -> TcpStream {
     stream
 }
 
-/// Sends, and listens for a moment. The other end may close at any time.
-fn say(port: u16, bytes: &[u8]) -> Vec<u8> {
+/// Sends the bytes, and reads for a moment. The server may close the connection at any time.
+fn exchange(port: u16, bytes: &[u8]) -> Vec<u8> {
     let mut stream = connect(port);
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     if stream.write_all(bytes).is_ok() {
-        let _ = stream.read_to_end(&mut heard);
+        let _ = stream.read_to_end(&mut received);
     }
-    heard
+    received
 }
 
 fn resident_mib(pid: u32) -> u64 {
@@ -371,27 +367,27 @@ fn resident_mib(pid: u32) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn noise_on_every_port_changes_nothing_and_stops_nobody() {
+async fn garbage_on_every_port_changes_nothing_and_stops_no_process() {
     let mut world = World::start(3).await;
-    let mut dice = ChaCha8Rng::seed_from_u64(7);
+    let mut rng = ChaCha8Rng::seed_from_u64(7);
     let members = world.cluster.members();
     let grpc: Vec<u16> = members
         .iter()
         .flat_map(|m| [m.ports.public, m.ports.internal])
         .collect();
     let admin: Vec<u16> = members.iter().map(|m| m.ports.admin).collect();
-    let (before, pids) = (world.everything(), world.pids());
+    let (before, pids) = (world.snapshot(), world.pids());
     let resident: Vec<u64> = pids.iter().map(|pid| resident_mib(*pid)).collect();
 
-    // What is sent does arrive: a call that is right is answered.
+    // A valid call gets a response, which proves that the bytes arrive.
     let health = Http2::call("/grpc.health.v1.Health/Check", &[0, 0, 0, 0, 0]);
-    let answer = say(grpc[2], &health);
+    let answer = exchange(grpc[2], &health);
     assert!(
         answer.windows(2).any(|two| two == [0x08, 0x01]),
         "SERVING: {answer:?}"
     );
 
-    // Connections that say nothing, held while everything else happens.
+    // Idle connections, held open during the rest of the test.
     let silent: Vec<TcpStream> = grpc
         .iter()
         .chain(&admin)
@@ -401,37 +397,37 @@ async fn noise_on_every_port_changes_nothing_and_stops_nobody() {
 
     for port in grpc.iter().chain(&admin) {
         for length in [1, 23, 24, 100, 20_000] {
-            let bytes: Vec<u8> = (0..length).map(|_| dice.random()).collect();
-            say(*port, &bytes);
-            say(*port, &Http2::begun().raw(&bytes).bytes);
+            let bytes: Vec<u8> = (0..length).map(|_| rng.random()).collect();
+            exchange(*port, &bytes);
+            exchange(*port, &Http2::begun().raw(&bytes).bytes);
         }
-        say(*port, b"GET / HTTP/1.1\r\n\r\n");
-        say(
+        exchange(*port, b"GET / HTTP/1.1\r\n\r\n");
+        exchange(
             *port,
             &[b"GET /", &vec![b'a'; 100_000][..], b" HTTP/1.1\r\n\r\n"].concat(),
         );
         for hostile in Http2::hostile() {
-            say(*port, &hostile.bytes);
+            exchange(*port, &hostile.bytes);
         }
     }
     let methods = methods();
-    // One of each kind of process; each port gets every method, also those that it does not have.
+    // Use one manager and one node. Each port gets every method, including those that it does not serve.
     for port in [grpc[0], grpc[1], grpc[2], grpc[3]] {
         for method in &methods {
             let mut all = Http2::begun();
-            for body in bodies(&mut dice) {
+            for body in bodies(&mut rng) {
                 all = all.request(method, &body);
             }
-            say(port, &all.bytes);
+            exchange(port, &all.bytes);
         }
     }
 
-    let after = world.everything();
+    let after = world.snapshot();
     assert_eq!(
         after, before,
         "an object, a version, an epoch or a primary changed"
     );
-    assert_eq!(world.cluster.ended(), []);
+    assert_eq!(world.cluster.take_exited(), []);
     assert_eq!(world.pids(), pids);
     for (pid, before) in pids.iter().zip(resident) {
         let now = resident_mib(*pid);
@@ -444,11 +440,11 @@ async fn noise_on_every_port_changes_nothing_and_stops_nobody() {
         let log = std::fs::read_to_string(&member.log).unwrap();
         assert!(!log.contains("panicked"), "{}: {log}", member.name);
     }
-    // Whoever said nothing makes room by himself.
+    // The servers close connections that never sent anything.
     tokio::time::sleep(Duration::from_secs(12).saturating_sub(held_since.elapsed())).await;
     for mut stream in silent {
-        let heard = stream.read(&mut [0; 1]);
-        let waits = heard
+        let received = stream.read(&mut [0; 1]);
+        let waits = received
             .as_ref()
             .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
         assert!(!waits, "a connection that never spoke is still open");

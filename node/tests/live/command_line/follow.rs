@@ -1,29 +1,29 @@
-//! The verbs that follow, and those that move and measure, against a real cluster whose logs are short: what they print as
-//! JSON, and that a start that is no longer kept is told, never passed over.
+//! Tests the commands that follow changes, move primaries and measure, against a real cluster with short logs. Checks
+//! their JSON output, and that a trimmed start position is reported, never skipped.
 
 use crate::asked::{self, Ended, ask};
 use crate::real;
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
 struct World {
     cluster: LocalCluster,
     endpoints: String,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start() -> World {
         let flags = ["--retention-log-bytes", "300000"];
-        let (cluster, folder) = real::cluster(1, 2, &flags).await;
+        let (cluster, dir) = real::cluster(1, 2, &flags).await;
         let world = World {
             endpoints: cluster.endpoints().join(","),
             cluster,
-            _folder: folder,
+            _dir: dir,
         };
         let made = [
             "namespace",
@@ -38,7 +38,7 @@ impl World {
         world
     }
 
-    /// It ends with status 0.
+    /// Runs a command, and asserts that it exits with status 0.
     fn done(&self, args: &[&str]) -> Ended {
         let ended = ask(&self.endpoints, args, b"");
         assert_eq!(
@@ -54,7 +54,7 @@ impl World {
         serde_json::from_str(&ended.stdout).unwrap()
     }
 
-    /// The node's id and its store's, once the managers know that it is down.
+    /// Waits until the managers consider the node down, and returns its node id and store id.
     fn when_down(&self, name: &str) -> (String, String) {
         let began = Instant::now();
         loop {
@@ -78,7 +78,8 @@ impl World {
             .collect()
     }
 
-    /// Starts a verb that follows, and repeats something, with a number, until it has ended.
+    /// Starts a command that follows changes, and calls `act` with a counter until the command exits. Returns its
+    /// output lines.
     fn followed(&self, args: &[&str], mut act: impl FnMut(&World, u32)) -> Vec<Value> {
         let mut verb = Command::new(env!("CARGO_BIN_EXE_understudy"))
             .args(args)
@@ -97,11 +98,11 @@ impl World {
             std::thread::sleep(Duration::from_millis(50));
             late = began.elapsed() > LIMIT;
         }
-        // Of one that has ended this says nothing.
+        // Killing fails harmlessly if the command has exited.
         let _ = verb.kill();
         let printed = std::io::read_to_string(verb.stdout.take().unwrap()).unwrap();
         verb.wait().unwrap();
-        assert!(!late, "{args:?} does not end; it told {printed}");
+        assert!(!late, "{args:?} does not end; it printed {printed}");
         let lines = printed.lines();
         lines
             .map(|line| serde_json::from_str(line).unwrap())
@@ -111,7 +112,7 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn what_changes_is_followed_and_what_is_gone_is_told() {
+async fn changes_are_followed_and_a_trimmed_log_is_reported() {
     let mut world = World::start().await;
 
     let changes = world.followed(&["watch", "w", "--limit", "1"], |world, _| {
@@ -132,7 +133,7 @@ async fn what_changes_is_followed_and_what_is_gone_is_told() {
     let any = world.document(&["get", "w1", "--level", "any"]);
     assert_eq!(any["objects"][0]["key"], "w1");
 
-    // One client's requests, those about some keys, and one side of each.
+    // Filter the log by client, by key prefix and by view.
     let client = world.document(&["session", "new"]);
     let client = client["client_id"].as_str().unwrap();
     for (sequence, key) in [(1, "mine"), (2, "other")] {
@@ -148,11 +149,12 @@ async fn what_changes_is_followed_and_what_is_gone_is_told() {
     let done = world.lines(&["log", "0", "--prefix", "min", "--view", "changes"]);
     assert_eq!((done.len(), &done[0]["ops"]), (1, &json!([])));
     assert_eq!(done[0]["changes"][0]["key"], "mine");
-    let asked = world.lines(&["log", "0", "--prefix", "oth", "--view", "requests"]);
-    assert_eq!((asked.len(), &asked[0]["changes"]), (1, &json!([])));
-    assert_eq!(asked[0]["ops"][0]["op"], "put");
+    let requests = world.lines(&["log", "0", "--prefix", "oth", "--view", "requests"]);
+    assert_eq!((requests.len(), &requests[0]["changes"]), (1, &json!([])));
+    assert_eq!(requests[0]["ops"][0]["op"], "put");
 
-    // More than the log keeps: its beginning goes. The first record alone, an epoch start, would leave no gap.
+    // Write more than the log keeps, so that it is trimmed. Trimming only the first record, an epoch start, would leave
+    // no gap.
     let value = "x".repeat(100_000);
     let began = Instant::now();
     let refused = loop {
@@ -193,7 +195,7 @@ async fn what_changes_is_followed_and_what_is_gone_is_told() {
         "{gap:?}"
     );
 
-    // A primary is moved, and a store is given up.
+    // Move a primary, and declare a store lost.
     let shards = world.document(&["cluster", "shards"]);
     let moved = world.document(&["cluster", "transfer", "0"]);
     assert_ne!(moved["primary"], shards["shards"][0]["primary"]);
@@ -209,8 +211,8 @@ async fn what_changes_is_followed_and_what_is_gone_is_told() {
 #[test]
 #[ignore = "starts real processes; `make live` runs it"]
 fn the_bench_and_the_demo_print_documents() {
-    let folder = tempfile::tempdir().unwrap();
-    let page = folder.path().join("page.html");
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("page.html");
     let run = |args: &[&str]| -> Value {
         let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
         let ended = asked::run(command.args(args).args(["-o", "json"]), b"");

@@ -1,4 +1,4 @@
-//! HTTP/2 by hand, right and wrong: what no library would send.
+//! Builds raw HTTP/2 frames, including invalid ones that no library would send.
 
 /// Bytes for one connection.
 pub struct Http2 {
@@ -23,7 +23,7 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
 impl Http2 {
-    /// The preface and empty settings.
+    /// Starts a connection with the preface and empty settings.
     pub fn begun() -> Http2 {
         let empty = Http2 {
             bytes: PREFACE.to_vec(),
@@ -32,7 +32,7 @@ impl Http2 {
         empty.frame(SETTINGS, 0, 0, b"")
     }
 
-    /// One whole gRPC call; `body` with its head of five bytes.
+    /// Returns one complete gRPC call. `body` includes the five-byte message header.
     pub fn call(path: &str, body: &[u8]) -> Http2Bytes {
         Http2::begun().request(path, body).bytes
     }
@@ -50,7 +50,7 @@ impl Http2 {
         self.lying_frame(payload.len() as u32, kind, flags, stream, payload)
     }
 
-    /// A frame that announces another length than it has.
+    /// Appends a frame whose declared length may differ from its payload.
     fn lying_frame(
         mut self,
         length: u32,
@@ -71,7 +71,7 @@ impl Http2 {
         self
     }
 
-    /// Connections that break the rules or wear out whoever keeps to them.
+    /// Returns connections that violate the protocol or try to exhaust a conforming server.
     pub fn hostile() -> Vec<Http2> {
         let path = "/understudy.v1.Objects/Execute";
         let begun = Http2::begun;
@@ -79,12 +79,12 @@ impl Http2 {
             (0..count as u32).fold(begun(), |all, n| each(all, 2 * n + 1))
         };
         vec![
-            // The largest length there is, and kinds that do not exist.
+            // The largest possible length, and an unknown frame type.
             begun().lying_frame(0xff_ffff, DATA, 0, 1, b"x"),
             begun().lying_frame(0xff_ffff, SETTINGS, 0, 0, b""),
             begun().lying_frame(0xff_ffff, HEADERS, END_HEADERS, 1, &head(path)),
             begun().frame(0xee, 0xff, 0x7fff_ffff, &[0xff; 100]),
-            // Each kind where it may not be, or too short.
+            // Each frame type where it is not allowed, or with an invalid payload.
             begun().frame(DATA, 0, 0, b"x"),
             begun().frame(DATA, END_STREAM, 99, b"x"),
             begun().frame(HEADERS, END_HEADERS, 2, &head(path)),
@@ -98,7 +98,7 @@ impl Http2 {
             begun().frame(WINDOW_UPDATE, 0, 0, &[0; 4]),
             begun().frame(WINDOW_UPDATE, 0, 0, &[0x7f, 0xff, 0xff, 0xff]),
             begun().frame(CONTINUATION, END_HEADERS, 1, b"x"),
-            // Much of what is allowed once.
+            // Floods of frames that are valid one at a time.
             repeated(2_000, &|all, stream| {
                 all.frame(HEADERS, END_HEADERS, stream, &head(path)).frame(
                     RST_STREAM,
@@ -114,7 +114,7 @@ impl Http2 {
             repeated(5_000, &|all, _| {
                 all.frame(SETTINGS, 0, 0, &[0, 1, 0, 0, 0x10, 0])
             }),
-            // Heads that never end.
+            // A header block that never ends.
             (0..2_000).fold(begun().frame(HEADERS, 0, 1, &head(path)), |all, _| {
                 all.frame(CONTINUATION, 0, 1, &literal("x-more", "again and again"))
             }),
@@ -124,9 +124,9 @@ impl Http2 {
 
 pub type Http2Bytes = Vec<u8>;
 
-/// The head of a gRPC request, each line written out.
+/// Encodes the headers of a gRPC request as HPACK literals.
 fn head(path: &str) -> Vec<u8> {
-    // POST and http are entries of the table that everybody has.
+    // `POST` and `http` are entries of the static HPACK table.
     let mut bytes = vec![0x83, 0x86];
     for (name, value) in [
         (":path", path),

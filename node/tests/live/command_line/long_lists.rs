@@ -4,7 +4,7 @@ use crate::{asked, serving};
 use bytes::Bytes;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use understudy_tools::local_cluster::bulk_load;
+use understudy_devcluster::local_cluster::bulk_load;
 
 const OBJECTS: usize = 40_000;
 const VALUE_BYTES: usize = 500;
@@ -35,7 +35,7 @@ fn measure(endpoints: &str, args: &[&str]) -> (usize, u64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn ten_times_the_objects_are_listed_in_the_same_memory_and_deleted_in_batches() {
-    let (cluster, _folder, client) = serving::cluster(1, 1, "default", 1).await;
+    let (cluster, _dir, client) = serving::cluster(1, 1, "default", 1).await;
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let key = |number| Bytes::from(format!("k{}/{number}", number % 10));
     let rows = (0..OBJECTS).map(|number| (key(number), value.clone()));

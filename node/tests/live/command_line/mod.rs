@@ -1,4 +1,4 @@
-//! The command line: what it prints, refuses, and ends with.
+//! Tests the command line: its output, its errors and its exit statuses.
 
 mod bad_input;
 mod follow;

@@ -1,20 +1,20 @@
-//! A namespace in its first second: none of its shards has a primary yet, and whoever asks a manager is told of none. Every command waits
-//! for them.
+//! Tests a namespace right after its creation, when none of its shards has a primary and the managers report none.
+//! Every command must wait for the primaries.
 
 use crate::{asked, real};
 use std::thread;
 use std::time::Duration;
-use understudy_tools::local_cluster::MemberRole;
+use understudy_devcluster::local_cluster::MemberRole;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn a_namespace_can_be_used_as_soon_as_it_is_made() {
-    // Fewer nodes than copies are wanted.
-    let (cluster, _folder) = real::cluster(1, 2, &[]).await;
+    // There are fewer nodes than the default number of replicas.
+    let (cluster, _dir) = real::cluster(1, 2, &[]).await;
     let mut members = cluster.members().iter();
     let manager = members.find(|member| member.role == MemberRole::Manager);
     let manager = manager.unwrap().endpoint();
-    let ask = |args: &[&str]| {
+    let run = |args: &[&str]| {
         let ended = asked::ask(&manager, args, b"");
         assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
     };
@@ -28,19 +28,19 @@ async fn a_namespace_can_be_used_as_soon_as_it_is_made() {
     ];
     for (number, args) in uses.iter().enumerate() {
         let name = format!("made-{number}");
-        ask(&["namespace", "create", &name]);
-        ask(&[args, &["-n", &name][..]].concat());
+        run(&["namespace", "create", &name]);
+        run(&[args, &["-n", &name][..]].concat());
     }
 
-    ask(&["namespace", "create", "watched"]);
+    run(&["namespace", "create", "watched"]);
     let watch = ["watch", "-n", "watched", "--limit", "1"];
     let watching = {
         let manager = manager.clone();
         thread::spawn(move || asked::ask(&manager, &watch, b""))
     };
-    // It tells what comes after its beginning.
+    // A watch reports only changes after its start.
     while !watching.is_finished() {
-        ask(&["put", "a", "1", "-n", "watched"]);
+        run(&["put", "a", "1", "-n", "watched"]);
         thread::sleep(Duration::from_millis(50));
     }
     let watched = watching.join().unwrap();

@@ -1,5 +1,5 @@
-//! What becomes of a process when its terminal closes, its log is not read, its output cannot be written, or whoever started
-//! it ends.
+//! Tests how a process behaves when its terminal closes, its log is not read, its output cannot be written, or its
+//! parent exits.
 
 use crate::plain::understudy;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn signal(child: &Child, signal: Signal) {
     let pid = Pid::from_raw(child.id().cast_signed()).unwrap();
@@ -24,7 +24,7 @@ fn wait(child: &mut Child) -> Option<i32> {
         if let Some(status) = child.try_wait().unwrap() {
             return status.code();
         }
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > TIMEOUT {
             child.kill().unwrap();
             panic!("it does not end");
         }
@@ -32,7 +32,7 @@ fn wait(child: &mut Child) -> Option<i32> {
     }
 }
 
-/// A pipe whose reader stands still, so full that the next byte has to wait.
+/// Returns a pipe that is so full that the next byte blocks.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = pipe().unwrap();
     let before = fcntl_getfl(&writer).unwrap();
@@ -52,7 +52,7 @@ fn is_live(admin: &str) -> bool {
     let Ok(mut stream) = TcpStream::connect(admin) else {
         return false;
     };
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     let mut answer = String::new();
     stream.write_all(request).is_ok()
@@ -61,12 +61,12 @@ fn is_live(admin: &str) -> bool {
 }
 
 #[test]
-fn a_server_goes_on_when_nobody_reads_its_log_and_its_terminal_closes() {
-    let folder = tempfile::tempdir().unwrap();
+fn server_survives_an_unread_log_and_a_closed_terminal() {
+    let dir = tempfile::tempdir().unwrap();
     let (reader, writer) = full_pipe();
     let mut server = understudy(&["manager", "--id=1", "--port-base=0", "--log-level=debug"])
         .arg("--data-dir")
-        .arg(folder.path())
+        .arg(dir.path())
         .stdout(Stdio::piped())
         .stderr(writer)
         .spawn()
@@ -83,36 +83,36 @@ fn a_server_goes_on_when_nobody_reads_its_log_and_its_terminal_closes() {
     assert_eq!(
         wait(&mut server),
         Some(0),
-        "a clean end, though its last words wait"
+        "a clean exit, although its last log lines are blocked"
     );
     drop(reader);
 }
 
 #[test]
-fn output_that_cannot_be_written_is_an_error_and_a_reader_that_has_enough_is_none() {
+fn unwritable_output_is_an_error_but_a_closed_pipe_is_not() {
     let full = || File::options().write(true).open("/dev/full").unwrap();
     let settings = ["config", "default", "node"];
     let output = understudy(&settings).stdout(full()).output().unwrap();
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{told}");
-    assert!(told.contains("the output cannot be written"), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("the output cannot be written"), "{stderr}");
 
     let (reader, writer) = pipe().unwrap();
     drop(reader);
     let output = understudy(&settings).stdout(writer).output().unwrap();
     assert_eq!((output.status.code(), output.stderr), (Some(0), Vec::new()));
 
-    // What cannot even be told keeps its status.
+    // The exit status is kept even if the error cannot be printed.
     let wrong = ["get", "zz", "--encoding", "hex"];
     let output = understudy(&wrong).stderr(full()).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
 }
 
 #[test]
-fn the_processes_of_an_agent_log_to_files_and_hold_nothing_of_its_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("agent.toml");
-    let data = folder.path().join("data");
+fn agent_children_log_to_files_and_do_not_inherit_its_pipes() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("agent.toml");
+    let data = dir.path().join("data");
     let text = format!(
         "data_dir = {data:?}\n[processes]\nsleeper = \"sh -c 'echo says this; exec sleep 600'\"\n\
          [listen]\ninternal = \"127.0.0.1:0\"\nadmin = \"127.0.0.1:0\"\n"
@@ -128,24 +128,20 @@ fn the_processes_of_an_agent_log_to_files_and_hold_nothing_of_its_own() {
     let log = data.join("logs/sleeper.log");
     let began = Instant::now();
     while std::fs::read_to_string(&log).unwrap_or_default() != "says this\n" {
-        assert!(
-            began.elapsed() < PATIENCE,
-            "nothing is in {}",
-            log.display()
-        );
+        assert!(began.elapsed() < TIMEOUT, "nothing is in {}", log.display());
         std::thread::sleep(Duration::from_millis(10));
     }
     let sleeper = pid_of(&data.join("processes/sleeper.json"));
     signal(&agent, Signal::TERM);
     assert_eq!(wait(&mut agent), Some(0));
-    let mut told = String::new();
-    // It ends with the agent, though the process goes on.
-    reader.read_to_string(&mut told).unwrap();
+    let mut output = String::new();
+    // The pipe closes with the agent, although the child keeps running.
+    reader.read_to_string(&mut output).unwrap();
     kill_process(sleeper, Signal::KILL).unwrap();
-    assert!(told.contains("sleeper.log"), "{told}");
+    assert!(output.contains("sleeper.log"), "{output}");
 }
 
-/// Written a moment after the start.
+/// Waits for the pid in a state file, which is written shortly after the start.
 fn pid_of(state: &Path) -> Pid {
     let began = Instant::now();
     loop {
@@ -154,7 +150,7 @@ fn pid_of(state: &Path) -> Pid {
         if let Some(pid) = state["pid"].as_i64() {
             return Pid::from_raw(pid as i32).unwrap();
         }
-        assert!(began.elapsed() < PATIENCE, "{text}");
+        assert!(began.elapsed() < TIMEOUT, "{text}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,6 +1,6 @@
-//! What the binary says and does without a cluster: wrong input, settings, ports, data folders, documents.
+//! Tests the binary without a cluster: invalid input, settings, ports, data directories and generated documents.
 //!
-//! Each wrong thing is a line that says what to do, and leaves everything as it was.
+//! Each error is one line that says what to do, and leaves everything unchanged.
 
 use crate::plain::understudy;
 use serde_json::Value;
@@ -20,7 +20,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).expect("the errors are text")
 }
 
-/// The status, and the one line on standard error.
+/// Returns the exit status and the only line on standard error.
 fn one_line(output: &Output) -> (i32, String) {
     let text = stderr(output);
     assert_eq!(text.lines().count(), 1, "{text}");
@@ -77,7 +77,7 @@ fn wrong_usage_is_status_2_and_help_is_0() {
 }
 
 #[test]
-fn names_that_are_no_utf_8_are_refused() {
+fn non_utf8_arguments_are_refused() {
     use std::os::unix::ffi::OsStrExt;
     let mut command = understudy(&["get"]);
     command.arg(std::ffi::OsStr::from_bytes(b"\xff"));
@@ -87,7 +87,7 @@ fn names_that_are_no_utf_8_are_refused() {
 }
 
 #[test]
-fn where_nobody_listens_a_request_is_unavailable_and_certainly_did_not_run() {
+fn request_without_a_server_is_unavailable_and_did_not_run() {
     let output = run(&[
         "put",
         "a",
@@ -108,9 +108,9 @@ fn where_nobody_listens_a_request_is_unavailable_and_certainly_did_not_run() {
 }
 
 #[test]
-fn a_wrong_line_of_a_transaction_is_told_before_anybody_is_asked() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("ops.jsonl");
+fn invalid_transaction_line_is_reported_before_any_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("ops.jsonl");
     std::fs::write(
         &file,
         "{\"op\": \"put\", \"key\": \"a\", \"value\": \"1\"}\n{\"op\": \"pot\", \"key\": \"a\"}\n",
@@ -133,8 +133,8 @@ fn a_wrong_line_of_a_transaction_is_told_before_anybody_is_asked() {
 
 #[test]
 fn config_shows_each_value_with_its_source_and_names_the_nearest_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("node.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("node.toml");
     std::fs::write(&file, "name = \"n1\"\n[storage]\nopen_files = 100\n").unwrap();
     let file = file.to_str().unwrap();
     let mut command = understudy(&["config", "show", "node", "--config", file, "-o", "json"]);
@@ -161,9 +161,9 @@ fn config_shows_each_value_with_its_source_and_names_the_nearest_key() {
 }
 
 #[test]
-fn config_check_tells_every_problem() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("manager.toml");
+fn config_check_reports_every_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("manager.toml");
     std::fs::write(&file, "[listen]\npublic = \"0.0.0.0:7420\"\n").unwrap();
     let output = run(&["config", "check", "manager", file.to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(2));
@@ -174,10 +174,10 @@ fn config_check_tells_every_problem() {
 }
 
 #[test]
-fn a_check_ends_well_only_when_the_process_would_start() {
-    let folder = tempfile::tempdir().unwrap();
+fn config_check_succeeds_only_if_the_process_would_start() {
+    let dir = tempfile::tempdir().unwrap();
     let check = |role: &str, text: &str, flags: &[&str]| {
-        let file = folder.path().join(role);
+        let file = dir.path().join(role);
         std::fs::write(&file, text).unwrap();
         let output = run(&[&["config", "check", role, file.to_str().unwrap()], flags].concat());
         (output.status.code().unwrap(), stderr(&output))
@@ -197,11 +197,11 @@ fn a_check_ends_well_only_when_the_process_would_start() {
 }
 
 #[test]
-fn what_config_default_prints_is_a_file_that_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
+fn config_default_prints_a_valid_file() {
+    let dir = tempfile::tempdir().unwrap();
     for role in ["manager", "node", "client"] {
         let text = stdout(&run(&["config", "default", role]));
-        let file = folder.path().join(role);
+        let file = dir.path().join(role);
         std::fs::write(&file, text).unwrap();
         let shown = run(&["config", "show", role, file.to_str().unwrap(), "-o", "json"]);
         assert_eq!(shown.status.code(), Some(0), "{}", stderr(&shown));
@@ -209,7 +209,7 @@ fn what_config_default_prints_is_a_file_that_changes_nothing() {
 }
 
 #[test]
-fn print_config_tells_the_flags_too() {
+fn print_config_includes_flags() {
     let output = run(&[
         "node",
         "--data-dir",
@@ -244,14 +244,14 @@ fn print_config_tells_the_flags_too() {
     );
 }
 
-/// The flags of a manager of its own.
-fn manager<'a>(folder: &'a str, more: &[&'a str]) -> Vec<&'a str> {
+/// Returns the arguments for a standalone manager.
+fn manager<'a>(dir: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let flags = [
         "manager",
         "--id",
         "1",
         "--data-dir",
-        folder,
+        dir,
         "--log-level",
         "error",
     ];
@@ -259,11 +259,11 @@ fn manager<'a>(folder: &'a str, more: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
-fn a_port_in_use_is_told_before_the_folder_is_touched() {
+fn port_in_use_is_reported_before_the_directory_is_touched() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
     let data = data.to_str().unwrap();
     let free = "127.0.0.1:0";
     let ports = [
@@ -285,14 +285,10 @@ fn a_port_in_use_is_told_before_the_folder_is_touched() {
 }
 
 #[test]
-fn a_data_folder_of_somebody_else_is_status_3_and_left_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(
-        folder.path().join("CLUSTER"),
-        "format = 1\nrole = \"node\"\n",
-    )
-    .unwrap();
-    let data = folder.path().to_str().unwrap();
+fn foreign_data_directory_is_status_3_and_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("CLUSTER"), "format = 1\nrole = \"node\"\n").unwrap();
+    let data = dir.path().to_str().unwrap();
     let output = run(&manager(data, &["--port-base", "0"]));
     assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
     let line = stderr(&output);
@@ -318,9 +314,9 @@ fn a_data_folder_of_somebody_else_is_status_3_and_left_alone() {
 }
 
 #[test]
-fn a_server_ends_when_its_parent_does_and_its_folder_is_free_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+fn a_server_ends_when_its_parent_does_and_its_dir_is_free_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
     let data = data.to_str().unwrap();
     for _ in 0..2 {
         let flags = manager(data, &["--port-base", "0", "--exit-with-parent"]);
@@ -329,7 +325,7 @@ fn a_server_ends_when_its_parent_does_and_its_folder_is_free_again() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // The ports are told once the process hears of its parent.
+        // The process prints its ports once it watches its parent.
         let mut line = String::new();
         std::io::BufRead::read_line(
             &mut std::io::BufReader::new(child.stdout.as_mut().unwrap()),
@@ -351,20 +347,20 @@ fn completion_and_manual_pages_are_made() {
         assert!(stdout(&output).contains("understudy"));
     }
     assert!(stdout(&run(&["gen", "man"])).contains(".TH understudy"));
-    let folder = tempfile::tempdir().unwrap();
-    let output = run(&["gen", "man", "--dir", folder.path().to_str().unwrap()]);
+    let dir = tempfile::tempdir().unwrap();
+    let output = run(&["gen", "man", "--dir", dir.path().to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    assert!(folder.path().join("understudy-cluster-status.1").exists());
+    assert!(dir.path().join("understudy-cluster-status.1").exists());
 }
 
 #[test]
-fn a_variable_that_is_nearly_right_is_an_error_of_the_check_and_a_warning_elsewhere() {
+fn misspelled_variable_is_an_error_in_a_check_and_a_warning_elsewhere() {
     let with = |args: &[&str], variables: &[(&str, &str)]| {
         let mut command = understudy(args);
         command.envs(variables.iter().copied()).output().unwrap()
     };
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("n");
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("n");
     let node = [
         "node",
         "--managers=127.0.0.1:1",
@@ -376,10 +372,10 @@ fn a_variable_that_is_nearly_right_is_an_error_of_the_check_and_a_warning_elsewh
     let output = with(&node, &without_unit);
     assert_eq!(output.status.code(), Some(2));
     assert!(stdout(&output).contains("heartbeat_interval_ms"));
-    let told = "the nearest is 'UNDERSTUDY_HEARTBEAT_INTERVAL_MS'";
-    assert!(stderr(&output).contains(told), "{}", stderr(&output));
+    let hint = "the nearest is 'UNDERSTUDY_HEARTBEAT_INTERVAL_MS'";
+    assert!(stderr(&output).contains(hint), "{}", stderr(&output));
 
-    // As Kubernetes sets them beside services `understudy` and `understudy-manager`.
+    // Kubernetes sets these variables for services named `understudy` and `understudy-manager`.
     let of_platform = [
         ("UNDERSTUDY_SERVICE_HOST", "10.0.0.1"),
         ("UNDERSTUDY_PORT", "tcp://10.0.0.1:7420"),
@@ -392,7 +388,7 @@ fn a_variable_that_is_nearly_right_is_an_error_of_the_check_and_a_warning_elsewh
         (Some(0), String::new())
     );
 
-    // A command runs: that nobody answers is all that is wrong.
+    // A client command runs, and fails only because no server responds.
     let get = ["get", "a", "-e", "127.0.0.1:1", "--deadline-ms", "1"];
     let output = with(&get, &of_platform);
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
@@ -417,8 +413,8 @@ fn a_session_needs_no_server() {
 
 #[test]
 fn a_forecast_needs_no_server_and_does_not_depend_on_threads() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_string();
     let (file, page) = (path("three.toml"), path("three.html"));
     let text = "[site.a]\nservers = 3\n[run]\ntransactions = 20\n[compare]\ncopies = [1, 2, 3]\n";
     std::fs::write(&file, text).unwrap();
@@ -426,8 +422,8 @@ fn a_forecast_needs_no_server_and_does_not_depend_on_threads() {
     let together = run(&["forecast", &file, "-o", "json", "--threads", "3"]);
     assert!(alone.status.success(), "{}", stderr(&alone));
     assert_eq!(stdout(&alone), stdout(&together));
-    let told: Value = serde_json::from_slice(&alone.stdout).unwrap();
-    let copies = told["forecasts"].as_array().unwrap().iter();
+    let report: Value = serde_json::from_slice(&alone.stdout).unwrap();
+    let copies = report["forecasts"].as_array().unwrap().iter();
     let copies: Vec<&Value> = copies.map(|each| &each["choices"][0]["value"]).collect();
     assert_eq!(copies, ["1", "2", "3"]);
 
@@ -438,16 +434,16 @@ fn a_forecast_needs_no_server_and_does_not_depend_on_threads() {
 }
 
 #[test]
-fn a_wrong_scenario_runs_nothing_and_tells_every_mistake() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("wrong.toml");
+fn invalid_scenario_runs_nothing_and_reports_every_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("wrong.toml");
     std::fs::write(&file, "[site.a]\nserver = 3\n[lod]\n").unwrap();
     let wrong = run(&["forecast", file.to_str().unwrap()]);
     assert_eq!(wrong.status.code(), Some(2));
     assert!(wrong.stdout.is_empty());
-    let told = stderr(&wrong);
-    assert!(told.contains("wrong.toml:2: site.a.server: "), "{told}");
-    assert!(told.contains("wrong.toml:3: lod: "), "{told}");
+    let errors = stderr(&wrong);
+    assert!(errors.contains("wrong.toml:2: site.a.server: "), "{errors}");
+    assert!(errors.contains("wrong.toml:3: lod: "), "{errors}");
     let (status, _) = one_line(&run(&["forecast", "/nowhere/at/all.toml"]));
     assert_eq!(status, 2);
 }

@@ -1,30 +1,31 @@
-//! Every verb against a real cluster of processes: what it prints as JSON, and with which status it ends.
+//! Runs every command against a real cluster of processes, and checks its JSON output and exit status.
 //!
-//! The shapes of the JSON are a contract (docs/cli.md): a test that fails here means that somebody's script breaks.
+//! The JSON shapes are a contract (docs/cli.md). A failure here means that users' scripts would break.
 
 use crate::asked::{self, Ended};
 use crate::real;
+use crate::serving;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
-/// A cluster of one manager and `nodes` nodes, and what asks it.
+/// A cluster of one manager and some nodes, with helpers that run commands against it.
 struct World {
     cluster: LocalCluster,
     endpoints: String,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start(nodes: u16) -> World {
-        let (cluster, folder) = real::cluster(1, nodes, &[]).await;
+        let (cluster, dir) = real::cluster(1, nodes, &[]).await;
         let world = World {
             endpoints: cluster.endpoints().join(","),
             cluster,
-            _folder: folder,
+            _dir: dir,
         };
         let made = world.ask(&[
             "namespace",
@@ -48,7 +49,7 @@ impl World {
         asked::ask(&self.endpoints, args, input)
     }
 
-    /// One document, with this status.
+    /// Runs a command, asserts its exit status, and returns its JSON document.
     fn json(&self, status: i32, args: &[&str]) -> Value {
         let args: Vec<&str> = args.iter().copied().chain(["-o", "json"]).collect();
         let ended = self.ask(&args);
@@ -133,11 +134,11 @@ async fn objects_are_written_read_and_followed() {
         (&refused["outcome"], &refused["failed_index"]),
         (&json!("condition_failed"), &json!(0))
     );
-    let pair = format!(
+    let position = format!(
         "{}.{}",
         written["pair"]["epoch"], written["pair"]["version"]
     );
-    world.json(0, &["put", "apple", "4 baskets", "--if-pair", &pair]);
+    world.json(0, &["put", "apple", "4 baskets", "--if-pair", &position]);
     world.json(4, &["put", "apple", "5 baskets", "--if-value", "3 baskets"]);
 
     // A request id makes a shell's retry safe, and other content under it is refused.
@@ -157,7 +158,7 @@ async fn objects_are_written_read_and_followed() {
     assert_eq!(traces["found"][0]["outcome"], "applied");
     assert_eq!(world.ask(&["request", &id.replace(":1", ":2")]).status, 3);
 
-    // Bytes that are no text.
+    // Binary values.
     assert_eq!(world.ask_with(&["put", "bin"], b"\xff\x00").status, 0);
     assert_eq!(
         world.json(0, &["get", "bin"])["objects"][0]["value"],
@@ -203,15 +204,15 @@ async fn objects_are_written_read_and_followed() {
         world.json(0, &["conflicts", "list"]),
         json!({ "conflicts": [], "more": false, "unserved_shards": [] })
     );
-    let nobody = "0/01a20480-5567-7b5f-89b8-fa73fbb9dc77:1@1.2";
-    assert_eq!(world.ask(&["conflicts", "show", nobody]).status, 3);
+    let unknown = "0/01a20480-5567-7b5f-89b8-fa73fbb9dc77:1@1.2";
+    assert_eq!(world.ask(&["conflicts", "show", unknown]).status, 3);
     assert_eq!(
         world
-            .ask(&["conflicts", "resolve", nobody, "--keep"])
+            .ask(&["conflicts", "resolve", unknown, "--keep"])
             .status,
         3
     );
-    assert_eq!(world.ask(&["conflicts", "resolve", nobody]).status, 2);
+    assert_eq!(world.ask(&["conflicts", "resolve", unknown]).status, 2);
     assert_eq!(world.ask(&["conflicts", "show", "0/1@2"]).status, 2);
 
     world.json(
@@ -255,7 +256,7 @@ async fn transactions_imports_and_exports_read_and_write_lines() {
     assert_eq!(wrong_kind.status, 1);
     assert!(wrong_kind.stdout.contains("wrong_kind"));
 
-    // A wrong line costs only itself.
+    // An invalid line fails alone.
     let lines = br#"{"key": "i1", "value": "1"}
 nonsense
 {"key": "i2", "components": [{"name": "a", "value": {"hex": "ff"}}, {"name": "n", "value": {"counter": -4}}]}
@@ -273,12 +274,12 @@ nonsense
         serde_json::from_str::<Value>(&loaded.stdout).unwrap(),
         summary
     );
-    let told: Vec<&str> = loaded
+    let reported: Vec<&str> = loaded
         .stderr
         .lines()
         .filter_map(|line| line.split(": ").nth(1))
         .collect();
-    assert_eq!(told, ["line 2", "line 5"], "{}", loaded.stderr);
+    assert_eq!(reported, ["line 2", "line 5"], "{}", loaded.stderr);
     assert_eq!(
         world.ask(&["get", "i1"]).stdout,
         "2\n",
@@ -299,7 +300,7 @@ nonsense
     assert_eq!(world.ask(&["delete", "t1"]).status, 0);
     assert_eq!(world.ask(&["delete", "t2"]).status, 0);
 
-    // On a full disk a read has failed, and a write was done all the same.
+    // If the output cannot be written, a read fails, but a write still succeeds.
     let full = |args: &[&str]| {
         let mut command = asked::command(&world.endpoints, args);
         let full = std::fs::File::options().write(true).open("/dev/full");
@@ -323,7 +324,7 @@ nonsense
         (Some(0), Vec::new())
     );
 
-    // What export writes, import reads.
+    // `import` reads the output of `export`.
     let exported = world.ask(&["export"]);
     assert_eq!(exported.lines().len(), 5);
     world.json(
@@ -543,7 +544,7 @@ async fn the_cluster_is_shown_and_run() {
         ])
     );
 
-    // Lengths of time.
+    // Timing settings.
     let settings = world.json(0, &["cluster", "settings", "--lease-ms", "1500"]);
     assert_eq!(settings["lease_ms"], 1500);
     assert_eq!(settings["manager"]["raft_election_timeout_max_ms"], 300);
@@ -562,19 +563,14 @@ async fn the_cluster_is_shown_and_run() {
         assert_eq!(settings["feature_level_max"].to_string(), max);
     }
 
-    // A killed node is replaced, and a put goes on.
+    // Writes continue after a node is killed.
     world.json(0, &["put", "a", "1"]);
     world.cluster.kill("node-2").await.unwrap();
     world.json(0, &["put", "a", "2"]);
     for key in ["b", "c", "d", "e", "f"] {
         world.json(0, &["put", key, "2"]);
     }
-    world.cluster.restart("node-2").unwrap();
-    world
-        .cluster
-        .wait_member_ready("node-2", Duration::from_secs(60))
-        .await
-        .unwrap();
+    serving::restart(&mut world.cluster, "node-2", Duration::from_secs(60)).await;
     assert_eq!(world.ask(&["get", "a"]).stdout, "2\n");
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
@@ -582,7 +578,7 @@ async fn the_cluster_is_shown_and_run() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn dev_starts_a_cluster_and_ends_it_cleanly() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command.args([
         "dev",
@@ -595,7 +591,7 @@ async fn dev_starts_a_cluster_and_ends_it_cleanly() {
         "--data-dir",
     ]);
     let mut dev = command
-        .arg(folder.path())
+        .arg(dir.path())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -638,7 +634,7 @@ async fn dev_starts_a_cluster_and_ends_it_cleanly() {
         );
     }
     assert!(
-        folder.path().join("node-1/CLUSTER").exists(),
-        "a folder that was named is kept"
+        dir.path().join("node-1/CLUSTER").exists(),
+        "a directory that was named is kept"
     );
 }

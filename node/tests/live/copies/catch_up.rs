@@ -1,35 +1,33 @@
-//! A node that was away while few objects were written often comes back by a coalesced delta: by its bytes, not by those of
-//! the records, while clients go on writing, and with the last value of everything.
+//! Tests that a node which missed many writes to few objects catches up by a coalesced delta. The traffic is that of
+//! the delta, not of the records, clients keep writing, and the node ends with the last value of every object.
 
+use crate::polling::{Polling, pause};
 use crate::serving;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use understudy_client::{Client, Namespace};
+use understudy_devcluster::local_cluster::{LocalCluster, http_get};
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::{Pair, ReadLevel, ReadRequest, ReadResponse};
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, http_get};
 
 const NODES: u16 = 3;
 const NAMESPACE: &str = "default";
 const AWAY: &str = "node-3";
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Above the bound from which a delta is thought of (`DELTA_RECORDS_MIN`).
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Above the threshold from which a delta is considered (`DELTA_RECORDS_MIN`).
 const UPDATES: u64 = 14_000;
 const OBJECTS: u64 = 20;
 const LANES: u64 = 64;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn who_missed_many_updates_of_few_objects_gets_a_delta() {
-    let (mut cluster, _folder, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
+async fn node_that_missed_many_updates_of_few_objects_gets_a_delta() {
+    let (mut cluster, _dir, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
     let shop = client.namespace(NAMESPACE);
     let endpoint = cluster.member(AWAY).unwrap().endpoint();
     shop.put("goes", "x").await.unwrap();
     write_all(&shop, OBJECTS).await;
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    serving::until_healthy(&client, NODES, TIMEOUT).await;
 
     assert!(cluster.stop_member(AWAY).await.unwrap());
     let before = sent(&cluster).await;
@@ -39,8 +37,7 @@ async fn who_missed_many_updates_of_few_objects_gets_a_delta() {
     let records = missed.0 - before.0;
     assert!(records > UPDATES * 200, "{records} bytes of records");
 
-    cluster.restart(AWAY).unwrap();
-    cluster.wait_member_ready(AWAY, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, AWAY, TIMEOUT).await;
     let written = shop.put("last", "one").await.unwrap();
     let token = Pair {
         epoch: written.pair.epoch.0,
@@ -62,7 +59,7 @@ async fn who_missed_many_updates_of_few_objects_gets_a_delta() {
         "{as_deltas} + {as_records} bytes were sent for {records}"
     );
 
-    // It has what the others have, and may be promoted again.
+    // The node has the same data as the others, and may be promoted again.
     let primary = primary_endpoint(&client, &cluster).await;
     let there = read(&primary, &keys, token).await;
     assert_eq!(here.objects, there.objects);
@@ -71,7 +68,7 @@ async fn who_missed_many_updates_of_few_objects_gets_a_delta() {
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-/// Many at once, each key in turn; large values, as both old and new ones stand in the records.
+/// Writes the keys round-robin, many at once. The values are large, and records contain both the old and the new one.
 async fn write_all(shop: &Namespace, updates: u64) {
     let mut lanes = JoinSet::new();
     for lane in 0..LANES {
@@ -80,7 +77,7 @@ async fn write_all(shop: &Namespace, updates: u64) {
             for at in (lane..updates).step_by(LANES as usize) {
                 let key = format!("key-{}", at % OBJECTS);
                 let value = format!("{at:0>200}");
-                shop.put(key, value).deadline(PATIENCE).await.unwrap();
+                shop.put(key, value).deadline(TIMEOUT).await.unwrap();
             }
         });
     }
@@ -89,7 +86,7 @@ async fn write_all(shop: &Namespace, updates: u64) {
     }
 }
 
-/// Bytes of records, deltas and full copies that the nodes which stay have sent.
+/// Returns the bytes of records, deltas and full copies that the other two nodes have sent.
 async fn sent(cluster: &LocalCluster) -> (u64, u64, u64) {
     let mut sum = (0, 0, 0);
     for name in ["node-1", "node-2"] {
@@ -108,9 +105,9 @@ async fn sent(cluster: &LocalCluster) -> (u64, u64, u64) {
     sum
 }
 
-/// At that node itself, once it is there.
+/// Reads at that node without forwarding, and retries until the node has reached `token`.
 async fn read(endpoint: &str, keys: &[String], token: Pair) -> ReadResponse {
-    let question = ReadRequest {
+    let request = ReadRequest {
         namespace: NAMESPACE.to_string(),
         keys: keys.iter().map(|key| key.clone().into()).collect(),
         level: ReadLevel::Session.into(),
@@ -122,9 +119,9 @@ async fn read(endpoint: &str, keys: &[String], token: Pair) -> ReadResponse {
     let began = Instant::now();
     loop {
         let mut objects = ObjectsClient::connect(endpoint.to_string()).await.unwrap();
-        match objects.read(question.clone()).await {
+        match objects.read(request.clone()).await {
             Ok(answer) => return answer.into_inner(),
-            Err(status) => assert!(began.elapsed() < PATIENCE, "{status}"),
+            Err(status) => assert!(began.elapsed() < TIMEOUT, "{status}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -139,13 +136,12 @@ async fn primary_endpoint(client: &Client, cluster: &LocalCluster) -> String {
 }
 
 async fn wait_secondary(client: &Client) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let shards = client.cluster().shards(Some(NAMESPACE)).await.unwrap();
         if shards.shards[0].joining.is_empty() && shards.shards[0].secondaries.len() == 2 {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{:?}", shards.shards[0]);
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{:?}", shards.shards[0]);
     }
 }

@@ -1,35 +1,29 @@
-//! A node is emptied and taken out of a cluster under load: no write fails, and its process ends by itself.
+//! Drains and removes a node under load. No write fails, and the node's process exits by itself.
 
 use crate::asked::ask;
 use crate::load::Load;
-use crate::real;
-use crate::serving;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use understudy_proto::v1::NamespacePolicy;
+use crate::polling::{Polling, pause};
+use crate::{real, serving};
+use std::time::Duration;
 
 const NODES: u16 = 4;
 const COPIES: u32 = 3;
 const NAMESPACE: &str = "notes";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_node_is_emptied_and_leaves_without_a_failed_write() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
     let endpoints = cluster.endpoints().join(",");
-    let client = serving::client(&cluster, PATIENCE).await;
-    let policy = NamespacePolicy {
-        shards: 6,
-        copies: COPIES,
-        ..NamespacePolicy::default()
-    };
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let policy = serving::policy(6, COPIES);
     serving::create(&client, NODES, NAMESPACE, policy).await;
     let nodes = client.cluster().nodes().await.unwrap().nodes;
     let busiest = nodes.iter().max_by_key(|node| node.primaries).unwrap();
     assert!(busiest.primaries > 0, "{nodes:?}");
     let (id, name) = (busiest.node.to_string(), busiest.name.clone());
-    let asking = |args: Vec<String>| {
+    let run = |args: Vec<String>| {
         let endpoints = endpoints.clone();
         async move {
             let verb = move || {
@@ -42,24 +36,27 @@ async fn a_node_is_emptied_and_leaves_without_a_failed_write() {
     let args = |args: &[&str]| args.iter().map(ToString::to_string).collect::<Vec<_>>();
 
     let load = Load::start(&client, NAMESPACE);
-    load.some_more(200).await;
-    let early = asking(args(&["cluster", "remove", &id])).await;
+    load.wait_for_writes(200).await;
+    let early = run(args(&["cluster", "remove", &id])).await;
     assert_eq!(early.status, 1, "{}", early.stderr);
     assert!(early.stderr.contains("drain it first"), "{}", early.stderr);
-    let drained = asking(args(&["cluster", "drain", &id, "--empty", "-o", "json"])).await;
+    let drained = run(args(&["cluster", "drain", &id, "--empty", "-o", "json"])).await;
     assert_eq!(drained.status, 0, "{} {}", drained.stdout, drained.stderr);
     let left: serde_json::Value = serde_json::from_str(&drained.stdout).unwrap();
     let counts = ["primaries", "secondaries", "joining"].map(|of| left[of].as_u64());
     assert_eq!(counts, [Some(0); 3], "{left}");
-    load.some_more(200).await;
-    let removed = asking(args(&["cluster", "remove", &id])).await;
+    load.wait_for_writes(200).await;
+    let removed = run(args(&["cluster", "remove", &id])).await;
     assert_eq!(removed.status, 0, "{}", removed.stderr);
-    let began = Instant::now();
-    while cluster.ended().iter().all(|(ended, _)| *ended != name) {
-        assert!(began.elapsed() < PATIENCE, "the removed process goes on");
-        sleep(Duration::from_millis(50)).await;
+    let polling = Polling::every_ms(50, TIMEOUT);
+    while cluster
+        .take_exited()
+        .iter()
+        .all(|(ended, _)| *ended != name)
+    {
+        pause!(polling, "the removed process goes on");
     }
-    load.some_more(200).await;
+    load.wait_for_writes(200).await;
     load.end_and_count(&client, NAMESPACE).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

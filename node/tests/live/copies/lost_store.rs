@@ -1,17 +1,17 @@
-//! A node stands still for so long that a person declares its store lost, and then goes on: the cluster does without it, it is told, and
-//! the store is taken back.
+//! Pauses a node until the operator declares its store lost, and then resumes it. The cluster works without the store,
+//! reports it, and takes it back on request.
 
 use crate::asked::{Ended, ask};
+use crate::polling::{Polling, pause};
 use crate::real;
 use crate::serving;
 use rustix::process::Signal;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::Client;
 use understudy_proto::StoreId;
 use understudy_proto::v1::NodeInfo;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NAME: &str = "node-2";
 
 async fn node(client: &Client, name: &str) -> NodeInfo {
@@ -20,14 +20,13 @@ async fn node(client: &Client, name: &str) -> NodeInfo {
 }
 
 async fn wait_until(client: &Client, is: impl Fn(&NodeInfo) -> bool) -> NodeInfo {
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let node = node(client, NAME).await;
         if is(&node) {
             return node;
         }
-        assert!(began.elapsed() < PATIENCE, "{node:?}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{node:?}");
     }
 }
 
@@ -48,10 +47,10 @@ async fn done(endpoints: &str, args: &[&str], status: i32) -> Ended {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_store_that_was_declared_lost_by_mistake_is_in_nobodys_way_and_comes_back() {
-    let (cluster, _folder) = real::cluster(1, 3, &[]).await;
+async fn store_declared_lost_by_mistake_blocks_nothing_and_can_be_taken_back() {
+    let (cluster, _dir) = real::cluster(1, 3, &[]).await;
     let endpoints = cluster.endpoints().join(",");
-    let client = serving::client(&cluster, PATIENCE).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
     done(&endpoints, &["namespace", "create", "before"], 0).await;
     let store = |node: &NodeInfo| StoreId::from_slice(&node.store_id).unwrap().to_string();
     let other = store(&node(&client, "node-3").await);
@@ -59,7 +58,7 @@ async fn a_store_that_was_declared_lost_by_mistake_is_in_nobodys_way_and_comes_b
     cluster.signal(NAME, Signal::STOP).unwrap();
     let down = wait_until(&client, |node| node.state == "down").await;
     let (id, own) = (down.node.to_string(), store(&down));
-    // Of the list of nodes the wrong line.
+    // The operator copies the store id from the wrong line of the node list.
     let wrong = done(
         &endpoints,
         &["cluster", "declare-lost", &id, &other, "--yes"],

@@ -1,4 +1,4 @@
-//! Copies that come, go, move, lag behind, and are compared.
+//! Tests replicas that join, leave, move, lag behind and are compared.
 
 mod catch_up;
 mod drain;

@@ -1,22 +1,22 @@
-//! Primaries go to the site of those who write, and on to the next one, and no write fails on the way.
+//! Tests that primaries move to the site of their writers, and on to the next site, without a failed write.
 
 use crate::load::Load;
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::{Client, Settings};
+use understudy_devcluster::local_cluster::Shape;
 use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::Shape;
 
 const NAMESPACE: &str = "notes";
 const SHARDS: u32 = 4;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn primaries_follow_their_writers_from_site_to_site_without_a_failed_write() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let soon = [
         "--near-writers-after-ms=1000",
         "--near-writers-calm-ms=1000",
@@ -26,15 +26,13 @@ async fn primaries_follow_their_writers_from_site_to_site_without_a_failed_write
             .map(|site| (site.to_string(), 1))
             .into(),
         manager_flags: soon.map(str::to_string).into(),
-        ..real::shape(1, 3, folder.path())
+        ..real::shape(1, 3, dir.path())
     };
     let cluster = real::start(&shape).await;
-    let client = serving::client(&cluster, PATIENCE).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
     let policy = NamespacePolicy {
-        shards: SHARDS,
-        copies: 3,
         primary_near_writers: Some(true),
-        ..NamespacePolicy::default()
+        ..serving::policy(SHARDS, 3)
     };
     serving::create(&client, 3, NAMESPACE, policy).await;
     assert!(primaries(&client).await.len() > 1, "they begin spread");
@@ -46,18 +44,17 @@ async fn primaries_follow_their_writers_from_site_to_site_without_a_failed_write
         };
         let writer = Client::connect_with(cluster.endpoints(), settings);
         let load = Load::start(&writer.await.unwrap(), NAMESPACE);
-        let began = Instant::now();
+        let polling = Polling::every_ms(100, TIMEOUT);
         loop {
             let shards = client.cluster().shards(Some(NAMESPACE)).await.unwrap();
-            let mut told = shards.shards.iter().flat_map(|shard| &shard.writers);
-            let shown = told.any(|of| of.site == site);
+            let mut writers = shards.shards.iter().flat_map(|shard| &shard.writers);
+            let shown = writers.any(|of| of.site == site);
             if shown && primaries(&client).await == BTreeSet::from([site.to_string()]) {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "{site}: {shards:?}");
-            sleep(Duration::from_millis(100)).await;
+            pause!(polling, "{site}: {shards:?}");
         }
-        load.some_more(100).await;
+        load.wait_for_writes(100).await;
         load.end().await;
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());

@@ -3,34 +3,35 @@
 //! To measure other rates:
 //! `SLOW_LINK_MBIT=8,40,100 cargo test --profile ci -p understudy-node --test live -- --ignored slow_link --nocapture`.
 
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::time::sleep;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::throttle::Throttle;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_protocol::features::FeatureLevel;
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::throttle::Throttle;
 
 const FAR: &str = "node-2";
 const LIVE: &str = "bookings";
 const MBIT: u64 = 125_000;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Node 1 has all primaries. The in_sync namespace [`LIVE`] needs node 2, too.
 struct FarNode {
     cluster: LocalCluster,
     link: Throttle,
     client: Client,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl FarNode {
     async fn start(mbit: u64) -> FarNode {
-        let folder = tempfile::tempdir().unwrap();
-        let mut cluster = LocalCluster::prepare(&real::shape(1, 2, folder.path())).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = LocalCluster::prepare(&real::shape(1, 2, dir.path())).unwrap();
         let port = cluster.member(FAR).unwrap().ports.internal;
         let link = Throttle::start(port, mbit * MBIT).await.unwrap();
         let advertise = format!("--advertise-internal={}", link.address);
@@ -40,8 +41,8 @@ impl FarNode {
         for name in ["manager-1", "node-1", FAR] {
             cluster.restart(name).unwrap();
         }
-        cluster.wait_ready(PATIENCE).await.unwrap();
-        let client = serving::client(&cluster, PATIENCE).await;
+        cluster.wait_ready(TIMEOUT).await.unwrap();
+        let client = serving::client(&cluster, TIMEOUT).await;
         // Until the feature level has risen, a record has each value twice.
         let (managers, began) = (client.cluster(), Instant::now());
         while managers
@@ -53,25 +54,16 @@ impl FarNode {
             .level
             < FeatureLevel::KNOWN.0
         {
-            assert!(
-                began.elapsed() < PATIENCE,
-                "the feature level does not rise"
-            );
+            assert!(began.elapsed() < TIMEOUT, "the feature level does not rise");
             sleep(Duration::from_millis(20)).await;
         }
-        let policy = NamespacePolicy {
-            shards: 1,
-            copies: 2,
-            mode: Mode::InSync.into(),
-            min_in_sync: 2,
-            ..NamespacePolicy::default()
-        };
+        let policy = serving::with_mode(Mode::InSync, 2, serving::policy(1, 2));
         serving::create(&client, 2, LIVE, policy).await;
         let far = FarNode {
             cluster,
             link,
             client,
-            _folder: folder,
+            _dir: dir,
         };
         far.drain(false).await;
         far.wait_for_secondaries(LIVE, 1).await;
@@ -88,7 +80,7 @@ impl FarNode {
         managers.drain_node(far, undo).await.unwrap();
     }
 
-    /// Whether node 1 is the primary of all shards, and each has that many secondaries.
+    /// Returns whether node 1 is the primary of all shards, and each shard has `count` secondaries.
     async fn has_secondaries(&self, namespace: &str, count: usize) -> bool {
         let (managers, far) = (self.client.cluster(), self.id().await);
         let shards = managers.shards(Some(namespace)).await.unwrap().shards;
@@ -97,15 +89,15 @@ impl FarNode {
     }
 
     async fn wait_for_secondaries(&self, namespace: &str, count: usize) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(20, TIMEOUT);
         while !self.has_secondaries(namespace, count).await {
-            assert!(began.elapsed() < PATIENCE, "{namespace} is not placed");
-            sleep(Duration::from_millis(20)).await;
+            pause!(polling, "{namespace} is not placed");
         }
     }
 }
 
-/// The record takes longer than a keep-alive ping may, and fits into the socket buffers in front of the link.
+/// The record's transfer takes longer than the keep-alive timeout, and the record fits into the socket buffers in front
+/// of the link.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_large_record_crosses_a_slow_link_once() {
@@ -132,10 +124,8 @@ async fn full_copies_cross_a_slow_link_once_beside_live_writes() {
         let far = FarNode::start(mbit).await;
         let managers = far.client.cluster();
         let policy = |shards, copies| NamespacePolicy {
-            shards,
-            copies,
             log_bytes: 256 * 1024,
-            ..NamespacePolicy::default()
+            ..serving::policy(shards, copies)
         };
         let created = managers.create_namespace("files", policy(16, 1), false);
         created.await.unwrap();
@@ -155,7 +145,7 @@ async fn full_copies_cross_a_slow_link_once_beside_live_writes() {
         far.drain(true).await;
         let (mut slowest, mut writes) = (Duration::ZERO, 0);
         while !far.has_secondaries("files", 1).await {
-            assert!(began.elapsed() < PATIENCE, "the copies are not complete");
+            assert!(began.elapsed() < TIMEOUT, "the copies are not complete");
             let written = Instant::now();
             live.put("seat", "taken").await.unwrap();
             (slowest, writes) = (slowest.max(written.elapsed()), writes + 1);

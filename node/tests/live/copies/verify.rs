@@ -1,23 +1,21 @@
-//! Comparing the copies of real processes: what the disk of one of them has otherwise than the log says is found, by the
-//! command and in the background, and mended, while writes go on.
+//! Tests replica comparison on real processes. Objects on one disk that differ from the log are found, by the command
+//! and by the background scrub, and repaired while writes continue.
 
-use crate::asked;
 use crate::damage::{find, overwrite, raw};
-use crate::real;
-use crate::serving;
+use crate::polling::{Polling, pause};
+use crate::{asked, real, serving};
 use serde_json::{Value, json};
 use std::future::IntoFuture;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_store::storage::keys::Family;
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::ready::wait_whole;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "default";
 const NODES: u16 = 3;
-/// More than a page of objects, and more than the records that a start compares with the objects.
+/// More than a page of objects, and more than the records that the startup check covers.
 const OBJECTS: usize = 3_000;
 
 fn key(number: usize) -> String {
@@ -55,7 +53,7 @@ fn verify(cluster: &LocalCluster) -> (i32, Value) {
     )
 }
 
-/// The disk of a node that is down: one object is gone, and another has the contents of a third one.
+/// Corrupts the store of a stopped node: deletes `lost`, and gives `other` the contents of `third`.
 fn alter(data: &std::path::Path, lost: &str, other: &str, third: &str) {
     let of = |name: &str| find(data, Family::Objects, |key| key.ends_with(name.as_bytes()));
     let (lost, other, third) = (of(lost), of(other), of(third));
@@ -68,27 +66,25 @@ fn alter(data: &std::path::Path, lost: &str, other: &str, third: &str) {
     overwrite(data, Family::Objects, &other, &contents);
 }
 
-async fn restart_altered(cluster: &mut LocalCluster, folder: &tempfile::TempDir, name: &str) {
+async fn restart_altered(cluster: &mut LocalCluster, dir: &tempfile::TempDir, name: &str) {
     cluster.stop_member(name).await.unwrap();
-    alter(&folder.path().join(name), &key(17), &key(1_500), &key(16));
-    cluster.restart(name).unwrap();
-    cluster.wait_member_ready(name, LIMIT).await.unwrap();
+    alter(&dir.path().join(name), &key(17), &key(1_500), &key(16));
+    serving::restart(cluster, name, LIMIT).await;
 }
 
-/// Compares until that is found: a primary asks those copies that it heard of lately.
+/// Repeats the comparison until its result matches. A primary includes only replicas that it heard from recently.
 async fn until_found(cluster: &LocalCluster, is: impl Fn(&Value) -> bool) -> (i32, Value) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, LIMIT);
     loop {
         let (status, found) = verify(cluster);
         if is(&found["shards"][0]) {
             return (status, found);
         }
-        assert!(began.elapsed() < LIMIT, "{found:#}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "{found:#}");
     }
 }
 
-async fn until_whole(cluster: &LocalCluster) -> Value {
+async fn until_consistent(cluster: &LocalCluster) -> Value {
     let began = Instant::now();
     loop {
         let (status, found) = verify(cluster);
@@ -114,18 +110,18 @@ async fn until_whole(cluster: &LocalCluster) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_a_copy_has_otherwise_is_found_and_mended() {
-    let (mut cluster, folder, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
+async fn diverged_objects_are_found_and_repaired() {
+    let (mut cluster, dir, client) = serving::cluster(1, NODES, NAMESPACE, 1).await;
     write_all(&client, "as it was").await;
-    // A start compares the last 1,000 records; these are not what is altered.
+    // The startup check covers the last 1,000 records, so these must not touch the objects that are corrupted.
     for n in 2_000..OBJECTS {
         let namespace = client.namespace(NAMESPACE);
         namespace.put(key(n), "later").await.unwrap();
     }
-    let found = until_whole(&cluster).await;
+    let found = until_consistent(&cluster).await;
     assert_eq!(found["shards"][0]["objects"], json!(OBJECTS));
 
-    // A copy that is not the primary's. The command finds both objects, and the primary has the copy begin anew.
+    // Corrupt a secondary. The command finds the difference, and the primary has the replica rebuilt.
     let names = ["node-1", "node-2", "node-3"];
     let leads = primary(&client).await;
     let mut others = Vec::new();
@@ -134,8 +130,8 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
             others.push(name);
         }
     }
-    restart_altered(&mut cluster, &folder, others[0]).await;
-    wait_whole(&client, u32::from(NODES), LIMIT).await.unwrap();
+    restart_altered(&mut cluster, &dir, others[0]).await;
+    serving::until_healthy(&client, NODES, LIMIT).await;
     let node = node_of(&client, others[0]).await;
     let (status, found) = until_found(&cluster, |shard| {
         let copies = shard["copies"].as_array().unwrap();
@@ -148,7 +144,7 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
         .iter()
         .find(|copy| copy["node"] == json!(node))
         .unwrap();
-    // What comes after the first difference is compared when it is whole again.
+    // Objects after the first difference are compared once the replica is rebuilt.
     assert_eq!(altered["keys"][0], json!(key(17)), "{found:#}");
     let fine = copies
         .iter()
@@ -160,14 +156,14 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
         .put("meanwhile", "written")
         .await
         .unwrap();
-    until_whole(&cluster).await;
+    until_consistent(&cluster).await;
     assert_eq!(primary(&client).await, leads);
 
-    // The primary itself, against two that agree: it hands over and begins anew.
+    // Corrupt the primary. Two replicas outvote it, so it hands over and is rebuilt.
     let moved = client.cluster().transfer(NAMESPACE, 0, Some(node)).await;
     assert_eq!(moved.unwrap().primary, node);
-    restart_altered(&mut cluster, &folder, others[0]).await;
-    wait_whole(&client, u32::from(NODES), LIMIT).await.unwrap();
+    restart_altered(&mut cluster, &dir, others[0]).await;
+    serving::until_healthy(&client, NODES, LIMIT).await;
     if primary(&client).await != node {
         let moved = client.cluster().transfer(NAMESPACE, 0, Some(node)).await;
         assert_eq!(moved.unwrap().primary, node);
@@ -175,8 +171,8 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
     let (status, found) =
         until_found(&cluster, |shard| shard["primary_differs"] != json!([])).await;
     assert_eq!(status, 1, "{found:#}");
-    // It may give the shard away before the next page is compared, and is among the copies then. And a copy that is too late for a page
-    // outvotes nobody there.
+    // The primary may hand over before the next page is compared, and is then listed among the replicas. Also, a
+    // replica that responds too late for a page has no vote on it.
     let differs = &found["shards"][0]["primary_differs"];
     let copies = found["shards"][0]["copies"].as_array().unwrap().iter();
     let mut copies = copies.filter(|copy| copy["node"] != json!(node));
@@ -185,7 +181,7 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
         false => key(1_500),
     };
     assert_eq!(differs[0], json!(first), "{found:#}");
-    until_whole(&cluster).await;
+    until_consistent(&cluster).await;
     assert_ne!(primary(&client).await, node);
     let read = client.namespace(NAMESPACE).get(key(17)).await.unwrap();
     assert_eq!(read.unwrap().value().unwrap(), "as it was");
@@ -195,7 +191,7 @@ async fn what_a_copy_has_otherwise_is_found_and_mended() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_scrub_in_the_background_finds_it_by_itself() {
-    let (mut cluster, folder) = real::cluster(1, NODES, &["--scrub-every-ms=1000"]).await;
+    let (mut cluster, dir) = real::cluster(1, NODES, &["--scrub-every-ms=1000"]).await;
     let client = serving::namespace(&cluster, NODES, NAMESPACE, 1).await;
     write_all(&client, "as it was").await;
     for n in 2_000..OBJECTS {
@@ -206,17 +202,16 @@ async fn the_scrub_in_the_background_finds_it_by_itself() {
     if node_of(&client, other).await == primary(&client).await {
         other = "node-2";
     }
-    restart_altered(&mut cluster, &folder, other).await;
+    restart_altered(&mut cluster, &dir, other).await;
     let log = |cluster: &LocalCluster, name: &str| {
         std::fs::read_to_string(&cluster.member(name).unwrap().log).unwrap()
     };
-    let began = Instant::now();
-    let told =
+    let polling = Polling::every_ms(100, LIMIT);
+    let has_logged =
         |name: &&str| log(&cluster, name).contains("a copy has other objects than its primary");
-    while !["node-1", "node-2", "node-3"].iter().any(told) {
-        assert!(began.elapsed() < LIMIT, "nobody found it");
-        sleep(Duration::from_millis(100)).await;
+    while !["node-1", "node-2", "node-3"].iter().any(has_logged) {
+        pause!(polling, "nobody found it");
     }
-    until_whole(&cluster).await;
+    until_consistent(&cluster).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

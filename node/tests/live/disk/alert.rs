@@ -1,25 +1,26 @@
-//! What Prometheus would make of a node's metrics: the alert about writes that fail, which is for a broken disk and not for a full one.
+//! Evaluates the Prometheus alert about failing writes against a node's metrics. The alert is meant for a broken disk,
+//! not for a full one.
 
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use understudy_tools::local_cluster::{LocalCluster, http_get};
+use crate::polling::{Polling, pause};
+use std::time::Duration;
+use understudy_devcluster::local_cluster::{LocalCluster, http_get};
 
 const RULES: &str = include_str!("../../../packaging/prometheus/understudy.rules.yml");
 const ALERT: &str = "- alert: UnderstudyWritesFail\n";
 const FAILURES: &str = "understudy_store_failures_total";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until a write of the node has failed. Whether there is an alert then: all that it counts it counted since Prometheus last looked.
+/// Waits until a write of the node has failed, and returns whether the alert would fire. Treats all counts as new since
+/// the last scrape.
 pub async fn writes_fail(cluster: &LocalCluster, node: &str) -> bool {
     let port = cluster.member(node).unwrap().ports.admin;
-    let began = Instant::now();
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let (_, metrics) = http_get(port, "/metrics").await.unwrap_or_default();
         if is_above_zero(&metrics, FAILURES) {
             return is_raised(&metrics);
         }
-        assert!(began.elapsed() < PATIENCE, "no write fails: {metrics}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "no write fails: {metrics}");
     }
 }
 
@@ -37,7 +38,7 @@ fn is_raised(metrics: &str) -> bool {
     sides.next() == Some(true) && !sides.any(|holds| holds)
 }
 
-/// Series without labels, so that both sides of a rule are about the same node.
+/// Matches only series without labels, so that both sides of a rule refer to the same node.
 fn is_above_zero(metrics: &str, name: &str) -> bool {
     let mut lines = metrics.lines();
     let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

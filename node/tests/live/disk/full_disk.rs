@@ -1,33 +1,34 @@
-//! A node whose disk gets full, or fails, a small file system of its own, under load: its primaries move away and no write fails,
-//! its copies go on answering, and with room again, or started anew on a sound disk, it is as good as before.
+//! Tests a node under load whose disk, a small file system of its own, fills up or fails. Its primaries move away
+//! without a failed write, and its replicas keep serving reads. With free space, or restarted on a healthy disk, the
+//! node recovers fully.
 
 use super::alert::writes_fail;
 use crate::load::Load;
-use crate::small_disk::{Disk, done, until_it_waits_for_room};
+use crate::polling::{Polling, pause};
+use crate::small_disk::{Disk, done, until_it_waits_for_space};
 use crate::{real, serving};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_proto::v1::objects_client::ObjectsClient;
 use understudy_proto::v1::{ExecuteRequest, NamespacePolicy, Op, ReadLevel, ReadRequest, op};
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::ready::wait_whole;
 
 const NODES: u16 = 3;
 const SHARDS: u32 = 6;
 const NAMESPACE: &str = "notes";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const VICTIM: &str = "node-2";
-/// The disk of the victim, and what is left of it when it is full: less than an eighth, its reserve.
+/// The size of the victim's disk, and the free space when it counts as full: less than its reserve of one eighth.
 const DISK_MIB: u64 = 512;
 const LEFT_MIB: u64 = 48;
 
-/// A file system that says that it has room, on a device that has less: writes that are new to the device fail once what is
-/// below it is full.
+/// A file system that reports free space, on a smaller backing device. Writes to new blocks fail once the backing
+/// device is full.
 struct FailingDisk {
     // Dropped in this order.
     top: Disk,
@@ -42,7 +43,7 @@ impl FailingDisk {
         let long = file.set_len((8 * DISK_MIB) << 20);
         long.map_err(|error| error.to_string())?;
         let mut make = Command::new("mkfs.ext4");
-        // Without a journal, so that one failed write does not end the whole file system.
+        // No journal, so that one failed write does not abort the entire file system.
         make.args(["-q", "-F", "-O", "^has_journal", "-E", "nodiscard"]);
         done(make.arg(&image))?;
         std::fs::create_dir_all(at).map_err(|error| error.to_string())?;
@@ -60,19 +61,20 @@ impl FailingDisk {
         self.below.fill_to(0)
     }
 
-    /// The kernel also writes by itself, about every half minute. What failed of that it tells the next who syncs, however sound the disk
-    /// is by then, and a node that is told so at its start ends.
-    fn mend(&self, filler: &Path) {
+    /// Frees the backing device and clears pending errors. The kernel writes back by itself about every half minute,
+    /// and reports failures to the next sync, even if the disk is healthy by then. A node that gets such an error at
+    /// startup exits.
+    fn repair(&self, filler: &Path) {
         std::fs::remove_file(filler).unwrap();
         let _ = rustix::fs::syncfs(File::open(&self.top.0).unwrap());
-        take_old_errors(&self.top.0);
+        clear_writeback_errors(&self.top.0);
     }
 }
 
-fn take_old_errors(path: &Path) {
+fn clear_writeback_errors(path: &Path) {
     if path.is_dir() {
         for entry in std::fs::read_dir(path).unwrap() {
-            take_old_errors(&entry.unwrap().path());
+            clear_writeback_errors(&entry.unwrap().path());
         }
     } else if !path.is_file() {
         return;
@@ -84,44 +86,43 @@ fn take_old_errors(path: &Path) {
     }
 }
 
-/// Waits until the node is the primary of so many shards as that says.
-async fn until_primaries(client: &Client, node: u64, so: impl Fn(usize) -> bool) {
-    let began = Instant::now();
+/// Waits until the number of shards whose primary is `node` satisfies `predicate`.
+async fn until_primaries(client: &Client, node: u64, predicate: impl Fn(usize) -> bool) {
+    let polling = Polling::every_ms(50, TIMEOUT);
     loop {
         let shards = client.cluster().shards(Some(NAMESPACE)).await.unwrap();
-        let its = shards.shards.iter().filter(|s| s.primary == node).count();
-        if so(its) {
+        let count = shards.shards.iter().filter(|s| s.primary == node).count();
+        if predicate(count) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "it is the primary of {its}");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "it is the primary of {count}");
     }
 }
 
-/// A cluster whose nodes keep their data in there, with its namespace; and the victim, which is the primary of some shards.
-async fn cluster_in(folder: &Path) -> (LocalCluster, Client, u64) {
-    let cluster = real::start(&real::shape(1, NODES, folder)).await;
+/// Starts a cluster with its namespace in this directory. Also returns the victim's node id, once the victim is the
+/// primary of some shards.
+async fn cluster_in(dir: &Path) -> (LocalCluster, Client, u64) {
+    let cluster = real::start(&real::shape(1, NODES, dir)).await;
     let client = serving::namespace(&cluster, NODES, NAMESPACE, SHARDS).await;
     let nodes = client.cluster().nodes().await.unwrap().nodes;
     let node = nodes.iter().find(|node| node.name == VICTIM).unwrap().node;
-    until_primaries(&client, node, |its| its > 0).await;
+    until_primaries(&client, node, |count| count > 0).await;
     (cluster, client, node)
 }
 
-/// Until the node takes a primary back; whoever is asked too early says that it may not.
+/// Retries a transfer of a primary to the node, which is refused until the node has recovered.
 async fn take_one_back(client: &Client, node: u64) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(200, TIMEOUT);
     while let Err(refused) = client.cluster().transfer(NAMESPACE, 0, Some(node)).await {
-        assert!(began.elapsed() < PATIENCE, "{refused}");
-        sleep(Duration::from_millis(200)).await;
+        pause!(polling, "{refused}");
     }
-    until_primaries(client, node, |its| its > 0).await;
+    until_primaries(client, node, |count| count > 0).await;
 }
 
-async fn its_copies_answer(cluster: &LocalCluster, node: u64) {
+async fn assert_serves_reads(cluster: &LocalCluster, node: u64) {
     let endpoint = cluster.member(VICTIM).unwrap().endpoint();
-    let mut at_it = ObjectsClient::connect(endpoint).await.unwrap();
-    let read = at_it.read(ReadRequest {
+    let mut victim = ObjectsClient::connect(endpoint).await.unwrap();
+    let read = victim.read(ReadRequest {
         namespace: NAMESPACE.to_string(),
         keys: vec!["0/0".into()],
         level: ReadLevel::Any.into(),
@@ -133,48 +134,47 @@ async fn its_copies_answer(cluster: &LocalCluster, node: u64) {
     assert!(answer.objects[0].object.is_some());
 }
 
-/// As for a program that knows no other node.
-async fn it_passes_writes_on(cluster: &LocalCluster, client: &Client) {
+/// Asserts that the victim forwards writes, as needed by a client that knows no other node.
+async fn assert_forwards_writes(cluster: &LocalCluster, client: &Client) {
     let endpoint = cluster.member(VICTIM).unwrap().endpoint();
-    let mut at_it = ObjectsClient::connect(endpoint).await.unwrap();
+    let mut victim = ObjectsClient::connect(endpoint).await.unwrap();
     let id = client.session().next_request_id();
     let key = "nobody's".into();
     let write = ExecuteRequest {
-        request_id: Some(understudy_ports::wire::request_id(id)),
+        request_id: Some(understudy_wire::request_id(id)),
         namespace: NAMESPACE.to_string(),
         ops: vec![Op {
             kind: Some(op::Kind::Delete(op::Delete { key })),
         }],
         ..ExecuteRequest::default()
     };
-    // It may not know the new primary yet.
-    let began = Instant::now();
-    while let Err(refused) = at_it.execute(write.clone()).await {
-        assert!(began.elapsed() < PATIENCE, "{refused}");
-        sleep(Duration::from_millis(200)).await;
+    // The victim may not know the new primary yet.
+    let polling = Polling::every_ms(200, TIMEOUT);
+    while let Err(refused) = victim.execute(write.clone()).await {
+        pause!(polling, "{refused}");
     }
     client.session().forget(id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again_with_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join(VICTIM), DISK_MIB) {
+async fn node_with_a_full_disk_hands_over_its_primaries_and_recovers_with_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join(VICTIM), DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
-    let (cluster, client, node) = cluster_in(folder.path()).await;
+    let (cluster, client, node) = cluster_in(dir.path()).await;
     let load = Load::start(&client, NAMESPACE);
-    load.some_more(200).await;
+    load.wait_for_writes(200).await;
 
     let filler = disk.fill_to(LEFT_MIB);
-    until_primaries(&client, node, |its| its == 0).await;
-    load.some_more(500).await;
-    its_copies_answer(&cluster, node).await;
-    // Without any room even the promise to a new primary fails, and still nobody has to replace the disk.
+    until_primaries(&client, node, |count| count == 0).await;
+    load.wait_for_writes(500).await;
+    assert_serves_reads(&cluster, node).await;
+    // With no free space, even the promise to a new primary fails. That must not raise the alert for a broken disk.
     disk.fill_to(0);
-    // Each of the others is asked to lead, and one of them does not yet.
+    // Transfer the shard to each of the other nodes, so that at least one new epoch begins.
     for other in (1..=u64::from(NODES)).filter(|other| *other != node) {
         let moved = client.cluster().transfer(NAMESPACE, 0, Some(other)).await;
         assert_eq!(moved.unwrap().primary, other);
@@ -183,7 +183,7 @@ async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again
 
     std::fs::remove_file(filler).unwrap();
     take_one_back(&client, node).await;
-    load.some_more(500).await;
+    load.wait_for_writes(500).await;
     load.end_and_count(&client, NAMESPACE).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     drop(disk);
@@ -191,82 +191,77 @@ async fn a_node_with_a_full_disk_gives_its_primaries_away_and_takes_writes_again
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_node_that_is_started_without_any_room_waits_for_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join(VICTIM), DISK_MIB) {
+async fn node_started_on_a_full_disk_waits_for_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join(VICTIM), DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
-    let (mut cluster, client, _) = cluster_in(folder.path()).await;
+    let (mut cluster, client, _) = cluster_in(dir.path()).await;
     cluster.stop_member(VICTIM).await.unwrap();
     let filler = disk.fill_to(0);
     cluster.restart(VICTIM).unwrap();
-    until_it_waits_for_room(&mut cluster, VICTIM).await;
+    until_it_waits_for_space(&mut cluster, VICTIM).await;
     std::fs::remove_file(filler).unwrap();
-    cluster.wait_member_ready(VICTIM, PATIENCE).await.unwrap();
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    cluster.wait_member_ready(VICTIM, TIMEOUT).await.unwrap();
+    serving::until_healthy(&client, NODES, TIMEOUT).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     drop(disk);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_node_whose_disk_fails_gives_its_primaries_away_and_is_whole_again_on_a_sound_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let below = folder.path().join("below");
-    let disk = match FailingDisk::mount(&folder.path().join(VICTIM), &below) {
+async fn node_with_a_failing_disk_hands_over_its_primaries_and_recovers_on_a_healthy_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let below = dir.path().join("below");
+    let disk = match FailingDisk::mount(&dir.path().join(VICTIM), &below) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no failing file system can be mounted here: {why}"),
     };
-    let (mut cluster, client, node) = cluster_in(folder.path()).await;
+    let (mut cluster, client, node) = cluster_in(dir.path()).await;
     let load = Load::start(&client, NAMESPACE);
-    load.some_more(200).await;
+    load.wait_for_writes(200).await;
 
-    let room = disk.top.free_mib();
+    let free_before = disk.top.free_mib();
     let filler = disk.fail();
-    until_primaries(&client, node, |its| its == 0).await;
+    until_primaries(&client, node, |count| count == 0).await;
     assert!(
-        room > 7 * DISK_MIB && disk.top.free_mib() > 7 * DISK_MIB,
-        "it says that it has room"
+        free_before > 7 * DISK_MIB && disk.top.free_mib() > 7 * DISK_MIB,
+        "the file system reports free space"
     );
     assert!(writes_fail(&cluster, VICTIM).await, "its disk is broken");
-    load.some_more(500).await;
-    its_copies_answer(&cluster, node).await;
-    it_passes_writes_on(&cluster, &client).await;
+    load.wait_for_writes(500).await;
+    assert_serves_reads(&cluster, node).await;
+    assert_forwards_writes(&cluster, &client).await;
 
-    // The disk is sound again, and the process starts anew: what the disk lost it gets from the others.
+    // Repair the disk and restart the process. The node fetches the lost data from the other replicas.
     cluster.kill(VICTIM).await.unwrap();
-    disk.mend(&filler);
-    cluster.restart(VICTIM).unwrap();
-    cluster.wait_member_ready(VICTIM, PATIENCE).await.unwrap();
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    disk.repair(&filler);
+    serving::restart(&mut cluster, VICTIM, TIMEOUT).await;
+    serving::until_healthy(&client, NODES, TIMEOUT).await;
     take_one_back(&client, node).await;
-    load.some_more(500).await;
+    load.wait_for_writes(500).await;
     load.end_and_count(&client, NAMESPACE).await;
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     drop(disk);
 }
 
-/// One MiB that does not compress.
+/// Returns one MiB of incompressible data.
 fn noise(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2) | 1;
-    let word = || {
+    let next_byte = || {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         state.to_be_bytes()[0]
     };
-    std::iter::repeat_with(word).take(1 << 20).collect()
+    std::iter::repeat_with(next_byte).take(1 << 20).collect()
 }
 
-/// Everything on one disk, as `dev` has it: no node can give its primaries to one with room.
+/// All processes share one disk, as with `understudy dev`, so no node can hand its primaries to one with free space.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_cluster_on_a_full_disk_starts_again_and_goes_on_with_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join("all"), DISK_MIB) {
+async fn cluster_on_a_full_disk_restarts_and_resumes_with_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join("all"), DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
@@ -291,39 +286,38 @@ async fn a_cluster_on_a_full_disk_starts_again_and_goes_on_with_room() {
         cluster.restart(name).unwrap();
     }
     for name in &names {
-        cluster.wait_member_ready(name, PATIENCE).await.unwrap();
+        cluster.wait_member_ready(name, TIMEOUT).await.unwrap();
     }
     assert!(notes.get("small").await.unwrap().is_some());
     for number in 1..written {
         let deleted = notes.delete(format!("large{number}"));
-        deleted.deadline(PATIENCE).await.unwrap();
+        deleted.deadline(TIMEOUT).await.unwrap();
     }
     let began = Instant::now();
     while let Err(failure) = put(written).deadline(soon).await {
-        assert!(began.elapsed() < PATIENCE, "writes come back: {failure}");
+        assert!(began.elapsed() < TIMEOUT, "writes come back: {failure}");
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     drop(disk);
 }
 
-/// What is committed is acknowledged before the disk has noted it, and without any room it never does.
+/// A committed write is acknowledged before its commit point is on disk, and with no free space the commit point never
+/// gets there.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn without_any_room_the_log_shows_what_was_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join("all"), DISK_MIB) {
+async fn log_shows_acknowledged_writes_on_a_full_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join("all"), DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
     let (cluster, client, _) = cluster_in(&disk.0).await;
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
-        shards: 1,
-        copies: u32::from(NODES),
-        ..NamespacePolicy::default()
+        ..serving::policy(1, u32::from(NODES))
     };
-    let asked = client.cluster();
-    let made = asked.create_namespace("booked", policy, false);
+    let managers = client.cluster();
+    let made = managers.create_namespace("booked", policy, false);
     made.await.unwrap();
     let booked = client.namespace("booked");
     booked.put("first", "1").await.unwrap();
@@ -343,12 +337,12 @@ async fn without_any_room_the_log_shows_what_was_acknowledged() {
     let mut log = booked.request_log(0);
     let reading = async { while log.next().await.unwrap().is_some() {} };
     match timeout(Duration::from_secs(5), reading).await {
-        // What the copies have is kept no longer on such a disk, so not all of it is read.
+        // On such a disk the log is trimmed as soon as the replicas have it, so not every record is read.
         Ok(()) => {
             let reached = log.end().version.0;
             assert!(reached > written, "{reached} after {written} writes");
         }
-        // A disk that takes nothing at all for a second costs the primary its lease. Then nobody reads anything.
+        // A disk that accepts nothing for a second costs the primary its lease. Then no read succeeds at all.
         Err(_) => {
             let read = booked.get("first").deadline(soon).await;
             assert!(read.is_err(), "the reader waits for the disk");

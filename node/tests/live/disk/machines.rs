@@ -1,17 +1,18 @@
-//! A node that simulates a large machine is killed, or stopped. It has the only copy, so no other node can hide a loss.
+//! Kills or stops a node that simulates a large machine. The node has the only replica, so no other node can hide a
+//! loss.
 
-use crate::{asked, real};
+use crate::{asked, real, serving};
 use std::time::Duration;
 use tempfile::TempDir;
 use understudy_client::Client;
-use understudy_tools::local_cluster::ready::{patient_client, wait_whole};
-use understudy_tools::local_cluster::{LocalCluster, Shape};
+use understudy_devcluster::local_cluster::ready::{control_client, wait_healthy};
+use understudy_devcluster::local_cluster::{LocalCluster, Shape};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NODE: &str = "node-1";
 const NAMESPACE: &str = "shop";
 
-/// Returns when the node writes to its journal.
+/// Starts the cluster, and returns once the node writes to its journal.
 async fn start(machine: &str, flags: &[&str]) -> (LocalCluster, TempDir, Client) {
     let directory = tempfile::tempdir().unwrap();
     let shape = Shape {
@@ -23,7 +24,7 @@ async fn start(machine: &str, flags: &[&str]) -> (LocalCluster, TempDir, Client)
     let create = ["namespace", "create", NAMESPACE, "--shards=1", "--copies=1"];
     let created = asked::ask(&cluster.endpoints().join(","), &create, b"");
     assert_eq!(created.status, 0, "{}", created.stderr);
-    let client = patient_client(cluster.endpoints()).await.unwrap();
+    let client = control_client(cluster.endpoints()).await.unwrap();
     let journal = directory.path().join(NODE).join("store/journal.0");
     let journaled = async {
         while !journal.metadata().is_ok_and(|file| file.len() > 0) {
@@ -35,9 +36,8 @@ async fn start(machine: &str, flags: &[&str]) -> (LocalCluster, TempDir, Client)
 }
 
 async fn restart(cluster: &mut LocalCluster, client: &Client) {
-    cluster.restart(NODE).unwrap();
-    cluster.wait_member_ready(NODE, TIMEOUT).await.unwrap();
-    wait_whole(client, 1, TIMEOUT).await.unwrap();
+    serving::restart(cluster, NODE, TIMEOUT).await;
+    wait_healthy(client, 1, TIMEOUT).await.unwrap();
 }
 
 fn log(cluster: &LocalCluster) -> String {

@@ -1,17 +1,17 @@
-//! A manager whose disk, a small file system of its own, gets full: it ends and says why, waits for room when it is started again,
-//! and goes on with all that it had acknowledged.
+//! Tests a manager whose disk, a small file system of its own, fills up. The manager exits and logs why, waits for free
+//! space after a restart, and then resumes with everything that it acknowledged.
 
-use crate::small_disk::{Disk, until_it_waits_for_room};
+use crate::small_disk::{Disk, until_it_waits_for_space};
 use crate::{real, serving};
 use std::time::{Duration, Instant};
 use understudy_client::{BindWhen, Client, Naming};
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
 const MANAGER: &str = "manager-1";
 const DISK_MIB: u64 = 64;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Binds large names until the manager ends; gives those that were acknowledged.
+/// Binds large names until the manager exits. Returns the acknowledged names.
 async fn bind_until_it_ends(cluster: &mut LocalCluster, naming: &Naming) -> Vec<String> {
     let endpoints = vec!["e".repeat(1_000); 60];
     let mut bound = Vec::new();
@@ -22,23 +22,23 @@ async fn bind_until_it_ends(cluster: &mut LocalCluster, naming: &Naming) -> Vec<
         if binding.await.is_ok() {
             bound.push(name);
         }
-        if let [(_, status)] = cluster.ended().as_slice() {
+        if let [(_, status)] = cluster.take_exited().as_slice() {
             assert_eq!(status.code(), Some(1), "a supervisor starts it again");
             return bound;
         }
-        assert!(began.elapsed() < PATIENCE, "it goes on with a full disk");
+        assert!(began.elapsed() < TIMEOUT, "it goes on with a full disk");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_manager_with_a_full_disk_ends_and_comes_back_when_there_is_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = match Disk::mount(&folder.path().join(MANAGER), DISK_MIB) {
+async fn manager_with_a_full_disk_exits_and_recovers_with_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join(MANAGER), DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
-    let mut cluster = real::start(&real::shape(1, 0, folder.path())).await;
+    let mut cluster = real::start(&real::shape(1, 0, dir.path())).await;
     let client = serving::client(&cluster, Duration::from_secs(1)).await;
     let naming = client.naming();
 
@@ -49,9 +49,9 @@ async fn a_manager_with_a_full_disk_ends_and_comes_back_when_there_is_room() {
     assert!(log.contains("No space left on device"), "{log}");
 
     cluster.restart(MANAGER).unwrap();
-    until_it_waits_for_room(&mut cluster, MANAGER).await;
+    until_it_waits_for_space(&mut cluster, MANAGER).await;
     std::fs::remove_file(filler).unwrap();
-    cluster.wait_member_ready(MANAGER, PATIENCE).await.unwrap();
+    cluster.wait_member_ready(MANAGER, TIMEOUT).await.unwrap();
     let patient = Client::connect(cluster.endpoints()).await.unwrap();
     let found = patient.naming().list("").await.unwrap().bindings;
     for name in &bound {

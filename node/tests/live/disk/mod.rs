@@ -1,4 +1,4 @@
-//! Disks that get full, fail, or give back what nobody wrote.
+//! Tests disks that fill up, fail, or return corrupt data.
 
 mod alert;
 mod damage_while_serving;

@@ -1,14 +1,15 @@
-//! What a node does with its store before it serves: damage behind the log's back is repaired and counted, a store that
-//! cannot be trusted is kept beside and replaced by an empty one under a new id, and the node gets its copies again.
+//! Tests the check of a node's store at startup. Data that differs from the log is repaired and counted. A store that
+//! cannot be trusted is set aside and replaced by an empty one with a new id, and the node gets its replicas again.
 
 use crate::asked;
 use crate::damage::{find, overwrite, raw};
+use crate::polling::{Polling, pause};
 use crate::real;
+use crate::serving;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use understudy_ports::data_folder::{DataFolder, Role};
-use understudy_ports::process::RoleError;
+use std::time::Duration;
+use understudy_devcluster::local_cluster::{LocalCluster, http_get};
 use understudy_proto::{
     ClientId, ClusterId, LogPosition, RequestId, Revision, Sequence, ShardId, Version,
 };
@@ -17,10 +18,11 @@ use understudy_protocol::object::Value as ObjectValue;
 use understudy_protocol::record::expiry::{ShardState, shard_state_id};
 use understudy_protocol::store::{Batch, Stored};
 use understudy_protocol::testing::History;
-use understudy_server::data_node::start_check::{Ready, Repairs, prepare};
+use understudy_runtime::data_dir::{DataDir, Role};
+use understudy_runtime::process::RoleError;
+use understudy_server::data_node::start_check::{CheckedStore, Repairs, prepare};
 use understudy_store::storage::keys::{self, Family, StoreKey};
 use understudy_store::storage::{Database, Options};
-use understudy_tools::local_cluster::{LocalCluster, http_get};
 
 const SHARDS: [ShardId; 2] = [ShardId(5), ShardId(6)];
 
@@ -33,11 +35,11 @@ fn options() -> Options {
     }
 }
 
-/// The folder of a node that joined, with a closed store: in each shard the keys k0 to k9.
+/// Creates the directory of a registered node, with a closed store that has the keys k0 to k9 in each shard.
 fn filled() -> tempfile::TempDir {
     let data = tempfile::tempdir().unwrap();
-    let mut folder = DataFolder::open(data.path(), Role::Node).unwrap();
-    folder.belongs_to(ClusterId(7), 3).unwrap();
+    let mut dir = DataDir::open(data.path(), Role::Node).unwrap();
+    dir.bind_to(ClusterId(7), 3).unwrap();
     let database = Database::open(data.path(), &options()).unwrap();
     for shard in SHARDS {
         let mut history = History::new(shard);
@@ -55,13 +57,13 @@ fn filled() -> tempfile::TempDir {
     data
 }
 
-/// A start of the node, and the store id under which it would register.
-fn start(data: &Path) -> (Result<Ready, RoleError>, DataFolder) {
-    let mut folder = DataFolder::open(data, Role::Node).unwrap();
-    (prepare(&mut folder, &options()), folder)
+/// Runs the node's startup check. The returned directory has the store id under which the node would register.
+fn start(data: &Path) -> (Result<CheckedStore, RoleError>, DataDir) {
+    let mut dir = DataDir::open(data, Role::Node).unwrap();
+    (prepare(&mut dir, &options()), dir)
 }
 
-fn value(ready: &Ready, shard: ShardId, key: &str) -> Option<ObjectValue> {
+fn value(ready: &CheckedStore, shard: ShardId, key: &str) -> Option<ObjectValue> {
     let object = ready.database.object(shard, 0, key.as_bytes()).unwrap()?;
     Some(object.components[0].value.clone())
 }
@@ -74,20 +76,20 @@ fn request(shard: ShardId, sequence: u64) -> RequestId {
 }
 
 #[test]
-fn a_sound_store_is_compared_and_left_alone() {
+fn intact_store_is_checked_and_left_alone() {
     let data = filled();
-    let before = DataFolder::open(data.path(), Role::Node).unwrap();
+    let before = DataDir::open(data.path(), Role::Node).unwrap();
     let store = before.identity().store;
     drop(before);
-    let (ready, folder) = start(data.path());
+    let (ready, dir) = start(data.path());
     let ready = ready.unwrap();
     assert_eq!((ready.start.copies, ready.start.records), (2, 22));
     assert!(ready.start.repairs.is_empty() && !ready.start.replaced);
-    assert_eq!(folder.identity().store, store);
+    assert_eq!(dir.identity().store, store);
 }
 
 #[test]
-fn a_start_finds_the_newest_tables_by_which_any_copy_forgot() {
+fn startup_finds_the_newest_revision_by_which_any_replica_expired_outcomes() {
     let data = filled();
     raw(data.path(), |db| {
         let dedup = db.cf_handle("dedup").unwrap();
@@ -98,16 +100,16 @@ fn a_start_finds_the_newest_tables_by_which_any_copy_forgot() {
             db.put_cf(dedup, at, state).unwrap();
         }
     });
-    let (ready, _folder) = start(data.path());
+    let (ready, _dir) = start(data.path());
     assert_eq!(ready.unwrap().start.forgot_by, Revision(9));
 }
 
 #[test]
-fn what_was_altered_behind_the_logs_back_is_repaired_once_and_counted() {
+fn data_that_differs_from_the_log_is_repaired_once_and_counted() {
     let data = filled();
     let [five, six] = SHARDS;
     let object = |shard, key: &str| keys::object(shard, 0, key.as_bytes());
-    // One object has another one's bytes, one is gone, one cannot be read; so is a dedup entry.
+    // One object gets another's bytes, one is deleted, and one object and a dedup entry become unreadable.
     raw(data.path(), |db| {
         let objects = db.cf_handle("objects").unwrap();
         let other = db.get_cf(objects, object(five, "k4")).unwrap().unwrap();
@@ -118,7 +120,7 @@ fn what_was_altered_behind_the_logs_back_is_repaired_once_and_counted() {
         db.put_cf(dedup, keys::dedup(six, 0, request(six, 2)), b"?")
             .unwrap();
     });
-    let (ready, _folder) = start(data.path());
+    let (ready, _dir) = start(data.path());
     let ready = ready.unwrap();
     let repairs = |objects, dedup_entries| Repairs {
         objects,
@@ -139,20 +141,17 @@ fn what_was_altered_behind_the_logs_back_is_repaired_once_and_counted() {
             .unwrap()
             .is_some()
     );
-    drop((ready, _folder));
-    let (again, _folder) = start(data.path());
+    drop((ready, _dir));
+    let (again, _dir) = start(data.path());
     assert!(again.unwrap().start.repairs.is_empty(), "it is durable");
 }
 
-/// The start after the damage: the old store is kept whole, the new one is empty and of another id.
-fn is_set_aside(data: &Path, what: &str) {
-    let before = DataFolder::open(data, Role::Node)
-        .unwrap()
-        .identity()
-        .clone();
-    let (ready, folder) = start(data);
+/// Starts on the corrupt store, and asserts that it is kept aside and replaced by an empty store with a new id.
+fn assert_set_aside(data: &Path, what: &str) {
+    let before = DataDir::open(data, Role::Node).unwrap().identity().clone();
+    let (ready, dir) = start(data);
     let ready = ready.unwrap_or_else(|error| panic!("{what}: {error}"));
-    let now = folder.identity();
+    let now = dir.identity();
     assert_ne!(now.store, before.store, "{what}");
     assert_eq!((now.cluster, now.id), (before.cluster, before.id));
     assert_eq!(now.to_set_aside, None);
@@ -163,15 +162,11 @@ fn is_set_aside(data: &Path, what: &str) {
     let old = before.store.unwrap().to_string();
     assert!(note.contains(&old) && note.contains("why: "), "{note}");
     let store = now.store;
-    drop((ready, folder));
-    let (again, folder) = start(data);
+    drop((ready, dir));
+    let (again, dir) = start(data);
     let again = again.unwrap();
     assert!(!again.start.replaced && again.start.set_aside.len() == 1);
-    assert_eq!(
-        folder.identity().store,
-        store,
-        "{what}: it keeps its new id"
-    );
+    assert_eq!(dir.identity().store, store, "{what}: it keeps its new id");
 }
 
 #[test]
@@ -181,16 +176,16 @@ fn a_log_that_does_not_verify_sets_the_store_aside() {
 
     let data = filled();
     overwrite(data.path(), Family::Log, &record(9), b"\x01garbage");
-    is_set_aside(data.path(), "a record's bytes");
+    assert_set_aside(data.path(), "a record's bytes");
 
     let data = filled();
     raw(data.path(), |db| {
         db.delete_cf(db.cf_handle("log").unwrap(), record(6))
             .unwrap();
     });
-    is_set_aside(data.path(), "a gap");
+    assert_set_aside(data.path(), "a gap");
 
-    // A record that is sound in itself, of another history: only the running checksum tells.
+    // A valid record from another history. Only the running checksum reveals it.
     let data = filled();
     let mut history = History::new(shard);
     history.start_epoch();
@@ -199,17 +194,17 @@ fn a_log_that_does_not_verify_sets_the_store_aside() {
     }
     let foreign = history.records[7].bytes.clone();
     overwrite(data.path(), Family::Log, &record(8), &foreign);
-    is_set_aside(data.path(), "a foreign record");
+    assert_set_aside(data.path(), "a foreign record");
 
     let data = filled();
     overwrite(data.path(), Family::Meta, &keys::meta(other), b"\xff");
-    is_set_aside(data.path(), "what a copy knows of itself");
+    assert_set_aside(data.path(), "what a copy knows of itself");
 }
 
 #[test]
-fn an_object_that_the_log_does_not_tell_sets_the_store_aside() {
+fn object_that_the_log_cannot_repair_sets_the_store_aside() {
     let data = tempfile::tempdir().unwrap();
-    let folder = DataFolder::open(data.path(), Role::Node).unwrap();
+    let dir = DataDir::open(data.path(), Role::Node).unwrap();
     let database = Database::open(data.path(), &options()).unwrap();
     let shard = SHARDS[0];
     let mut history = History::new(shard);
@@ -222,7 +217,7 @@ fn an_object_that_the_log_does_not_tell_sets_the_store_aside() {
         database.repair(&batch).unwrap();
     };
     write(history.start_epoch());
-    // More than the check looks at, and at the end an addition to an object that was made before.
+    // Write more records than the check covers, and end with an addition to an object that was created before them.
     let add = |delta| understudy_protocol::request::Op::Add {
         key: "counter".into(),
         name: "n".into(),
@@ -233,17 +228,17 @@ fn an_object_that_the_log_does_not_tell_sets_the_store_aside() {
         write(history.put(format!("k{n}"), "v"));
     }
     write(history.run(vec![add(2)], vec![]));
-    drop((folder, database));
+    drop((dir, database));
     let key = keys::object(shard, 0, b"counter");
     raw(data.path(), |db| {
         db.delete_cf(db.cf_handle("objects").unwrap(), &key)
             .unwrap();
     });
-    is_set_aside(data.path(), "a counter");
+    assert_set_aside(data.path(), "a counter");
 }
 
 #[test]
-fn in_a_store_that_is_kept_though_damaged_only_damaged_copies_are_given_up() {
+fn damaged_store_that_is_kept_discards_only_its_damaged_replicas() {
     let [shard, other] = SHARDS;
     let data = filled();
     overwrite(
@@ -253,15 +248,15 @@ fn in_a_store_that_is_kept_though_damaged_only_damaged_copies_are_given_up() {
         b"?",
     );
     std::fs::write(data.path().join("store/DAMAGED"), "a block\n").unwrap();
-    let before = DataFolder::open(data.path(), Role::Node)
+    let before = DataDir::open(data.path(), Role::Node)
         .unwrap()
         .identity()
         .clone();
-    let (ready, folder) = start(data.path());
+    let (ready, dir) = start(data.path());
     let ready = ready.unwrap();
     assert_eq!(ready.database.damage(), Some("a block"));
     assert_eq!(ready.start.damaged.keys().collect::<Vec<_>>(), [&shard]);
-    assert_eq!(folder.identity(), &before, "it is the same store");
+    assert_eq!(dir.identity(), &before, "it is the same store");
     let right = ObjectValue::Data("v3".into());
     assert_eq!(value(&ready, other, "k3"), Some(right));
 }
@@ -285,63 +280,57 @@ fn damaged_files_set_the_store_aside() {
         bytes[20] ^= 0xff;
         std::fs::write(&file, bytes).unwrap();
     }
-    is_set_aside(data.path(), "tables");
+    assert_set_aside(data.path(), "tables");
 
     let data = filled();
     std::fs::remove_file(data.path().join("store/CURRENT")).unwrap();
-    is_set_aside(data.path(), "CURRENT");
+    assert_set_aside(data.path(), "CURRENT");
 }
 
 #[test]
 fn a_store_that_vanished_comes_back_under_a_new_id() {
     let data = filled();
-    let before = DataFolder::open(data.path(), Role::Node)
+    let before = DataDir::open(data.path(), Role::Node)
         .unwrap()
         .identity()
         .store;
     std::fs::remove_dir_all(data.path().join("store")).unwrap();
-    let (ready, folder) = start(data.path());
+    let (ready, dir) = start(data.path());
     assert!(ready.unwrap().start.replaced);
-    assert_ne!(folder.identity().store, before);
+    assert_ne!(dir.identity().store, before);
 }
 
 #[test]
-fn a_start_that_ended_between_the_new_id_and_the_move_goes_on_from_there() {
+fn startup_resumes_after_a_crash_between_the_new_id_and_the_move() {
     let data = filled();
-    let mut folder = DataFolder::open(data.path(), Role::Node).unwrap();
-    folder.discard_store().unwrap();
-    let drawn = folder.identity().store;
-    drop(folder);
-    // The store would open, and yet it must not be taken for one of the new id.
-    let (ready, folder) = start(data.path());
+    let mut dir = DataDir::open(data.path(), Role::Node).unwrap();
+    dir.discard_store().unwrap();
+    let drawn = dir.identity().store;
+    drop(dir);
+    // The old store would still open, but must not be used under the new id.
+    let (ready, dir) = start(data.path());
     let ready = ready.unwrap();
     assert_eq!(ready.database.shards(), Ok(vec![]));
     assert!(ready.start.replaced && data.path().join("store.damaged-1").exists());
-    assert_eq!(folder.identity().store, drawn);
+    assert_eq!(dir.identity().store, drawn);
 }
 
 #[test]
-fn what_is_not_damage_is_refused_and_nothing_is_moved() {
+fn newer_format_or_locked_store_is_refused_and_nothing_is_moved() {
     let data = filled();
     let format = keys::store(StoreKey::Format);
     let later = FeatureLevel::KNOWN.0 + 1;
     overwrite(data.path(), Family::Meta, &format, &later.to_be_bytes());
-    let (ready, folder) = start(data.path());
-    assert!(
-        matches!(ready, Err(RoleError::FolderUnusable(_))),
-        "{ready:?}"
-    );
+    let (ready, dir) = start(data.path());
+    assert!(matches!(ready, Err(RoleError::DirUnusable(_))), "{ready:?}");
     assert!(data.path().join("store").exists());
     assert!(!data.path().join("store.damaged-1").exists());
-    drop(folder);
+    drop(dir);
 
     let data = filled();
     let _held = Database::open(data.path(), &options()).unwrap();
-    let (ready, _folder) = start(data.path());
-    assert!(
-        matches!(ready, Err(RoleError::FolderUnusable(_))),
-        "{ready:?}"
-    );
+    let (ready, _dir) = start(data.path());
+    assert!(matches!(ready, Err(RoleError::DirUnusable(_))), "{ready:?}");
 }
 
 #[test]
@@ -363,9 +352,9 @@ fn a_disk_that_fails_and_a_volume_that_is_not_there_are_refused_and_nothing_is_m
         let data = filled();
         let before = std::fs::read_to_string(data.path().join("CLUSTER")).unwrap();
         breakage(data.path());
-        let (ready, folder) = start(data.path());
+        let (ready, dir) = start(data.path());
         assert!(matches!(ready, Err(RoleError::Failed(_))), "{ready:?}");
-        drop(folder);
+        drop(dir);
         let after = std::fs::read_to_string(data.path().join("CLUSTER")).unwrap();
         assert_eq!(after, before, "the store id stays");
         assert!(data.path().join("store").symlink_metadata().is_ok());
@@ -382,7 +371,7 @@ fn the_files_of_another_store_are_refused() {
     std::fs::remove_dir_all(ours.path().join("store")).unwrap();
     std::fs::rename(other.path().join("store"), ours.path().join("store")).unwrap();
     let why = start(ours.path()).0.unwrap_err();
-    assert!(matches!(why, RoleError::FolderUnusable(_)), "{why}");
+    assert!(matches!(why, RoleError::DirUnusable(_)), "{why}");
     assert!(why.to_string().contains("CLUSTER names"), "{why}");
     assert!(ours.path().join("store/CURRENT").exists());
 }
@@ -394,13 +383,13 @@ fn a_disk_that_damages_one_store_after_the_other_is_not_given_a_fourth() {
         std::fs::create_dir(data.path().join(format!("store.damaged-{n}"))).unwrap();
     }
     std::fs::remove_file(data.path().join("store/CURRENT")).unwrap();
-    let (ready, folder) = start(data.path());
+    let (ready, dir) = start(data.path());
     let why = ready.unwrap_err().to_string();
     assert!(
         why.contains("3 damaged ones") && why.contains("move"),
         "{why}"
     );
-    assert_eq!(folder.identity().to_set_aside, None, "nothing changed");
+    assert_eq!(dir.identity().to_set_aside, None, "nothing changed");
     assert!(data.path().join("store").exists());
 }
 
@@ -410,13 +399,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 struct World {
     cluster: LocalCluster,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start() -> World {
-        let (cluster, folder) = real::cluster(1, 3, &[]).await;
-        let world = World { cluster, folder };
+        let (cluster, dir) = real::cluster(1, 3, &[]).await;
+        let world = World { cluster, dir };
         world.ask(&[
             "namespace",
             "create",
@@ -439,9 +428,9 @@ impl World {
         serde_json::from_str(&self.ask(&[args, &["-o", "json"]].concat())).unwrap()
     }
 
-    /// The node has a whole copy of every shard: it is listed, and joins no more.
-    async fn wait_whole(&self, node: u64) {
-        let began = Instant::now();
+    /// Waits until the node has a complete replica of every shard: it is listed, and no longer joining.
+    async fn wait_complete(&self, node: u64) {
+        let polling = Polling::every_ms(100, LIMIT);
         loop {
             let shards = self.json(&["cluster", "shards"]);
             let has = |shard: &Value| {
@@ -458,8 +447,7 @@ impl World {
             if all.iter().all(has) && status["shards_short_of_copies"] == 0 {
                 return;
             }
-            assert!(began.elapsed() < LIMIT, "node {node}: {shards} {status}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            pause!(polling, "node {node}: {shards} {status}");
         }
     }
 
@@ -471,24 +459,23 @@ impl World {
     }
 
     async fn restart(&mut self, name: &str) {
-        self.cluster.restart(name).unwrap();
-        self.cluster.wait_member_ready(name, LIMIT).await.unwrap();
+        serving::restart(&mut self.cluster, name, LIMIT).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
-async fn a_node_mends_its_store_at_start_or_gets_its_copies_again() {
+async fn node_repairs_its_store_at_startup_or_gets_its_replicas_again() {
     let mut world = World::start().await;
     for n in 0..40 {
         world.ask(&["put", &format!("key-{n}"), &format!("value {n}")]);
     }
     let status = world.status("node-2").await;
     let (node, store) = (status["node"].as_u64().unwrap(), status["store"].clone());
-    world.wait_whole(node).await;
-    let data = world.folder.path().join("node-2");
+    world.wait_complete(node).await;
+    let data = world.dir.path().join("node-2");
 
-    // An object is altered behind the log's back while the process is down.
+    // Corrupt an object while the process is down.
     world.cluster.kill("node-2").await.unwrap();
     let key = find(&data, Family::Objects, |key| key.ends_with(b"key-7"));
     overwrite(&data, Family::Objects, &key, b"altered");
@@ -525,9 +512,9 @@ async fn a_node_mends_its_store_at_start_or_gets_its_copies_again() {
         "{log}"
     );
 
-    // Writes go on, and the node gets every copy again: alone it still has everything.
+    // Writes continue, and the node gets every replica again, so that it can serve everything alone.
     world.ask(&["put", "key-7", "later"]);
-    world.wait_whole(node).await;
+    world.wait_complete(node).await;
     world.cluster.kill("node-1").await.unwrap();
     world.cluster.kill("node-3").await.unwrap();
     for n in 0..40 {

@@ -1,38 +1,38 @@
-//! A compaction meets a block that cannot be read, and RocksDB takes no writes any more: started again by whoever starts processes,
-//! the node serves on, and gets its copies again where others have them.
+//! Tests a compaction that hits an unreadable block, after which RocksDB accepts no writes. Once its supervisor
+//! restarts it, the node keeps serving, and rebuilds its replicas where other nodes have them.
 
 use crate::asked;
 use crate::damage;
+use crate::polling::{Polling, pause};
 use crate::serving;
 use crate::unreadable;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_client::Client;
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, http_get};
+use understudy_devcluster::local_cluster::ready::wait_healthy;
+use understudy_devcluster::local_cluster::{LocalCluster, http_get};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NAMESPACE: &str = "default";
 const NODE: &str = "node-2";
 
-async fn plant(cluster: &mut LocalCluster, folder: &tempfile::TempDir) {
+async fn plant(cluster: &mut LocalCluster, dir: &tempfile::TempDir) {
     cluster.stop_member(NODE).await.unwrap();
-    // With nothing left in its journal. Otherwise the start itself may meet the block, and notes it without ending.
-    damage::raw(&folder.path().join(NODE), |_| {});
-    unreadable::plant(&folder.path().join(NODE));
+    // Flush the journal first. Otherwise startup itself may hit the block, and record the damage without exiting.
+    damage::raw(&dir.path().join(NODE), |_| {});
+    unreadable::plant(&dir.path().join(NODE));
     cluster.restart(NODE).unwrap();
 }
 
-/// Starts the node again, as an agent or systemd does, once it ended by itself; its log until then.
-async fn starts_again(cluster: &mut LocalCluster) -> String {
-    let began = Instant::now();
+/// Waits for the node to exit, and restarts it as an agent or systemd would. Returns its log up to the exit.
+async fn restart_after_exit(cluster: &mut LocalCluster) -> String {
+    let polling = Polling::every_ms(50, LIMIT);
     let status = loop {
-        if let Some((name, status)) = cluster.ended().pop() {
+        if let Some((name, status)) = cluster.take_exited().pop() {
             assert_eq!(name, NODE);
             break status;
         }
-        assert!(began.elapsed() < LIMIT, "it does not end");
-        sleep(Duration::from_millis(50)).await;
+        pause!(polling, "it does not end");
     };
     assert_eq!(status.code(), Some(1));
     let log = std::fs::read_to_string(&cluster.member(NODE).unwrap().log).unwrap();
@@ -56,13 +56,13 @@ async fn write(client: &Client, round: u32) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_node_with_an_unreadable_block_gets_its_copies_again_by_itself() {
-    let (mut cluster, folder, client) = serving::cluster(1, 3, NAMESPACE, 4).await;
+    let (mut cluster, dir, client) = serving::cluster(1, 3, NAMESPACE, 4).await;
     write(&client, 1).await;
     let store = status(&cluster).await["store"].clone();
-    plant(&mut cluster, &folder).await;
+    plant(&mut cluster, &dir).await;
 
-    let said = starts_again(&mut cluster).await;
-    assert!(said.contains("error: the store is damaged ("), "{said}");
+    let log = restart_after_exit(&mut cluster).await;
+    assert!(log.contains("error: the store is damaged ("), "{log}");
     cluster.wait_member_ready(NODE, LIMIT).await.unwrap();
     assert_eq!(
         status(&cluster).await["store"],
@@ -71,21 +71,21 @@ async fn a_node_with_an_unreadable_block_gets_its_copies_again_by_itself() {
     );
     write(&client, 2).await;
 
-    let said = starts_again(&mut cluster).await;
-    assert!(said.contains("error: other nodes have all"), "{said}");
+    let log = restart_after_exit(&mut cluster).await;
+    assert!(log.contains("error: other nodes have all"), "{log}");
     cluster.wait_member_ready(NODE, LIMIT).await.unwrap();
     assert_ne!(status(&cluster).await["store"], store);
     assert!(
-        folder
-            .path()
+        dir.path()
             .join(NODE)
             .join("store.damaged-1/DAMAGED")
             .exists()
     );
     write(&client, 3).await;
-    wait_whole(&client, 3, LIMIT).await.unwrap();
+    wait_healthy(&client, 3, LIMIT).await.unwrap();
 
-    // Alone it has everything. The others stop cleanly: killed before it is a witness of their leases, they would be waited for.
+    // The node can serve everything alone. The others stop cleanly: if they were killed before it is a witness of their
+    // leases, the failover would wait for them.
     cluster.stop_member("node-1").await.unwrap();
     cluster.stop_member("node-3").await.unwrap();
     for round in 1..=3 {
@@ -98,7 +98,7 @@ async fn a_node_with_an_unreadable_block_gets_its_copies_again_by_itself() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_only_copies_are_kept_in_a_store_with_an_unreadable_block() {
-    let (mut cluster, folder, client) = serving::cluster(1, 2, NAMESPACE, 4).await;
+    let (mut cluster, dir, client) = serving::cluster(1, 2, NAMESPACE, 4).await;
     let args = [
         "namespace",
         "create",
@@ -115,11 +115,11 @@ async fn the_only_copies_are_kept_in_a_store_with_an_unreadable_block() {
         alone.put(format!("k{n}"), "value").await.unwrap();
     }
     let store = status(&cluster).await["store"].clone();
-    plant(&mut cluster, &folder).await;
-    starts_again(&mut cluster).await;
+    plant(&mut cluster, &dir).await;
+    restart_after_exit(&mut cluster).await;
     cluster.wait_member_ready(NODE, LIMIT).await.unwrap();
 
-    // Longer than nothing must have needed a store that is given up.
+    // Run for longer than the time after which an unneeded damaged store is discarded.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(15) {
         for n in 0..40 {
@@ -127,7 +127,7 @@ async fn the_only_copies_are_kept_in_a_store_with_an_unreadable_block() {
             assert!(alone.get(key.clone()).await.unwrap().is_some(), "{key}");
             alone.put(key, "later").await.unwrap();
         }
-        assert!(cluster.ended().is_empty());
+        assert!(cluster.take_exited().is_empty());
         sleep(Duration::from_millis(500)).await;
     }
     let status = status(&cluster).await;

@@ -1,4 +1,5 @@
-//! What the tests of a copy work with: a store at each end, a line between that can be cut, and the command as a process.
+//! Fixtures for the copy tests: a store at each end, a proxy between them that can be disconnected, and the command as
+//! a process.
 
 use crate::{asked, real};
 use bytes::Bytes;
@@ -13,26 +14,26 @@ use tokio::process::{Child, ChildStdout};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
+use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
 use understudy_etcd::messages::etcdserverpb::request_op::Request;
 use understudy_etcd::messages::etcdserverpb::*;
-use understudy_tools::local_cluster::LocalCluster;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster that serves etcd's clients. It is the source too, so that the tests run where there is no etcd.
+/// A cluster that serves the etcd API. It is also used as the source, so that the tests run without etcd.
 pub struct Store {
     cluster: LocalCluster,
     pub address: String,
     pub kv: KvClient<Channel>,
     pub leases: LeaseClient<Channel>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Store {
     pub async fn start() -> Store {
-        let (cluster, folder) = real::cluster(1, 1, &[]).await;
+        let (cluster, dir) = real::cluster(1, 1, &[]).await;
         let enable = ["etcd", "enable", "--copies", "1"];
         let enabled = asked::ask(&cluster.endpoints().join(","), &enable, b"");
         assert_eq!(enabled.status, 0, "{}", enabled.stderr);
@@ -43,7 +44,7 @@ impl Store {
             address: node.replace("http://", ""),
             kv: KvClient::new(channel.clone()).max_decoding_message_size(64 << 20),
             leases: LeaseClient::new(channel),
-            _folder: folder,
+            _dir: dir,
         }
     }
 
@@ -51,7 +52,7 @@ impl Store {
         self.cluster.endpoints().join(",")
     }
 
-    /// All in one revision, which is told.
+    /// Puts all pairs in one transaction, and returns its revision.
     pub async fn put_all(&mut self, all: impl Iterator<Item = (Bytes, Bytes)>, lease: i64) -> i64 {
         let put = |(key, value)| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
@@ -61,11 +62,11 @@ impl Store {
                 ..PutRequest::default()
             })),
         };
-        let asked = TxnRequest {
+        let request = TxnRequest {
             success: all.map(put).collect(),
             ..TxnRequest::default()
         };
-        let answer = self.kv.txn(asked).await.unwrap().into_inner();
+        let answer = self.kv.txn(request).await.unwrap().into_inner();
         answer.header.unwrap().revision
     }
 
@@ -75,72 +76,72 @@ impl Store {
     }
 
     pub async fn delete(&mut self, key: &'static str, end: &'static str) -> i64 {
-        let asked = DeleteRangeRequest {
+        let request = DeleteRangeRequest {
             key: key.into(),
             range_end: end.into(),
             prev_kv: false,
         };
-        let answer = self.kv.delete_range(asked).await.unwrap().into_inner();
+        let answer = self.kv.delete_range(request).await.unwrap().into_inner();
         answer.header.unwrap().revision
     }
 
     pub async fn grant(&mut self, id: i64, ttl: i64) {
-        let asked = LeaseGrantRequest { id, ttl };
-        self.leases.lease_grant(asked).await.unwrap();
+        let request = LeaseGrantRequest { id, ttl };
+        self.leases.lease_grant(request).await.unwrap();
     }
 
-    /// 0: there is no such lease.
+    /// Returns the granted TTL, or 0 if the lease does not exist.
     pub async fn granted(&mut self, id: i64) -> i64 {
-        let asked = LeaseTimeToLiveRequest { id, keys: false };
-        let answer = self.leases.lease_time_to_live(asked).await.unwrap();
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let answer = self.leases.lease_time_to_live(request).await.unwrap();
         answer.into_inner().granted_ttl
     }
 
     pub async fn revoke(&mut self, id: i64) {
-        let asked = LeaseRevokeRequest { id };
-        self.leases.lease_revoke(asked).await.unwrap();
+        let request = LeaseRevokeRequest { id };
+        self.leases.lease_revoke(request).await.unwrap();
     }
 
-    /// Values and leases by key, without the copy's own key.
+    /// Returns values and leases by key, without the copy command's own key.
     pub async fn all(&mut self) -> BTreeMap<Bytes, (Bytes, i64)> {
-        let asked = RangeRequest {
+        let request = RangeRequest {
             key: "\0".into(),
             range_end: "\0".into(),
             ..RangeRequest::default()
         };
-        let found = self.kv.range(asked).await.unwrap().into_inner().kvs;
+        let found = self.kv.range(request).await.unwrap().into_inner().kvs;
         let found = found.into_iter();
         let found = found.filter(|it| !it.key.starts_with(b"understudy-etcd-copy/"));
         found.map(|it| (it.key, (it.value, it.lease))).collect()
     }
 }
 
-/// Passes connections on, while it is not cut.
-pub struct Line {
+/// A TCP proxy that forwards connections unless it is disconnected.
+pub struct Proxy {
     pub address: String,
     is_cut: watch::Sender<bool>,
 }
 
-impl Line {
-    pub async fn to(far: &str) -> Line {
+impl Proxy {
+    pub async fn to(far: &str) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (is_cut, heard) = watch::channel(false);
+        let (is_cut, cut_state) = watch::channel(false);
         let far = far.to_string();
         tokio::spawn(async move {
             while let Ok((mut near, _)) = listener.accept().await {
                 let mut far = TcpStream::connect(&far).await.unwrap();
-                let mut heard = heard.clone();
+                let mut cut_state = cut_state.clone();
                 tokio::spawn(async move {
                     tokio::select! {
                         biased;
-                        _ = heard.wait_for(|is_cut| *is_cut) => {}
+                        _ = cut_state.wait_for(|is_cut| *is_cut) => {}
                         _ = copy_bidirectional(&mut near, &mut far) => {}
                     }
                 });
             }
         });
-        Line { address, is_cut }
+        Proxy { address, is_cut }
     }
 
     pub fn set_cut(&self, is_cut: bool) {
@@ -152,7 +153,7 @@ pub struct Copying {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
     /// All events so far.
-    pub told: Vec<Value>,
+    pub events: Vec<Value>,
 }
 
 impl Copying {
@@ -164,25 +165,25 @@ impl Copying {
         Copying {
             lines: BufReader::new(process.stdout.take().unwrap()).lines(),
             process,
-            told: Vec::new(),
+            events: Vec::new(),
         }
     }
 
-    /// The next such event that names at least this revision, or none.
+    /// Waits for the next event of this kind with at least this revision. An event without a revision counts as 0.
     pub async fn until(&mut self, event: &str, revision: i64) -> Value {
         loop {
-            let line = timeout(PATIENCE, self.lines.next_line()).await;
+            let line = timeout(TIMEOUT, self.lines.next_line()).await;
             let line = line.ok().and_then(Result::unwrap);
-            let line = line.unwrap_or_else(|| panic!("no {event} after {:?}", self.told));
-            let told: Value = serde_json::from_str(&line).unwrap();
-            self.told.push(told.clone());
-            if told["event"] == event && told["revision"].as_i64().unwrap_or(0) >= revision {
-                return told;
+            let line = line.unwrap_or_else(|| panic!("no {event} after {:?}", self.events));
+            let parsed: Value = serde_json::from_str(&line).unwrap();
+            self.events.push(parsed.clone());
+            if parsed["event"] == event && parsed["revision"].as_i64().unwrap_or(0) >= revision {
+                return parsed;
             }
         }
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT, like Ctrl-C.
     pub fn interrupt(&self) {
         let pid = rustix::process::Pid::from_raw(self.process.id().unwrap() as i32);
         rustix::process::kill_process(pid.unwrap(), rustix::process::Signal::INT).unwrap();
@@ -193,7 +194,7 @@ impl Copying {
     }
 
     pub async fn status(mut self) -> Option<i32> {
-        let ended = timeout(PATIENCE, self.process.wait()).await;
+        let ended = timeout(TIMEOUT, self.process.wait()).await;
         ended.expect("it ends").unwrap().code()
     }
 }

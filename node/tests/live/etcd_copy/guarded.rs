@@ -1,21 +1,21 @@
-//! A copy from a real etcd that asks for a certificate and a password, if the machine has the programs.
+//! Copies from a real etcd that requires a certificate and a password, if etcd is installed.
 
-use super::ends::{PATIENCE, Store};
+use super::ends::{Store, TIMEOUT};
 use crate::asked;
+use crate::polling::{Polling, pause};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 use tokio::process::{Child, Command};
 
-fn certify(folder: &Path, args: &str) {
+fn certify(dir: &Path, args: &str) {
     let args: Vec<&str> = ["cert"].into_iter().chain(args.split(' ')).collect();
-    let ended = asked::run(asked::command("", &args).current_dir(folder), b"");
+    let ended = asked::run(asked::command("", &args).current_dir(dir), b"");
     assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
 }
 
-/// With its address. `None`: there is no such program.
-fn start_etcd(folder: &Path) -> Option<(Child, String)> {
+/// Starts etcd and returns it with its address, or `None` if it is not installed.
+fn start_etcd(dir: &Path) -> Option<(Child, String)> {
     let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [clients, peers] = ports.map(|port| port.local_addr().unwrap());
     let args = format!(
@@ -24,7 +24,7 @@ fn start_etcd(folder: &Path) -> Option<(Child, String)> {
          --key-file=certs/etcd.key --trusted-ca-file=certs/ca.crt --client-cert-auth --bcrypt-cost=4"
     );
     let mut command = Command::new("etcd");
-    command.args(args.split(' ')).current_dir(folder);
+    command.args(args.split(' ')).current_dir(dir);
     let etcd = command.stderr(Stdio::null()).kill_on_drop(true).spawn();
     Some((etcd.ok()?, format!("https://{clients}")))
 }
@@ -32,14 +32,14 @@ fn start_etcd(folder: &Path) -> Option<(Child, String)> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
 async fn an_etcd_is_copied_over_tls_and_with_a_password() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    certify(folder, "create-ca");
-    certify(folder, "create-ca --dir others");
-    certify(folder, "create-server etcd 127.0.0.1");
-    certify(folder, "create-client mover");
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    certify(dir, "create-ca");
+    certify(dir, "create-ca --dir others");
+    certify(dir, "create-server etcd 127.0.0.1");
+    certify(dir, "create-client mover");
     let has_etcdctl = Command::new("etcdctl").arg("version").output().await;
-    let Some((_etcd, url)) = has_etcdctl.ok().and_then(|_| start_etcd(folder)) else {
+    let Some((_etcd, url)) = has_etcdctl.ok().and_then(|_| start_etcd(dir)) else {
         println!("there are no programs `etcd` and `etcdctl` here, so nothing is copied");
         return;
     };
@@ -47,13 +47,12 @@ async fn an_etcd_is_copied_over_tls_and_with_a_password() {
         let tls = "--cacert=certs/ca.crt --cert=certs/mover.crt --key=certs/mover.key";
         let args = format!("--endpoints={url} {tls} {args}");
         let mut command = Command::new("etcdctl");
-        let ended = command.args(args.split(' ')).current_dir(folder).output();
+        let ended = command.args(args.split(' ')).current_dir(dir).output();
         ended.await.unwrap().status.success()
     };
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     while !etcdctl("put app/a 1").await {
-        assert!(began.elapsed() < PATIENCE, "etcd does not start");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        pause!(polling, "etcd does not start");
     }
     for args in [
         "put other 2",
@@ -67,18 +66,18 @@ async fn an_etcd_is_copied_over_tls_and_with_a_password() {
     ] {
         assert!(etcdctl(args).await, "etcdctl {args}");
     }
-    std::fs::write(folder.join("first"), "first\n").unwrap();
-    std::fs::write(folder.join("second"), "second").unwrap();
+    std::fs::write(dir.join("first"), "first\n").unwrap();
+    std::fs::write(dir.join("second"), "second").unwrap();
 
-    let mut here = Store::start().await;
-    let to = here.endpoints();
-    let copy = |flags: &str, status: i32, says: &str| {
+    let mut target = Store::start().await;
+    let to = target.endpoints();
+    let copy = |flags: &str, status: i32, expected: &str| {
         let args = format!("etcd copy --once --from {url} {flags}");
         let args: Vec<&str> = args.split(' ').collect();
-        let ended = asked::run(asked::command(&to, &args).current_dir(folder), b"");
-        let said = ended.stdout + &ended.stderr;
-        let is_expected = ended.status == status && said.contains(says);
-        assert!(is_expected, "{flags}: {said}");
+        let ended = asked::run(asked::command(&to, &args).current_dir(dir), b"");
+        let output = ended.stdout + &ended.stderr;
+        let is_expected = ended.status == status && output.contains(expected);
+        assert!(is_expected, "{flags}: {output}");
     };
     let own = "--from-cert certs/mover.crt --from-key certs/mover.key";
     let other_ca = format!("--deadline-ms 3000 --from-ca others/ca.crt {own}");
@@ -91,7 +90,7 @@ async fn an_etcd_is_copied_over_tls_and_with_a_password() {
     copy(&login("root", "second"), 1, "authentication failed");
     copy(&login("app", "second"), 1, "permission denied");
     copy(&(login("app", "second") + " --prefix app/"), 0, "done");
-    assert!(here.all().await.keys().eq(["app/a"].iter()));
+    assert!(target.all().await.keys().eq(["app/a"].iter()));
     copy(&(login("root", "first") + " --replace"), 0, "done");
-    assert!(here.all().await.keys().eq(["app/a", "other"].iter()));
+    assert!(target.all().await.keys().eq(["app/a", "other"].iter()));
 }

@@ -1,6 +1,8 @@
-//! The agent of a machine with real processes: what is killed comes back and its lease is not waited for, the agent and its
-//! processes outlive each other, people's wishes hold, and a manager has what is silent restarted.
+//! Tests a machine's agent with real processes. A killed process is restarted, and the failover does not wait for its
+//! lease. The agent and its processes survive each other, the operator's commands persist, and a manager has a hung
+//! process restarted.
 
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -8,48 +10,41 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::{LocalCluster, Shape};
+use understudy_proto::v1::AgentProcess;
 use understudy_proto::v1::agent_process::State;
-use understudy_proto::v1::{AgentProcess, NamespacePolicy};
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, Shape};
 
 const NODES: u16 = 3;
 const NAMESPACE: &str = "things";
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 struct World {
     cluster: LocalCluster,
     client: Client,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start(manager_flags: &[&str]) -> World {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let shape = Shape {
             manager_flags: manager_flags.iter().map(ToString::to_string).collect(),
             agent: true,
-            ..real::shape(3, NODES, folder.path())
+            ..real::shape(3, NODES, dir.path())
         };
         let cluster = real::start(&shape).await;
-        let client = serving::client(&cluster, PATIENCE).await;
-        let policy = NamespacePolicy {
-            copies: u32::from(NODES),
-            shards: 4,
-            ..NamespacePolicy::default()
-        };
+        let client = serving::client(&cluster, TIMEOUT).await;
+        let policy = serving::policy(4, u32::from(NODES));
         serving::create(&client, NODES, NAMESPACE, policy).await;
         World {
             cluster,
             client,
-            _folder: folder,
+            _dir: dir,
         }
     }
 
-    async fn whole(&mut self) {
-        wait_whole(&self.client, u32::from(NODES), PATIENCE)
-            .await
-            .unwrap();
+    async fn wait_healthy(&mut self) {
+        serving::until_healthy(&self.client, NODES, TIMEOUT).await;
     }
 
     async fn processes(&mut self) -> BTreeMap<String, AgentProcess> {
@@ -58,22 +53,25 @@ impl World {
         loop {
             match agent.processes().await {
                 Ok(all) => return all.into_iter().map(|p| (p.name.clone(), p)).collect(),
-                Err(error) if began.elapsed() > PATIENCE => panic!("no agent: {error}"),
+                Err(error) if began.elapsed() > TIMEOUT => panic!("no agent: {error}"),
                 Err(_) => sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
-    /// Waits until the process is so.
-    async fn until(&mut self, name: &str, so: impl Fn(&AgentProcess) -> bool) -> AgentProcess {
-        let began = Instant::now();
+    /// Waits until the process satisfies `predicate`.
+    async fn until(
+        &mut self,
+        name: &str,
+        predicate: impl Fn(&AgentProcess) -> bool,
+    ) -> AgentProcess {
+        let polling = Polling::every_ms(50, TIMEOUT);
         loop {
             let process = self.processes().await.remove(name).unwrap();
-            if so(&process) {
+            if predicate(&process) {
                 return process;
             }
-            assert!(began.elapsed() < PATIENCE, "{process:?}");
-            sleep(Duration::from_millis(50)).await;
+            pause!(polling, "{process:?}");
         }
     }
 
@@ -82,15 +80,9 @@ impl World {
         all.map(|(name, process)| (name, process.pid)).collect()
     }
 
-    /// The node that is the primary of most shards, and the time until all of them took a write after it was killed.
+    /// Kills the node with the most primaries. Returns its name, and the time until all shards accept writes again.
     async fn kill_busiest(&mut self) -> (String, Duration) {
-        let shards = self
-            .client
-            .cluster()
-            .shards(Some(NAMESPACE))
-            .await
-            .unwrap()
-            .shards;
+        let shards = serving::shards(&self.client, NAMESPACE).await;
         let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
         shards
             .iter()
@@ -104,14 +96,14 @@ impl World {
             let namespace = self.client.namespace(NAMESPACE);
             namespace
                 .put(format!("key-{key}"), "x")
-                .deadline(PATIENCE)
+                .deadline(TIMEOUT)
                 .await
                 .unwrap();
         }
         (name, began.elapsed())
     }
 
-    /// The agent dies without a word, and another one starts on its folder.
+    /// Kills the agent, and starts another one on its directory.
     async fn replace_agent(&mut self) {
         self.cluster.agent().unwrap().kill().await.unwrap();
         self.cluster.agent().unwrap().start().unwrap();
@@ -128,8 +120,8 @@ impl World {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_is_killed_comes_back_at_once_and_agent_and_processes_outlive_each_other() {
-    // Whoever waited for this lease would fail the test.
+async fn killed_process_restarts_at_once_and_agent_and_processes_survive_each_other() {
+    // A failover that waited for this lease would fail the test.
     let lease = Duration::from_secs(30);
     let mut world = World::start(&["--founding-lease-ms=30000"]).await;
     let first = world.pids().await;
@@ -138,7 +130,7 @@ async fn what_is_killed_comes_back_at_once_and_agent_and_processes_outlive_each_
     let back = world.until(&killed, |p| p.state() == State::Running).await;
     assert!(back.pid != first[&killed] && back.starts == 2, "{back:?}");
     assert!(back.last_end.contains("signal: 9"), "{back:?}");
-    world.whole().await;
+    world.wait_healthy().await;
 
     let before = world.pids().await;
     world.replace_agent().await;
@@ -153,9 +145,9 @@ async fn what_is_killed_comes_back_at_once_and_agent_and_processes_outlive_each_
     world
         .until(&killed, |p| p.starts == 1 && p.state() == State::Running)
         .await;
-    world.whole().await;
+    world.wait_healthy().await;
 
-    // A wish of a person holds, also with another agent.
+    // The operator's stop command persists across a restart of the agent.
     assert!(world.verb(&["stop", "node-2"]).status.success());
     world.replace_agent().await;
     let stopped = world.processes().await.remove("node-2").unwrap();
@@ -166,11 +158,11 @@ async fn what_is_killed_comes_back_at_once_and_agent_and_processes_outlive_each_
     assert_eq!(world.verb(&["start", "node-9"]).status.code(), Some(3));
     assert!(world.verb(&["start", "node-2"]).status.success());
     assert!(world.verb(&["restart", "node-1"]).status.success());
-    world.whole().await;
+    world.wait_healthy().await;
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
 
-// Nobody reports that a process stands still; only its heartbeats fail to come.
+// No agent reports a hung process. Only its missing heartbeats reveal it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_manager_has_the_agent_restart_a_process_that_hangs() {
@@ -182,15 +174,15 @@ async fn a_manager_has_the_agent_restart_a_process_that_hangs() {
         .until("node-3", |p| p.state() == State::Running && p.pid != hung)
         .await;
     assert!(back.last_end.contains("signal: 9"), "{back:?}");
-    world.whole().await;
+    world.wait_healthy().await;
     assert_eq!(world.cluster.stop().await, Vec::<String>::new());
 }
 
 #[test]
-fn a_wrong_config_is_told_line_by_line_and_nothing_is_started() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("agent.toml");
-    let data = folder.path().join("data");
+fn invalid_config_is_reported_line_by_line_and_nothing_is_started() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    let data = dir.path().join("data");
     let text = format!(
         "data_dir = {data:?}\nmanagers = [\"a\"]\n[processes]\nn1 = \"understudy 'node\"\n\"../n2\" = \"x\"\n[listen]\ninternal = \"0.0.0.0:1\"\n"
     );
@@ -202,21 +194,21 @@ fn a_wrong_config_is_told_line_by_line_and_nothing_is_started() {
             .arg(&path)
             .output()
             .unwrap();
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        (output.status.code(), told)
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        (output.status.code(), stderr)
     };
-    let (status, told) = run(&text);
-    assert_eq!(status, Some(2), "{told}");
+    let (status, stderr) = run(&text);
+    assert_eq!(status, Some(2), "{stderr}");
     for part in [
         "managers: 'a' is no address, write host:port",
         "processes.n1: has a ' that is not closed",
-        "processes.../n2: a name has letters",
+        "processes.../n2: a name has at most 100 letters",
         "listen.internal: 0.0.0.0:1 is not loopback",
     ] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(stderr.contains(part), "{part}: {stderr}");
     }
-    let (status, told) = run("dat_dir = \"x\"\n");
+    let (status, stderr) = run("dat_dir = \"x\"\n");
     assert_eq!(status, Some(2));
-    assert!(told.contains("the nearest is 'data_dir'"), "{told}");
+    assert!(stderr.contains("the nearest is 'data_dir'"), "{stderr}");
     assert!(!data.exists());
 }

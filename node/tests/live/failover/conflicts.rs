@@ -1,36 +1,37 @@
-//! Conflicts on real processes: a secondary that is down misses a write, its primary is killed, and on the new branch somebody else
-//! writes the object. What comes back is a conflict; it is listed, shown and decided by command, once, and a retry of the decision is told
-//! what was decided. Where a namespace wants it, what comes back is held for a person, or discarded, though nobody touched the object.
-//! A decision that is cut off itself makes nobody apply a write twice.
+//! Tests conflicts on real processes. A secondary misses a write while it is down, the primary is killed, and another
+//! client writes the object at the new primary. The resubmitted write becomes a conflict, which is listed, shown and
+//! resolved by command, once; a retried resolution returns the first result.
+//!
+//! A namespace can also hold resubmitted writes for the operator, or discard them, even if the object is unchanged. A
+//! resolution that is itself undone by a failover never applies a write twice.
 
+use crate::polling::{Polling, pause};
 use crate::{asked, real, serving};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, http_get};
 use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::CutOff;
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, MemberRole, http_get};
 
 const NODES: u16 = 2;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Asked {
+struct CliResult {
     status: i32,
     document: Value,
     stderr: String,
 }
 
-fn ask(cluster: &LocalCluster, args: &[&str]) -> Asked {
-    ask_in(cluster, "orders", args)
+fn run(cluster: &LocalCluster, args: &[&str]) -> CliResult {
+    run_in(cluster, "orders", args)
 }
 
 /// Runs `understudy conflicts ...` on the namespace.
-fn ask_in(cluster: &LocalCluster, namespace: &str, args: &[&str]) -> Asked {
+fn run_in(cluster: &LocalCluster, namespace: &str, args: &[&str]) -> CliResult {
     let args = [&["conflicts"], args, &["-n", namespace, "-o", "json"]].concat();
     let ended = asked::ask(&cluster.endpoints().join(","), &args, b"");
-    Asked {
+    CliResult {
         status: ended.status,
         document: serde_json::from_str(&ended.stdout).unwrap_or(Value::Null),
         stderr: ended.stderr,
@@ -40,29 +41,27 @@ fn ask_in(cluster: &LocalCluster, namespace: &str, args: &[&str]) -> Asked {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_conflict_is_listed_shown_and_decided_once() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
     let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
     assert_eq!(
-        ask(&cluster, &["list"]).document,
+        run(&cluster, &["list"]).document,
         json!({ "conflicts": [], "more": false, "unserved_shards": [] })
     );
     let orders = client.namespace("orders");
     let before = orders.put("x", "before").copies(1).await.unwrap();
     assert_eq!(before.copies_durable, 1);
 
-    // The primary is alone with a write, and dies.
+    // The primary takes a write that no other replica has, and dies.
     let primary = name_of(&cluster, &client, before.primary.0).await;
     let other = other_node(&cluster, &primary);
     cluster.kill(&other).await.unwrap();
     let cut_off = orders.put("x", "cut off").await.unwrap();
     cluster.kill(&primary).await.unwrap();
-    cluster.restart(&other).unwrap();
-    cluster.wait_member_ready(&other, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
     let second = client.new_session();
     let here = second.namespace("orders").put("x", "here").await.unwrap();
     assert!(here.pair.epoch > cut_off.pair.epoch);
-    cluster.restart(&primary).unwrap();
-    cluster.wait_member_ready(&primary, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
 
     let id = format!("0/{}@{}", cut_off.request_id, cut_off.pair);
     let listed = until_listed(&cluster).await;
@@ -70,7 +69,7 @@ async fn a_conflict_is_listed_shown_and_decided_once() {
         (&listed["id"], &listed["reason"], &listed["keys"]),
         (&json!(id), &json!("object-changed"), &json!(["x"]))
     );
-    let shown = ask(&cluster, &["show", &id]);
+    let shown = run(&cluster, &["show", &id]);
     assert_eq!(shown.status, 0, "{}", shown.stderr);
     let cut = &shown.document["cut_off"]["changes"][0]["components"][0];
     assert_eq!(
@@ -80,14 +79,14 @@ async fn a_conflict_is_listed_shown_and_decided_once() {
     assert_eq!(shown.document["here"][0]["object"]["value"], json!("here"));
     let state = shown.document["state"].as_str().unwrap().to_string();
 
-    // Somebody writes the object after it was shown: nothing is decided.
+    // The object is written after it was shown, so the resolution is refused.
     let later = second.namespace("orders").put("x", "later").await.unwrap();
     let resolve = |cluster: &LocalCluster, shown: &str, with: &[&str]| {
         let args: Vec<&str> = ["resolve", &id, "--shown", shown]
             .into_iter()
             .chain(with.iter().copied())
             .collect();
-        ask(cluster, &args)
+        run(cluster, &args)
     };
     let refused = resolve(&cluster, &state, &["--take"]);
     assert_eq!(refused.status, 4, "{}", refused.stderr);
@@ -96,7 +95,7 @@ async fn a_conflict_is_listed_shown_and_decided_once() {
     let retried = retried.await.unwrap();
     assert!(retried.duplicate && retried.conflict);
 
-    // Decided for what was cut off, under an id of the decision's own.
+    // Resolve in favour of the undone write, under the resolution's own request id.
     let decision = client.new_session().next_request_id().to_string();
     let state = format!("{},{}", state.split_once(',').unwrap().0, later.pair);
     let taken = resolve(&cluster, &state, &["--take", "--request-id", &decision]);
@@ -118,16 +117,14 @@ async fn a_conflict_is_listed_shown_and_decided_once() {
         "{}",
         other_request.stderr
     );
-    assert_eq!(ask(&cluster, &["show", &id]).status, 3);
-    assert_eq!(ask(&cluster, &["list"]).document["conflicts"], json!([]));
+    assert_eq!(run(&cluster, &["show", &id]).status, 3);
+    assert_eq!(run(&cluster, &["list"]).document["conflicts"], json!([]));
     let retried = orders.put("x", "cut off").request_id(cut_off.request_id);
     let retried = retried.await.unwrap();
     assert!(retried.duplicate && !retried.conflict);
 
-    // The next primary knows the same.
-    wait_whole(&client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+    // The next primary also knows the resolution.
+    serving::until_healthy(&client, NODES, TIMEOUT).await;
     cluster.kill(&other).await.unwrap();
     let again = resolve(&cluster, &state, &["--take", "--request-id", &decision]);
     assert_eq!(again.document["duplicate"], json!(true), "{}", again.stderr);
@@ -137,8 +134,8 @@ async fn a_conflict_is_listed_shown_and_decided_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+async fn orphans_are_held_or_discarded_by_namespace_policy() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
     let policies = [
         ("applied", CutOff::ReapplyIfUnchanged),
         ("held", CutOff::Hold),
@@ -151,7 +148,7 @@ async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() 
     let other = other_node(&cluster, &primary);
     for (name, _) in policies {
         let cluster = client.cluster();
-        // The first one is there already.
+        // The first namespace already has its primary there.
         let _ = cluster.transfer(name, 0, Some(first.primary.0)).await;
     }
     for space in &spaces {
@@ -159,20 +156,18 @@ async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() 
         assert_eq!((before.primary, before.copies_durable), (first.primary, 1));
     }
 
-    // The primary of all is alone with one write to each, and dies; nobody else writes x.
+    // The common primary takes one unreplicated write per namespace, and dies. No other client writes x.
     cluster.kill(&other).await.unwrap();
     let mut cut_off = Vec::new();
     for space in &spaces {
         cut_off.push(space.put("x", "cut off").await.unwrap());
     }
     cluster.kill(&primary).await.unwrap();
-    cluster.restart(&other).unwrap();
-    cluster.wait_member_ready(&other, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
     for space in &spaces {
         space.put("y", "here").await.unwrap();
     }
-    cluster.restart(&primary).unwrap();
-    cluster.wait_member_ready(&primary, PATIENCE).await.unwrap();
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
     let judged = ["applied", "conflicts", "discarded"];
     until_judged(&cluster, &other, &judged).await;
 
@@ -184,12 +179,12 @@ async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() 
         values.push(value(space).await);
     }
     assert_eq!(values, ["cut off", "before", "before"]);
-    let held = ask_in(&cluster, "held", &["list"]).document;
+    let held = run_in(&cluster, "held", &["list"]).document;
     let id = format!("0/{}@{}", cut_off[1].request_id, cut_off[1].pair);
     assert_eq!(held["conflicts"][0]["id"], json!(id), "{held}");
     assert_eq!(held["conflicts"].as_array().unwrap().len(), 1);
     for name in ["applied", "discarded"] {
-        let none = ask_in(&cluster, name, &["list"]).document;
+        let none = run_in(&cluster, name, &["list"]).document;
         assert_eq!(none["conflicts"], json!([]));
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
@@ -197,40 +192,38 @@ async fn what_was_cut_off_is_held_or_discarded_where_the_namespace_wants_that() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_decision_that_was_cut_off_is_not_taken_beside_its_conflict() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
+async fn undone_resolution_cannot_be_applied_beside_its_conflict() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
     let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
     let orders = client.namespace("orders");
 
-    let (primary, other) = leave_alone(&mut cluster, &client).await;
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
     let added = orders.add("n", "", 100).await.unwrap();
     fail_over(&mut cluster, &client, &primary, &other).await;
     let write = format!("0/{}@{}", added.request_id, added.pair);
     until_conflicts(&cluster, 1).await;
 
-    let (primary, other) = leave_alone(&mut cluster, &client).await;
-    let taken = ask(&cluster, &["resolve", &write, "--take"]);
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    let taken = run(&cluster, &["resolve", &write, "--take"]);
     assert_eq!(taken.status, 0, "{}", taken.stderr);
     fail_over(&mut cluster, &client, &primary, &other).await;
 
-    // Both hold the addition of 100.
+    // Both conflicts contain the addition of 100.
     let both = until_conflicts(&cluster, 2).await;
     let decision = both.iter().find(|id| **id != write).unwrap();
-    let refused = ask(&cluster, &["resolve", decision, "--take"]);
+    let refused = run(&cluster, &["resolve", decision, "--take"]);
     assert_eq!(refused.status, 2, "{}", refused.stderr);
     assert!(refused.stderr.contains(&write), "{}", refused.stderr);
-    assert_eq!(ask(&cluster, &["resolve", &write, "--take"]).status, 0);
-    assert_eq!(ask(&cluster, &["resolve", decision, "--keep"]).status, 0);
+    assert_eq!(run(&cluster, &["resolve", &write, "--take"]).status, 0);
+    assert_eq!(run(&cluster, &["resolve", decision, "--keep"]).status, 0);
     let counter = orders.get("n").await.unwrap().unwrap().counter("");
     assert_eq!(counter, Some(102));
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-/// Kills the secondary when it has everything. The primary's name, and the secondary's.
-async fn leave_alone(cluster: &mut LocalCluster, client: &Client) -> (String, String) {
-    wait_whole(client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
+/// Kills the secondary once it has caught up. Returns the names of the primary and the secondary.
+async fn kill_secondary(cluster: &mut LocalCluster, client: &Client) -> (String, String) {
+    serving::until_healthy(client, NODES, TIMEOUT).await;
     let orders = client.namespace("orders");
     let last = orders.put("x", "everywhere").copies(1).await.unwrap();
     assert_eq!(last.copies_durable, 1);
@@ -240,40 +233,35 @@ async fn leave_alone(cluster: &mut LocalCluster, client: &Client) -> (String, St
     (primary, other)
 }
 
-/// The other one takes over, and adds 1 to n before the old primary comes back.
+/// Lets the other node take over, and adds 1 to n before the old primary returns.
 async fn fail_over(cluster: &mut LocalCluster, client: &Client, primary: &str, other: &str) {
     cluster.kill(primary).await.unwrap();
-    cluster.restart(other).unwrap();
-    cluster.wait_member_ready(other, PATIENCE).await.unwrap();
+    serving::restart(cluster, other, TIMEOUT).await;
     client.namespace("orders").add("n", "", 1).await.unwrap();
-    cluster.restart(primary).unwrap();
-    cluster.wait_member_ready(primary, PATIENCE).await.unwrap();
+    serving::restart(cluster, primary, TIMEOUT).await;
 }
 
-/// Their ids.
+/// Waits until there are `count` conflicts, and returns their ids.
 async fn until_conflicts(cluster: &LocalCluster, count: usize) -> Vec<String> {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     loop {
-        let listed = ask(cluster, &["list"]).document;
+        let listed = run(cluster, &["list"]).document;
         let all = listed["conflicts"].as_array().into_iter().flatten();
         let ids: Vec<String> = all.map(|it| it["id"].as_str().unwrap().into()).collect();
         if ids.len() == count {
             return ids;
         }
-        assert!(began.elapsed() < PATIENCE, "{listed}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "{listed}");
     }
 }
 
-/// Of one shard each, whole.
+/// Creates namespaces of one shard each, and waits for all replicas.
 async fn with_namespaces(cluster: &LocalCluster, names: &[(&str, CutOff)]) -> Client {
-    let client = serving::client(cluster, PATIENCE).await;
+    let client = serving::client(cluster, TIMEOUT).await;
     for (name, cut_off) in names {
         let policy = NamespacePolicy {
-            shards: 1,
-            copies: u32::from(NODES),
             cut_off: (*cut_off).into(),
-            ..NamespacePolicy::default()
+            ..serving::policy(1, u32::from(NODES))
         };
         serving::create(&client, NODES, name, policy).await;
     }
@@ -286,9 +274,9 @@ pub fn other_node(cluster: &LocalCluster, than: &str) -> String {
     other.unwrap().name.clone()
 }
 
-/// Until the node counted one of each.
+/// Waits until the node's metrics count one orphan with each of these results.
 async fn until_judged(cluster: &LocalCluster, node: &str, each: &[&str]) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     loop {
         let admin = cluster.member(node).unwrap().ports.admin;
         let (_, text) = http_get(admin, "/metrics").await.unwrap();
@@ -300,8 +288,7 @@ async fn until_judged(cluster: &LocalCluster, node: &str, each: &[&str]) {
             return;
         }
         let found: Vec<&str> = text.lines().filter(|l| l.contains("orphans_")).collect();
-        assert!(began.elapsed() < PATIENCE, "{found:?}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "{found:?}");
     }
 }
 
@@ -310,7 +297,7 @@ async fn value(orders: &understudy_client::Namespace) -> String {
     String::from_utf8(object.value().unwrap().to_vec()).unwrap()
 }
 
-/// The process of a node.
+/// Returns the process name of a node id.
 pub async fn name_of(cluster: &LocalCluster, client: &Client, node: u64) -> String {
     let nodes = client.cluster().nodes().await.unwrap().nodes;
     let info = nodes.into_iter().find(|info| info.node == node).unwrap();
@@ -326,13 +313,12 @@ pub async fn name_of(cluster: &LocalCluster, client: &Client, node: u64) -> Stri
 }
 
 async fn until_listed(cluster: &LocalCluster) -> Value {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     loop {
-        let asked = ask(cluster, &["list"]);
-        if let Some(first) = asked.document["conflicts"].get(0) {
+        let listed = run(cluster, &["list"]);
+        if let Some(first) = listed.document["conflicts"].get(0) {
             return first.clone();
         }
-        assert!(began.elapsed() < PATIENCE, "{}", asked.stderr);
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "{}", listed.stderr);
     }
 }

@@ -1,33 +1,32 @@
-//! A forced promotion on real processes: all but a copy that was left behind are killed, what it lacks is shown by request id, a
-//! person makes it primary, and when the others come back every acknowledged write is there again or is a conflict.
+//! Tests a forced promotion on real processes. All replicas except a stale one are killed, its missing writes are
+//! listed by request id, and the operator promotes it. When the others return, every acknowledged write is applied
+//! again or becomes a conflict.
 
-use crate::asked;
-use crate::{real, serving};
+use crate::polling::{Polling, pause};
+use crate::{asked, real, serving};
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::Client;
+use understudy_devcluster::local_cluster::{LocalCluster, Shape};
 use understudy_proto::RequestId;
-use understudy_proto::v1::NamespacePolicy;
 use understudy_proto::v1::namespace_policy::Mode;
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, Shape};
 
 const NODES: u16 = 3;
 const NAMESPACE: &str = "bookings";
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Long enough for a look at what a copy lacks before the next one is promoted by itself.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// Long enough to inspect a replica's missing writes before another one is promoted automatically.
 const LEASE_MS: u64 = 8_000;
-/// Written while one copy hears nothing.
+/// The number of writes while one replica is down.
 const MISSED: usize = 40;
 
 struct World {
     cluster: LocalCluster,
     client: Client,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-/// The nodes of the shard's copies.
+/// The node ids of the shard's replicas. `left` is the one that is left behind.
 struct Roles {
     primary: u64,
     other: u64,
@@ -36,25 +35,20 @@ struct Roles {
 
 impl World {
     async fn start(mode: Mode) -> World {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let shape = Shape {
             manager_flags: vec![format!("--founding-lease-ms={LEASE_MS}")],
-            ..real::shape(1, NODES, folder.path())
+            ..real::shape(1, NODES, dir.path())
         };
         let cluster = real::start(&shape).await;
         let client = serving::client(&cluster, Duration::from_secs(30)).await;
-        let policy = NamespacePolicy {
-            shards: 1,
-            copies: u32::from(NODES),
-            mode: mode.into(),
-            min_in_sync: u32::from(mode == Mode::InSync),
-            ..NamespacePolicy::default()
-        };
+        let min_in_sync = u32::from(mode == Mode::InSync);
+        let policy = serving::with_mode(mode, min_in_sync, serving::policy(1, NODES.into()));
         serving::create(&client, NODES, NAMESPACE, policy).await;
         World {
             cluster,
             client,
-            _folder: folder,
+            _dir: dir,
         }
     }
 
@@ -84,7 +78,7 @@ impl World {
     }
 
     async fn when_state(&self, node: u64, state: &str) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(50, TIMEOUT);
         loop {
             let nodes = self.client.cluster().nodes().await.unwrap().nodes;
             if nodes
@@ -93,15 +87,14 @@ impl World {
             {
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "node {node} becomes {state}");
-            sleep(Duration::from_millis(50)).await;
+            pause!(polling, "node {node} becomes {state}");
         }
     }
 
     async fn put(&self, key: &str, value: &str) -> RequestId {
         let namespace = self.client.namespace(NAMESPACE);
         let put = namespace.put(key.to_string(), value.to_string());
-        // Lazy: a copy for which nobody waits gets it some milliseconds later, and its primary is killed soon.
+        // In a lazy namespace, wait for one secondary, because the primary is killed soon.
         put.copies(1).send().await.unwrap().request_id
     }
 
@@ -112,7 +105,7 @@ impl World {
         value.map(|value| String::from_utf8(value.to_vec()).unwrap())
     }
 
-    /// The command line, as a person uses it.
+    /// Runs `cluster promote --force`, as the operator would.
     fn promote(&self, left: u64, more: &[&str]) -> asked::Ended {
         let (endpoints, to) = (self.cluster.endpoints().join(","), left.to_string());
         let mut args = vec!["cluster", "promote", "0", "--force", "--to", &to];
@@ -121,21 +114,20 @@ impl World {
         asked::ask(&endpoints, &args, b"")
     }
 
-    fn shown(&self, left: u64, more: &[&str]) -> Value {
+    fn promote_report(&self, left: u64, more: &[&str]) -> Value {
         let ended = self.promote(left, more);
         assert_eq!(ended.status, 0, "{}", ended.stderr);
         serde_json::from_str(&ended.stdout).unwrap()
     }
 
-    async fn nothing_is_open(&self) {
-        let began = Instant::now();
+    async fn wait_reconciled(&self) {
+        let polling = Polling::every_ms(100, TIMEOUT);
         loop {
             let status = self.client.cluster().status().await.unwrap();
             if status.open_cuts == 0 && status.orphans == Some(0) {
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "{status:?}");
-            sleep(Duration::from_millis(100)).await;
+            pause!(polling, "{status:?}");
         }
     }
 }
@@ -153,7 +145,7 @@ async fn forced_promotion(mode: Mode) {
         world.name(roles.left).await,
     );
     world.put("before", "all").await;
-    // Two copies go on without the third: it leaves the in-sync set and the witnesses.
+    // Two replicas continue without the third, which leaves the in-sync set and the witnesses.
     sleep(Duration::from_secs(1)).await;
     world.cluster.kill(&left).await.unwrap();
     let mut missed = Vec::new();
@@ -165,12 +157,12 @@ async fn forced_promotion(mode: Mode) {
     let incarnation = world.incarnation(roles.primary).await;
     world.cluster.kill(&primary).await.unwrap();
     world.cluster.restart(&left).unwrap();
-    let ready = world.cluster.wait_member_ready(&left, PATIENCE).await;
+    let ready = world.cluster.wait_member_ready(&left, TIMEOUT).await;
     ready.unwrap();
     world.when_state(roles.left, "up").await;
 
-    // The other one is there still, and all that the copy lacks is listed by request id.
-    let shown = world.shown(roles.left, &["--first", "1000"]);
+    // The other secondary is still up, so every missing write is listed by request id.
+    let shown = world.promote_report(roles.left, &["--first", "1000"]);
     let listed = shown["lacking"].as_array().unwrap().iter();
     let listed: Vec<&str> = listed
         .map(|one| one["request_id"].as_str().unwrap())
@@ -182,14 +174,14 @@ async fn forced_promotion(mode: Mode) {
         );
     }
     assert_eq!(shown["unknown"], serde_json::json!([roles.primary]));
-    let page = world.shown(roles.left, &["--first", "5"]);
+    let page = world.promote_report(roles.left, &["--first", "5"]);
     assert_eq!(
         (page["lacking"].as_array().unwrap().len(), &page["more"]),
         (5, &Value::Bool(true))
     );
     let last = &page["lacking"][4]["pair"];
     let after = format!("{}.{}", last["epoch"], last["version"]);
-    let next = world.shown(roles.left, &["--first", "5", "--after", &after]);
+    let next = world.promote_report(roles.left, &["--first", "5", "--after", &after]);
     assert_ne!(next["lacking"][0]["pair"], page["lacking"][0]["pair"]);
     let before = shown["state"].as_str().unwrap().to_string();
 
@@ -200,8 +192,8 @@ async fn forced_promotion(mode: Mode) {
     assert_ne!(stale.status, 0, "the other copy answered then");
     assert!(stale.stderr.contains("look again"), "{}", stale.stderr);
 
-    // Nobody knows that the old primary's leases are over, until a person says so.
-    let shown = world.shown(roles.left, &[]);
+    // The old primary's leases are not known to be over until the operator declares it stopped.
+    let shown = world.promote_report(roles.left, &[]);
     assert_eq!(shown["unknown"].as_array().unwrap().len(), 2, "{shown:#}");
     let state = shown["state"].as_str().unwrap();
     let waits = world.promote(roles.left, &["--lose-from", state]);
@@ -210,44 +202,32 @@ async fn forced_promotion(mode: Mode) {
     assert_eq!(waits["promoted"], false, "{waits:#}");
     let why = waits["waits_for"].to_string();
     assert!(why.contains("one of the witnesses"), "{why}");
-    let shown = world.shown(roles.left, &[]);
+    let shown = world.promote_report(roles.left, &[]);
     let state = shown["state"].as_str().unwrap();
     let wrong = format!("{}@{}", roles.primary, incarnation + 1);
     let refused = ["--lose-from", state, "--old-primary-stopped", &wrong];
     assert_ne!(world.promote(roles.left, &refused).status, 0);
     let stopped = format!("{}@{incarnation}", roles.primary);
     let done = ["--lose-from", state, "--old-primary-stopped", &stopped];
-    let done = world.shown(roles.left, &done);
+    let done = world.promote_report(roles.left, &done);
     assert_eq!(
         (&done["promoted"], &done["primary"]),
         (&Value::Bool(true), &roles.left.into()),
         "{done:#}"
     );
 
-    // It serves, without what it lacks. One of those keys is written anew.
+    // The promoted replica serves without the missing writes. One of their keys is written again.
     assert_eq!(world.value("before").await.as_deref(), Some("all"));
     assert_eq!(world.value(&key(0)).await, None);
     world.put(&key(1), "second").await;
-    let shards = world
-        .client
-        .cluster()
-        .shards(Some(NAMESPACE))
-        .await
-        .unwrap();
-    assert_eq!(shards.shards[0].open_cuts[0].nodes.len(), 2);
+    let shards = serving::shards(&world.client, NAMESPACE).await;
+    assert_eq!(shards[0].open_cuts[0].nodes.len(), 2);
 
     for name in [&primary, &other] {
-        world.cluster.restart(name).unwrap();
-        world
-            .cluster
-            .wait_member_ready(name, PATIENCE)
-            .await
-            .unwrap();
+        serving::restart(&mut world.cluster, name, TIMEOUT).await;
     }
-    wait_whole(&world.client, u32::from(NODES), PATIENCE)
-        .await
-        .unwrap();
-    world.nothing_is_open().await;
+    serving::until_healthy(&world.client, NODES, TIMEOUT).await;
+    world.wait_reconciled().await;
     let mut conflicts = 0;
     for (number, id) in missed.iter().enumerate() {
         let again = world
@@ -269,12 +249,12 @@ async fn forced_promotion(mode: Mode) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_an_in_sync_copy_lacked_comes_back() {
+async fn writes_missing_from_a_forced_in_sync_replica_come_back() {
     forced_promotion(Mode::InSync).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn what_a_lazy_copy_lacked_comes_back() {
+async fn writes_missing_from_a_forced_lazy_replica_come_back() {
     forced_promotion(Mode::Lazy).await;
 }

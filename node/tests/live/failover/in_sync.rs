@@ -1,40 +1,32 @@
 //! An in_sync namespace on real processes under load: its primaries are killed one after the other, and every acknowledged
 //! write is read back at the next primary (I6), committed on every member of the set.
 
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use understudy_client::Level;
-use understudy_proto::v1::NamespacePolicy;
+use understudy_devcluster::local_cluster::MemberRole;
 use understudy_proto::v1::namespace_policy::Mode;
-use understudy_tools::local_cluster::MemberRole;
-use understudy_tools::local_cluster::ready::wait_whole;
 
 const NODES: u16 = 3;
 const SHARDS: u32 = 4;
 const CLIENTS: u64 = 8;
 const NAMESPACE: &str = "bookings";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn every_acknowledged_write_is_at_the_next_primary() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
-    let client = serving::client(&cluster, PATIENCE).await;
-    let policy = NamespacePolicy {
-        shards: SHARDS,
-        copies: u32::from(NODES),
-        mode: Mode::InSync.into(),
-        min_in_sync: 2,
-        ..NamespacePolicy::default()
-    };
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let policy = serving::with_mode(Mode::InSync, 2, serving::policy(SHARDS, NODES.into()));
     serving::create(&client, NODES, NAMESPACE, policy).await;
 
-    // What was acknowledged stands in the log for whoever reads it next.
+    // An acknowledged write is in the log for the next reader.
     for number in 0..100 {
         let namespace = client.namespace(NAMESPACE);
         let written = namespace.put(format!("log{number}"), "1").await.unwrap();
@@ -70,30 +62,22 @@ async fn every_acknowledged_write_is_at_the_next_primary() {
             acknowledged
         });
     }
-    some_more(&count, 200).await;
-    let nodes: Vec<String> = cluster
-        .members()
-        .iter()
-        .filter(|member| member.role == MemberRole::Node)
-        .map(|member| member.name.clone())
-        .collect();
-    // Each node was the primary of some shard, or becomes it by the kills before its own.
+    wait_for_writes(&count, 200).await;
+    let nodes = serving::names(&cluster, MemberRole::Node);
+    // Each node is the primary of some shard, from the start or after the earlier kills.
     for node in &nodes {
         cluster.kill(node).await.unwrap();
-        some_more(&count, 300).await;
-        cluster.restart(node).unwrap();
-        cluster.wait_member_ready(node, PATIENCE).await.unwrap();
-        wait_whole(&client, u32::from(NODES), PATIENCE)
-            .await
-            .unwrap();
-        some_more(&count, 300).await;
+        wait_for_writes(&count, 300).await;
+        serving::restart(&mut cluster, node, TIMEOUT).await;
+        serving::until_healthy(&client, NODES, TIMEOUT).await;
+        wait_for_writes(&count, 300).await;
     }
     stop.store(true, Ordering::Relaxed);
     let namespace = client.namespace(NAMESPACE);
-    let (mut told, mut missing) = (0, Vec::new());
+    let (mut total, mut missing) = (0, Vec::new());
     while let Some(acknowledged) = load.join_next().await {
         for key in acknowledged.unwrap() {
-            told += 1;
+            total += 1;
             let found = namespace.get(key.clone()).await.unwrap();
             let value = found.as_ref().and_then(|object| object.value());
             if value.map(|value| &value[..]) != Some(key.as_bytes()) {
@@ -101,16 +85,15 @@ async fn every_acknowledged_write_is_at_the_next_primary() {
             }
         }
     }
-    println!("{told} acknowledged writes, {} missing", missing.len());
+    println!("{total} acknowledged writes, {} missing", missing.len());
     assert!(missing.is_empty(), "acknowledged but missing: {missing:?}");
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
-async fn some_more(count: &AtomicU64, writes: u64) {
-    let wanted = count.load(Ordering::Relaxed) + writes;
-    let began = Instant::now();
-    while count.load(Ordering::Relaxed) < wanted {
-        assert!(began.elapsed() < PATIENCE, "writes are acknowledged");
-        sleep(Duration::from_millis(20)).await;
+async fn wait_for_writes(count: &AtomicU64, writes: u64) {
+    let target = count.load(Ordering::Relaxed) + writes;
+    let polling = Polling::every_ms(20, TIMEOUT);
+    while count.load(Ordering::Relaxed) < target {
+        pause!(polling, "writes are acknowledged");
     }
 }

@@ -1,14 +1,13 @@
 //! The largest conflicts that requests can create, in objects and in bytes, can be listed, shown and resolved.
 
 use super::conflicts::{name_of, other_node};
+use crate::polling::{Polling, pause};
 use crate::{asked, real, serving};
 use bytes::Bytes;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::time::Duration;
 use understudy_client::{Client, Conflict, Namespace, Settings};
-use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::{LocalCluster, Shape, bulk_load};
+use understudy_devcluster::local_cluster::{LocalCluster, Shape, bulk_load};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const VALUE_BYTES: usize = 1_040_000;
@@ -41,15 +40,14 @@ async fn count(orders: &Namespace, prefix: &'static str) -> usize {
 
 /// Waits for the conflict whose first key has the prefix.
 async fn conflict(orders: &Namespace, prefix: &str) -> Conflict {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     loop {
         let page = orders.conflicts().next_page().await.unwrap().unwrap();
         let mut listed = page.conflicts.iter();
         if let Some(found) = listed.find(|it| it.keys[0].starts_with(prefix.as_bytes())) {
             return orders.conflict(found.id).await.unwrap();
         }
-        assert!(began.elapsed() < TIMEOUT, "no conflict about {prefix}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "no conflict about {prefix}");
     }
 }
 
@@ -76,22 +74,21 @@ async fn cut_off_large_writes(cluster: &mut LocalCluster, client: &Client) {
     assert!(puts.add("mixed/total", "", 5).await.unwrap().applied());
 
     cluster.kill(&primary).await.unwrap();
-    cluster.restart(&other).unwrap();
-    cluster.wait_member_ready(&other, TIMEOUT).await.unwrap();
+    serving::restart(cluster, &other, TIMEOUT).await;
     fill(&orders, "many/", 1, 5, 2).await;
     fill(&orders, "heavy/", 1, 1, VALUE_BYTES + 8_000).await;
     fill(&orders, "long/", 1, 4_000, 2).await;
     // Together these objects are larger than a read, and than a record.
     fill(&orders, "grown/", 24, 2, VALUE_BYTES).await;
     orders.add("mixed/total", "", 1).await.unwrap();
-    cluster.restart(&primary).unwrap();
-    cluster.wait_member_ready(&primary, TIMEOUT).await.unwrap();
+    serving::restart(cluster, &primary, TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_largest_conflicts_are_shown_and_resolved() {
-    // An unoptimised node on a busy machine takes seconds for such records. A second failover would cut off other writes.
+    // An unoptimised node on a busy machine takes seconds for such records, so the lease is long. A second failover
+    // would undo other writes.
     let directory = tempfile::tempdir().unwrap();
     let shape = Shape {
         manager_flags: vec!["--founding-lease-ms=10000".to_string()],
@@ -106,11 +103,7 @@ async fn the_largest_conflicts_are_shown_and_resolved() {
     let client = Client::connect_with(cluster.endpoints(), settings)
         .await
         .unwrap();
-    let policy = NamespacePolicy {
-        shards: 1,
-        copies: 2,
-        ..NamespacePolicy::default()
-    };
+    let policy = serving::policy(1, 2);
     serving::create(&client, 2, "orders", policy).await;
     cut_off_large_writes(&mut cluster, &client).await;
     let orders = client.namespace("orders");

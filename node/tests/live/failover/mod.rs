@@ -1,4 +1,4 @@
-//! Processes that are killed, cut off or restarted under load.
+//! Tests processes that are killed, partitioned or restarted under load.
 
 mod agent;
 pub mod conflicts;

@@ -1,28 +1,25 @@
-//! The list of orphans has the writes that a failover cut off, and no fence: that bears the id of a request which never came.
+//! Tests that the orphan list shows the writes that a failover undid, but no fence, which carries the id of a request
+//! that never arrived.
 
 use super::conflicts::name_of;
+use crate::polling::{Polling, pause};
 use crate::{asked, real, serving};
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
-use understudy_ports::wire;
+use std::time::Duration;
+use understudy_devcluster::local_cluster::MemberRole;
+use understudy_proto::v1::GetOutcomeRequest;
 use understudy_proto::v1::request_log_client::RequestLogClient;
-use understudy_proto::v1::{GetOutcomeRequest, NamespacePolicy};
-use understudy_tools::local_cluster::MemberRole;
+use understudy_wire as wire;
 
 const NODES: u16 = 3;
 const LARGE_WRITES: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
-    let (mut cluster, _folder) = real::cluster(1, NODES, &[]).await;
-    let client = serving::client(&cluster, PATIENCE).await;
-    let policy = NamespacePolicy {
-        shards: 1,
-        copies: u32::from(NODES),
-        ..NamespacePolicy::default()
-    };
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = serving::client(&cluster, TIMEOUT).await;
+    let policy = serving::policy(1, u32::from(NODES));
     serving::create(&client, NODES, "orders", policy).await;
     let orders = client.namespace("orders");
     let before = orders.put("x", "before").copies(2).await.unwrap();
@@ -34,7 +31,7 @@ async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
         cluster.kill(other).await.unwrap();
     }
 
-    // The primary is alone with a fence and a write.
+    // The primary takes a fence and a write that no other replica has.
     let endpoint = cluster.member(&primary).unwrap().endpoint();
     let mut log = RequestLogClient::connect(endpoint).await.unwrap();
     let never_sent = client.new_session().next_request_id();
@@ -56,21 +53,18 @@ async fn a_fence_that_was_cut_off_is_not_listed_as_a_write() {
     }
     cluster.kill(&primary).await.unwrap();
     for other in &others {
-        cluster.restart(other).unwrap();
-        cluster.wait_member_ready(other, PATIENCE).await.unwrap();
+        serving::restart(&mut cluster, other, TIMEOUT).await;
     }
     let here = orders.put("y", "here").await.unwrap();
 
-    // They stay orphans while the third copy is away.
+    // The records stay orphans while the third replica is down.
     let next = name_of(&cluster, &client, here.primary.0).await;
     let third = others.iter().find(|other| **other != next).unwrap();
     cluster.kill(third).await.unwrap();
-    cluster.restart(&primary).unwrap();
-    cluster.wait_member_ready(&primary, PATIENCE).await.unwrap();
-    let began = Instant::now();
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
+    let polling = Polling::every_ms(100, TIMEOUT);
     while orders.get("x").await.unwrap().unwrap().pair == before.pair {
-        assert!(began.elapsed() < PATIENCE, "the write did not come back");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "the write did not come back");
     }
     let first = orders.orphans().await.unwrap();
     assert!(first.more && !first.orphans.is_empty());

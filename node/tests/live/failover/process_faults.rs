@@ -1,9 +1,14 @@
-//! One real cluster under load, broken in sequence: each manager killed and restarted, each node told to end, each node
-//! killed, a node that went on alone, then everything at once. At the end every acknowledged write is accounted for, by request id.
+//! Applies a sequence of faults to one real cluster under load: each manager is killed, each node is stopped, each node
+//! is killed, a node that ran alone is killed, and then everything at once. At the end, every acknowledged write is
+//! accounted for by request id.
 //!
-//! I7: it stands in its primary's log as it was told, or, where a primary of the shard was killed, came to the same when it
-//! was asked again, was given back (recorded again or as a conflict), or waits in the orphan log of that node. I8: no id stands in a log twice, and the counters are the number of increments in the log.
+//! I7: the write is in its primary's log as acknowledged. If a primary of the shard was killed, it may instead have got
+//! the same outcome on a retry, have been resubmitted (recorded again or as a conflict), or wait in that node's orphan
+//! log.
+//!
+//! I8: no id is in a log twice, and the counters equal the number of increments in the log.
 
+use crate::polling::{Polling, pause};
 use crate::serving;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::pin;
@@ -15,15 +20,14 @@ use futures::StreamExt;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use understudy_client::{Client, Error, Namespace, Outcome, Written};
+use understudy_devcluster::local_cluster::read_back::{Recorded, is_conflict, request_of};
+use understudy_devcluster::local_cluster::{LocalCluster, Member, MemberRole};
 use understudy_proto::failure::Applied;
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::outcome::Status;
 use understudy_proto::v1::{LogRecord, ShardInfo, StatusRequest, TransferShardRequest};
 use understudy_proto::{LogPosition, RequestId};
-use understudy_tools::local_cluster::read_back::{Recorded, is_conflict, request_of};
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::{LocalCluster, Member, MemberRole};
 
 const MANAGERS: u16 = 3;
 const NODES: u16 = 3;
@@ -31,32 +35,32 @@ const SHARDS: u32 = 8;
 const CLIENTS: u32 = 16;
 const KEYS_PER_CLIENT: u64 = 6;
 const NAMESPACE: &str = "accounts";
-/// Between two requests of one client.
+/// The pause between two requests of one client.
 const PAUSE: Duration = Duration::from_millis(4);
-/// Until the cluster serves, or is whole again; a slow machine needs a part of it.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time for the cluster to serve or to recover. A slow machine needs a good part of it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn every_acknowledged_write_is_accounted_for_when_processes_are_killed() {
     let mut world = World::start().await;
     let load = Load::start(&world.client);
-    load.some_more(200).await;
+    load.wait_for_writes(200).await;
 
     let failed = load.errors();
     for member in world.names(MemberRole::Manager) {
         world.cluster.kill(&member).await.unwrap();
-        load.some_more(200).await;
+        load.wait_for_writes(200).await;
         world.restart(&member).await;
     }
     assert_eq!(load.errors(), failed, "a manager's end fails no write");
-    // Told to end, a node first hands its primaries over.
+    // A node that is stopped cleanly hands its primaries over first.
     for member in world.names(MemberRole::Node) {
         let clean = world.cluster.stop_member(&member).await.unwrap();
         assert!(clean, "{member} ends cleanly");
-        load.some_more(200).await;
+        load.wait_for_writes(200).await;
         world.restart(&member).await;
-        world.whole().await;
+        world.wait_healthy().await;
     }
     assert_eq!(load.errors(), failed, "a node's clean end fails no write");
     world.nothing_was_cut_off().await;
@@ -64,13 +68,13 @@ async fn every_acknowledged_write_is_accounted_for_when_processes_are_killed() {
     for member in world.names(MemberRole::Node) {
         world.note_primaries_of(&member).await;
         world.cluster.kill(&member).await.unwrap();
-        // Only clients of a new primary finish this many.
-        load.some_more(500).await;
+        // Only clients of a new primary can finish this many writes.
+        load.wait_for_writes(500).await;
         world.restart(&member).await;
-        world.whole().await;
+        world.wait_healthy().await;
     }
 
-    // One node goes on alone, and then dies as well: the others come back without what it acknowledged meanwhile.
+    // One node continues alone and then dies too. The others return without the writes that it acknowledged meanwhile.
     let nodes = world.names(MemberRole::Node);
     let (alone, others) = nodes.split_first().unwrap();
     for other in others {
@@ -80,14 +84,14 @@ async fn every_acknowledged_write_is_accounted_for_when_processes_are_killed() {
         world.cluster.kill(other).await.unwrap();
     }
     world.note_when_primary_of_all(alone).await;
-    load.some_more(500).await;
+    load.wait_for_writes(500).await;
     world.cluster.kill(alone).await.unwrap();
     for other in others {
         world.restart(other).await;
     }
-    load.some_more(500).await;
+    load.wait_for_writes(500).await;
     world.restart(alone).await;
-    world.whole().await;
+    world.wait_healthy().await;
 
     let everyone = world.names_of_all();
     for member in &everyone {
@@ -99,18 +103,22 @@ async fn every_acknowledged_write_is_accounted_for_when_processes_are_killed() {
     for member in &everyone {
         world.cluster.restart(member).unwrap();
     }
-    world.cluster.wait_ready(PATIENCE).await.unwrap();
-    world.whole().await;
-    load.some_more(200).await;
+    world.cluster.wait_ready(TIMEOUT).await.unwrap();
+    world.wait_healthy().await;
+    load.wait_for_writes(200).await;
 
-    let mut told = load.stop().await;
-    settle(&mut told).await;
-    let (faults, held) = world.judge(&told).await;
-    let cut_off = told.iter().filter(|entry| held.was_cut_off(entry)).count();
+    let mut entries = load.stop().await;
+    settle(&mut entries).await;
+    let (faults, held) = world.judge(&entries).await;
+    let cut_off = entries
+        .iter()
+        .filter(|entry| held.was_cut_off(entry))
+        .count();
     println!(
         "{} requests, {} acknowledged, {cut_off} of them cut off and brought back; {} records",
-        told.len(),
-        told.iter()
+        entries.len(),
+        entries
+            .iter()
             .filter(|entry| !entry.answers.is_empty())
             .count(),
         held.log.len(),
@@ -129,28 +137,24 @@ async fn every_acknowledged_write_is_accounted_for_when_processes_are_killed() {
 struct World {
     cluster: LocalCluster,
     client: Client,
-    /// Shards that lost their primary, with the node whose process it was.
+    /// The shards whose primary was killed, each with that primary's node.
     lost: BTreeSet<(u32, u64)>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl World {
     async fn start() -> World {
-        let (cluster, folder, client) = serving::cluster(MANAGERS, NODES, NAMESPACE, SHARDS).await;
+        let (cluster, dir, client) = serving::cluster(MANAGERS, NODES, NAMESPACE, SHARDS).await;
         World {
             cluster,
             client,
             lost: BTreeSet::new(),
-            _folder: folder,
+            _dir: dir,
         }
     }
 
     fn names(&self, role: MemberRole) -> Vec<String> {
-        let members = self.cluster.members().iter();
-        members
-            .filter(|member| member.role == role)
-            .map(|member| member.name.clone())
-            .collect()
+        serving::names(&self.cluster, role)
     }
 
     fn names_of_all(&self) -> Vec<String> {
@@ -161,17 +165,16 @@ impl World {
 
     async fn restart(&mut self, member: &str) {
         self.cluster.restart(member).unwrap();
-        let ready = self.cluster.wait_member_ready(member, PATIENCE);
+        let ready = self.cluster.wait_member_ready(member, TIMEOUT);
         ready.await.unwrap();
     }
 
-    async fn whole(&self) {
-        wait_whole(&self.client, u32::from(NODES), PATIENCE)
-            .await
-            .unwrap();
+    async fn wait_healthy(&self) {
+        serving::until_healthy(&self.client, NODES, TIMEOUT).await;
     }
 
-    /// To be called when no failover is under way: who is primary then stays it until it is killed.
+    /// Records the member's primaries. Call this only when no failover is in progress, so that they stay there until
+    /// the kill.
     async fn note_primaries_of(&mut self, member: &str) {
         let primaries = self.primaries_of(member).await;
         self.lost.extend(primaries);
@@ -179,15 +182,14 @@ impl World {
 
     /// Waits until the failovers of all shards to this node are over.
     async fn note_when_primary_of_all(&mut self, member: &str) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(50, TIMEOUT);
         while self.primaries_of(member).await.len() < SHARDS as usize {
-            assert!(began.elapsed() < PATIENCE, "{member} takes over all shards");
-            sleep(Duration::from_millis(50)).await;
+            pause!(polling, "{member} takes over all shards");
         }
         self.note_primaries_of(member).await;
     }
 
-    /// The shards whose primary it is, with its id; none of a manager.
+    /// Returns the shards whose primary is this member, each with its node id. A manager has none.
     async fn primaries_of(&self, member: &str) -> Vec<(u32, u64)> {
         let internal = self.cluster.member(member).unwrap().ports.internal;
         let nodes = self.client.cluster().nodes().await.unwrap().nodes;
@@ -205,7 +207,7 @@ impl World {
         Recorded::read(&namespace, SHARDS).await.unwrap()
     }
 
-    /// No primary was killed: there are no orphans, and none was given back.
+    /// Asserts that there are no orphans and that none was resubmitted, because no primary was killed.
     async fn nothing_was_cut_off(&self) {
         let recorded = self.recorded().await;
         assert_eq!(recorded.orphans.len(), 0);
@@ -213,36 +215,31 @@ impl World {
         assert_eq!(recorded.log.iter().filter(back).count(), 0);
     }
 
-    /// All nodes run, so whatever was cut off is given back.
+    /// Waits until all orphans are resubmitted, which must happen because all nodes run.
     async fn no_orphan_is_left(&self) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(100, TIMEOUT);
         loop {
             let left = self.recorded().await.orphans.len();
             if left == 0 {
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "{left} orphans are left");
-            sleep(Duration::from_millis(100)).await;
+            pause!(polling, "{left} orphans are left");
         }
     }
 
-    /// Only the leader knows of orphans; whoever is asked tells the same.
+    /// Only the leader knows the orphans, but every manager must report the same count.
     async fn every_manager_counts_the_orphans(&self) {
         let listed = self.recorded().await.orphans.len() as u64;
         for manager in self.managers() {
-            let began = Instant::now();
+            let polling = Polling::every_ms(50, TIMEOUT);
             let request = || StatusRequest { stale: false };
             loop {
                 let mut client = ClusterClient::connect(manager.clone()).await.unwrap();
-                let told = client.status(request()).await.unwrap().into_inner().orphans;
-                if told == Some(listed) {
+                let counted = client.status(request()).await.unwrap().into_inner().orphans;
+                if counted == Some(listed) {
                     break;
                 }
-                assert!(
-                    began.elapsed() < PATIENCE,
-                    "{manager} counts {told:?} of {listed} orphans"
-                );
-                sleep(Duration::from_millis(50)).await;
+                pause!(polling, "{manager} counts {counted:?} of {listed} orphans");
             }
         }
     }
@@ -263,33 +260,26 @@ impl World {
     }
 
     async fn shard(&self, index: u32) -> ShardInfo {
-        let shards = self
-            .client
-            .cluster()
-            .shards(Some(NAMESPACE))
-            .await
-            .unwrap()
-            .shards;
-        shards
-            .into_iter()
-            .find(|shard| shard.index == index)
-            .unwrap()
+        let shards = serving::shards(&self.client, NAMESPACE).await;
+        let found = shards.into_iter().find(|shard| shard.index == index);
+        found.unwrap()
     }
 
-    /// The endpoint of each.
+    /// Returns the managers' endpoints.
     fn managers(&self) -> Vec<String> {
         let members = self.cluster.members().iter();
         let managers = members.filter(|member| member.role == MemberRole::Manager);
         managers.map(Member::endpoint).collect()
     }
 
-    /// What is wrong. A node that came back may still be moving its tail into its orphan log, so this asks again.
-    async fn judge(&self, told: &[Entry]) -> (Vec<String>, Held) {
+    /// Returns the violations. A restarted node may still be moving its tail into its orphan log, so the check is
+    /// retried.
+    async fn judge(&self, entries: &[Entry]) -> (Vec<String>, FinalState) {
         let began = Instant::now();
         loop {
-            let held = Held::of(self.recorded().await, self.counters().await);
-            let faults = held.faults(told, &self.lost);
-            if faults.is_empty() || began.elapsed() > PATIENCE {
+            let held = FinalState::of(self.recorded().await, self.counters().await);
+            let faults = held.faults(entries, &self.lost);
+            if faults.is_empty() || began.elapsed() > TIMEOUT {
                 return (faults, held);
             }
             sleep(Duration::from_millis(500)).await;
@@ -309,20 +299,20 @@ impl World {
     }
 }
 
-/// One request, and what its client was told.
+/// One request, and the responses that its client got.
 struct Entry {
     namespace: Namespace,
     id: RequestId,
     key: String,
     answers: Vec<(LogPosition, Status)>,
-    /// The last call ended, and the request may have run.
+    /// The last call failed, and the request may have run.
     unknown: bool,
-    /// A call ended with the word that it certainly did not run.
+    /// A call failed with the guarantee that the request did not run.
     not_run: bool,
 }
 
 impl Entry {
-    /// One increment; every fifth request asks for an absent object and so fails as soon as there is one.
+    /// Sends one increment. Every fifth request requires an absent object, and so fails once the object exists.
     async fn send(&mut self) {
         let write = self.namespace.transaction().request_id(self.id);
         let write = write.add(self.key.clone(), "n", 1);
@@ -379,7 +369,7 @@ impl Load {
             let acknowledged = load.acknowledged.clone();
             let errors = load.errors.clone();
             load.running.spawn(async move {
-                let mut told = Vec::new();
+                let mut entries = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let id = namespace.session().next_request_id();
                     let mut entry = Entry {
@@ -396,10 +386,10 @@ impl Load {
                         false => &acknowledged,
                     };
                     count.fetch_add(1, Ordering::Relaxed);
-                    told.push(entry);
+                    entries.push(entry);
                     sleep(PAUSE).await;
                 }
-                told
+                entries
             });
         }
         load
@@ -409,69 +399,72 @@ impl Load {
         self.errors.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more requests were acknowledged.
-    async fn some_more(&self, count: u64) {
+    /// Waits until `count` more requests are acknowledged.
+    async fn wait_for_writes(&self, count: u64) {
         let until = self.acknowledged.load(Ordering::Relaxed) + count;
-        let began = Instant::now();
+        let polling = Polling::every_ms(10, TIMEOUT);
         while self.acknowledged.load(Ordering::Relaxed) < until {
-            assert!(began.elapsed() < PATIENCE, "the writes have stopped");
-            sleep(Duration::from_millis(10)).await;
+            pause!(polling, "the writes have stopped");
         }
     }
 
     async fn stop(mut self) -> Vec<Entry> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut told = Vec::new();
+        let mut all = Vec::new();
         while let Some(entries) = self.running.join_next().await {
-            told.extend(entries.unwrap());
+            all.extend(entries.unwrap());
         }
-        told
+        all
     }
 }
 
-/// Asks again, under the same id, for what nobody knows.
-async fn settle(told: &mut [Entry]) {
-    for entry in told.iter_mut().filter(|entry| entry.unknown) {
+/// Retries, under the same id, every request whose outcome is unknown.
+async fn settle(entries: &mut [Entry]) {
+    for entry in entries.iter_mut().filter(|entry| entry.unknown) {
         entry.send().await;
         assert!(
             !entry.unknown,
-            "{} stays unknown in a whole cluster",
+            "{} stays unknown in a healthy cluster",
             entry.id
         );
     }
 }
 
-/// What the cluster holds at the end.
-struct Held {
+/// The cluster's final state.
+struct FinalState {
     log: HashMap<RequestId, Vec<(LogPosition, Status)>>,
-    /// Where a request had stood on branches that were cut off, and was brought back: recorded again, or as a conflict.
-    back: HashMap<RequestId, Vec<(LogPosition, Status)>>,
-    /// With the node that keeps it.
+    /// The earlier positions of requests that a failover undid and that were resubmitted: recorded again, or as a
+    /// conflict.
+    resubmitted: HashMap<RequestId, Vec<(LogPosition, Status)>>,
+    /// Each orphan with the node that keeps it.
     orphans: HashMap<RequestId, Vec<(LogPosition, Status, u64)>>,
     /// Increments in the log, by key.
     increments: BTreeMap<String, i64>,
     counters: BTreeMap<String, i64>,
 }
 
-impl Held {
-    fn of(recorded: Recorded, counters: BTreeMap<String, i64>) -> Held {
-        let mut held = Held {
+impl FinalState {
+    fn of(recorded: Recorded, counters: BTreeMap<String, i64>) -> FinalState {
+        let mut held = FinalState {
             log: HashMap::new(),
-            back: HashMap::new(),
+            resubmitted: HashMap::new(),
             orphans: HashMap::new(),
             increments: BTreeMap::new(),
             counters,
         };
         for record in &recorded.log {
-            let Some((id, pair, status)) = told_of(record) else {
+            let Some((id, position, status)) = outcome_of(record) else {
                 continue;
             };
-            let before = record.earlier.iter().map(|pair| (pair_of(pair), status));
-            held.back.entry(id).or_default().extend(before);
+            let before = record
+                .earlier
+                .iter()
+                .map(|position| (position_of(position), status));
+            held.resubmitted.entry(id).or_default().extend(before);
             if is_conflict(record) {
                 continue;
             }
-            held.log.entry(id).or_default().push((pair, status));
+            held.log.entry(id).or_default().push((position, status));
             if status == Status::Applied {
                 for change in &record.changes {
                     let key = String::from_utf8(change.key.to_vec()).unwrap();
@@ -480,50 +473,53 @@ impl Held {
             }
         }
         for orphan in &recorded.orphans {
-            if let Some((id, pair, status)) = orphan.record.as_ref().and_then(told_of) {
-                let places = held.orphans.entry(id).or_default();
-                places.push((pair, status, orphan.node));
+            if let Some((id, position, status)) = orphan.record.as_ref().and_then(outcome_of) {
+                let found = held.orphans.entry(id).or_default();
+                found.push((position, status, orphan.node));
             }
         }
         held
     }
 
-    fn came_back(&self, entry: &Entry) -> &[(LogPosition, Status)] {
-        self.back.get(&entry.id).map_or(&[], Vec::as_slice)
+    fn resubmitted_from(&self, entry: &Entry) -> &[(LogPosition, Status)] {
+        self.resubmitted.get(&entry.id).map_or(&[], Vec::as_slice)
     }
 
-    /// Something that the client was told was cut off by a failover.
+    /// Returns whether a failover undid a write that was acknowledged to the client.
     fn was_cut_off(&self, entry: &Entry) -> bool {
         let logged = self.log.get(&entry.id).map_or(&[][..], Vec::as_slice);
         entry.answers.iter().any(|answer| !logged.contains(answer))
     }
 
-    fn faults(&self, told: &[Entry], lost: &BTreeSet<(u32, u64)>) -> Vec<String> {
+    fn faults(&self, entries: &[Entry], lost: &BTreeSet<(u32, u64)>) -> Vec<String> {
         let mut faults = Vec::new();
-        for entry in told {
+        for entry in entries {
             let logged = self.log.get(&entry.id).map_or(&[][..], Vec::as_slice);
             if logged.len() > 1 {
-                faults.push(format!("I8: {} stands in the log as {logged:?}", entry.id));
+                faults.push(format!("I8: {} is in the log as {logged:?}", entry.id));
             }
             if entry.not_run && entry.answers.is_empty() && !logged.is_empty() {
-                faults.push(format!("{} ran though its client was told not", entry.id));
+                faults.push(format!(
+                    "{} ran although its client got an error saying that it did not",
+                    entry.id
+                ));
             }
             for answer in &entry.answers {
-                // Asked again after a failover, it came to the same: then the orphan had nothing to add.
+                // If a retry after a failover had the same outcome, the orphan added nothing.
                 let failed_over = lost.iter().any(|(shard, _)| *shard == entry.shard());
-                let same = logged.iter().any(|(pair, status)| {
-                    *status == answer.1 && (failed_over || *pair == answer.0)
+                let same = logged.iter().any(|(position, status)| {
+                    *status == answer.1 && (failed_over || *position == answer.0)
                 });
-                if same || self.came_back(entry).contains(answer) {
+                if same || self.resubmitted_from(entry).contains(answer) {
                     continue;
                 }
                 let orphans = self.orphans.get(&entry.id).into_iter().flatten();
                 let kept = orphans
-                    .filter(|(pair, status, _)| (*pair, *status) == *answer)
+                    .filter(|(position, status, _)| (*position, *status) == *answer)
                     .any(|(_, _, node)| lost.contains(&(entry.shard(), *node)));
                 if !kept {
                     faults.push(format!(
-                        "I7: {} in shard {} was told {answer:?}; the log has {logged:?}, orphan logs {:?}",
+                        "I7: {} in shard {} was acknowledged as {answer:?}; the log has {logged:?}, orphan logs {:?}",
                         entry.id,
                         entry.shard(),
                         self.orphans.get(&entry.id)
@@ -541,12 +537,12 @@ impl Held {
     }
 }
 
-fn told_of(record: &LogRecord) -> Option<(RequestId, LogPosition, Status)> {
+fn outcome_of(record: &LogRecord) -> Option<(RequestId, LogPosition, Status)> {
     let id = request_of(record)?;
-    let pair = pair_of(record.pair.as_ref()?);
-    Some((id, pair, record.outcome.as_ref()?.status()))
+    let position = position_of(record.pair.as_ref()?);
+    Some((id, position, record.outcome.as_ref()?.status()))
 }
 
-fn pair_of(pair: &understudy_proto::v1::Pair) -> LogPosition {
-    LogPosition::new(pair.epoch, pair.version)
+fn position_of(position: &understudy_proto::v1::Pair) -> LogPosition {
+    LogPosition::new(position.epoch, position.version)
 }

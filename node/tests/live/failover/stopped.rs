@@ -1,4 +1,4 @@
-//! Everything is told to stop at once, under load, as when all machines are shut down.
+//! Stops all processes at once under load, as when all machines are shut down.
 
 use super::conflicts::name_of;
 use crate::{real, serving};
@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::time::sleep;
 use understudy_client::{Client, Namespace};
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::ready::{START_LIMIT, wait_whole};
+use understudy_devcluster::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, wait_healthy};
 
 const WRITERS: usize = 4;
 
-/// Adds 1 to a counter of its own, each under one id until it is answered. How many were.
+/// Increments its own counter until stopped, retrying each request under one id. Returns the number of acknowledged
+/// increments.
 async fn write(client: Client, counter: String, enough: Arc<AtomicBool>) -> i64 {
     let session = client.new_session();
     let shop = session.namespace("shop");
@@ -45,7 +46,7 @@ async fn sum(shop: &Namespace) -> i64 {
 async fn all_ended(cluster: &mut LocalCluster, count: usize) {
     let mut ended = Vec::new();
     while ended.len() < count {
-        ended.extend(cluster.ended());
+        ended.extend(cluster.take_exited());
         sleep(Duration::from_millis(20)).await;
     }
     let well = ended.iter().all(|(_, status)| status.success());
@@ -54,8 +55,8 @@ async fn all_ended(cluster: &mut LocalCluster, count: usize) {
 
 #[tokio::test]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn nothing_acknowledged_is_cut_off_when_everything_is_told_to_stop() {
-    let (mut cluster, _folder) = real::cluster(1, 3, &[]).await;
+async fn stopping_everything_at_once_loses_no_acknowledged_write() {
+    let (mut cluster, _dir) = real::cluster(1, 3, &[]).await;
     let client = serving::namespace(&cluster, 3, "shop", 1).await;
     let enough = Arc::new(AtomicBool::new(false));
     let writing = (0..WRITERS).map(|writer| {
@@ -80,10 +81,10 @@ async fn nothing_acknowledged_is_cut_off_when_everything_is_told_to_stop() {
         for node in nodes.into_iter().filter(|node| *node != primary) {
             cluster.restart(node).unwrap();
         }
-        // Another one takes over meanwhile.
+        // Another replica takes over meanwhile.
         sleep(Duration::from_secs(4)).await;
         cluster.restart(&primary).unwrap();
-        wait_whole(&client, 3, START_LIMIT).await.unwrap();
+        wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();
     }
     enough.store(true, SeqCst);
     let mut answered = 0;

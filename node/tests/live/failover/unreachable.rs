@@ -1,21 +1,20 @@
-//! A node that sends heartbeats, but whose internal port no other process reaches: it is reported, loses its primaries, and gives back
-//! the writes that only it has when the link works.
+//! Tests a node that sends heartbeats, but whose internal port no other process reaches. The node is reported and loses
+//! its primaries, and resubmits its unreplicated writes when the link works again.
 
 use crate::asked::ask;
+use crate::polling::{Polling, pause};
 use crate::{real, serving};
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::sleep;
-use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::{LocalCluster, http_get, in_background};
+use understudy_devcluster::local_cluster::{LocalCluster, http_get, in_background};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 30;
 
-/// Forwards connections to `target` while `open` is true. Otherwise it ends them.
+/// Forwards connections to `target` while `open` is true, and closes them otherwise.
 async fn firewall(listener: TcpListener, target: String, open: watch::Receiver<bool>) {
     loop {
         let (mut outside, _) = listener.accept().await.unwrap();
@@ -35,10 +34,9 @@ async fn firewall(listener: TcpListener, target: String, open: watch::Receiver<b
 }
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
+    let polling = Polling::every_ms(100, TIMEOUT);
     while !holds().await {
-        assert!(began.elapsed() < TIMEOUT, "timed out: {what}");
-        sleep(Duration::from_millis(100)).await;
+        pause!(polling, "timed out: {what}");
     }
 }
 
@@ -50,7 +48,7 @@ async fn page(cluster: &LocalCluster, member: &str, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_writes() {
-    let (mut cluster, folder) = real::cluster(1, 3, &[]).await;
+    let (mut cluster, dir) = real::cluster(1, 3, &[]).await;
     // The third node starts again, and advertises the firewall's address.
     assert!(cluster.stop_member("node-3").await.unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -61,7 +59,7 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     tokio::spawn(firewall(listener, target, is_open));
     let manager = cluster.member("manager-1").unwrap();
     let executable = env!("CARGO_BIN_EXE_understudy").as_ref();
-    let _third = in_background(executable, &folder.path().join("again.log"))
+    let _third = in_background(executable, &dir.path().join("again.log"))
         .unwrap()
         .args(["node", "--name=node-3", "--exit-with-parent"])
         .arg(format!("--site={}", third.site))
@@ -69,7 +67,7 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
         .arg(format!("--managers=127.0.0.1:{}", manager.ports.internal))
         .arg(format!("--advertise-internal={address}"))
         .arg("--data-dir")
-        .arg(&third.folder)
+        .arg(&third.dir)
         .kill_on_drop(true)
         .spawn()
         .unwrap();
@@ -83,11 +81,7 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     };
     until("the node is back", async || id().await.is_some()).await;
     let id = id().await.unwrap();
-    let policy = NamespacePolicy {
-        shards: 1,
-        copies: 3,
-        ..NamespacePolicy::default()
-    };
+    let policy = serving::policy(1, 3);
     serving::create(&client, 3, "notes", policy).await;
     let notes = client.namespace("notes");
     notes.put("before", "v").copies(2).await.unwrap();
@@ -121,14 +115,14 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     let text = ask(&endpoints, &["cluster", "status"], b"").stdout;
     assert!(text.contains("1 degraded"), "{text}");
     assert!(text.contains(&format!("{address} is broken")), "{text}");
-    let places = [
+    let pages = [
         ("manager-1", "/metrics", format!("address=\"{address}\"")),
         ("manager-1", "/status", format!("{address} is broken")),
         ("node-3", "/status", format!("to node {id} at {address}")),
     ];
-    for (member, path, wanted) in &places {
-        let shows = async || page(&cluster, member, path).await.contains(wanted);
-        until(wanted, shows).await;
+    for (member, path, expected) in &pages {
+        let shows = async || page(&cluster, member, path).await.contains(expected);
+        until(expected, shows).await;
     }
     let log = std::fs::read_to_string(&manager.log).unwrap();
     assert!(log.contains(&format!("{address} is broken")), "{log}");
@@ -142,8 +136,8 @@ async fn an_unreachable_node_is_reported_and_replaced_as_primary_without_losing_
     for key in keys {
         assert!(notes.get(key.clone()).await.unwrap().is_some(), "{key}");
     }
-    for (member, path, wanted) in &places {
-        let is_gone = async || !page(&cluster, member, path).await.contains(wanted);
-        until(wanted, is_gone).await;
+    for (member, path, expected) in &pages {
+        let is_gone = async || !page(&cluster, member, path).await.contains(expected);
+        until(expected, is_gone).await;
     }
 }

@@ -1,21 +1,22 @@
-//! Managers that come and go, as real processes: what a wrong address is told, and how those end that have no place any more.
+//! Tests managers that join and leave, as real processes: the errors for a wrong address, and how removed managers
+//! exit.
 
 use crate::asked;
 use crate::real;
 use std::time::{Duration, Instant};
-use understudy_tools::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::LocalCluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exit status of a process that is expected to end.
 pub async fn status_of(cluster: &mut LocalCluster, name: &str) -> Option<i32> {
     let start = Instant::now();
     loop {
-        let mut ended = cluster.ended().into_iter();
+        let mut ended = cluster.take_exited().into_iter();
         if let Some((_, status)) = ended.find(|(ended, _)| ended == name) {
             return status.code();
         }
-        assert!(start.elapsed() < PATIENCE, "{name} goes on");
+        assert!(start.elapsed() < TIMEOUT, "{name} goes on");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -23,9 +24,9 @@ pub async fn status_of(cluster: &mut LocalCluster, name: &str) -> Option<i32> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn managers_join_at_the_right_address_and_leave_for_good() {
-    let (mut cluster, _folder) = real::cluster(3, 1, &[]).await;
+    let (mut cluster, _dir) = real::cluster(3, 1, &[]).await;
     let endpoints = cluster.endpoints().join(",");
-    let ask = |args: &[&str]| asked::ask(&endpoints, args, b"");
+    let run = |args: &[&str]| asked::ask(&endpoints, args, b"");
     let ports = |name: &str| cluster.member(name).unwrap().ports;
     let (manager, node) = (ports("manager-1"), ports("node-1"));
     let wrong = [
@@ -48,11 +49,11 @@ async fn managers_join_at_the_right_address_and_leave_for_good() {
             "--public",
             &public,
         ];
-        let added = ask(&add);
+        let added = run(&add);
         assert_eq!(added.status, 1, "{}", added.stderr);
         assert!(added.stderr.contains(words), "{port}: {}", added.stderr);
     }
-    let listed = ask(&["cluster", "managers", "list", "-o", "json"]);
+    let listed = run(&["cluster", "managers", "list", "-o", "json"]);
     assert_eq!(
         listed.stdout.matches("\"voter\": true").count(),
         3,
@@ -61,19 +62,19 @@ async fn managers_join_at_the_right_address_and_leave_for_good() {
     );
 
     cluster.kill("manager-2").await.unwrap();
-    std::fs::remove_dir_all(&cluster.member("manager-2").unwrap().folder).unwrap();
+    std::fs::remove_dir_all(&cluster.member("manager-2").unwrap().dir).unwrap();
     cluster.restart("manager-2").unwrap();
     assert_eq!(status_of(&mut cluster, "manager-2").await, Some(3));
     let log = std::fs::read_to_string(&cluster.member("manager-2").unwrap().log).unwrap();
     assert!(log.contains("cluster managers remove 2"), "{log}");
-    let removed = ask(&["cluster", "managers", "remove", "2"]);
+    let removed = run(&["cluster", "managers", "remove", "2"]);
     assert_eq!(removed.status, 0, "{}", removed.stderr);
 
-    let again = ask(&["cluster", "managers", "remove", "2"]);
+    let again = run(&["cluster", "managers", "remove", "2"]);
     assert_eq!(again.status, 0, "{}", again.stderr);
     let replace = ["cluster", "replace", "--manager=9", "--by=8@127.0.0.1:7421"];
     for command in [&["cluster", "managers", "remove", "9"][..], &replace] {
-        let unknown = ask(command);
+        let unknown = run(command);
         assert_ne!(unknown.status, 0, "{}", unknown.stdout);
         assert!(
             unknown.stderr.contains("no manager 9"),
@@ -82,12 +83,12 @@ async fn managers_join_at_the_right_address_and_leave_for_good() {
         );
     }
 
-    let removed = ask(&["cluster", "managers", "remove", "3"]);
+    let removed = run(&["cluster", "managers", "remove", "3"]);
     assert_eq!(removed.status, 0, "{}", removed.stderr);
     for _ in 0..2 {
         assert_eq!(status_of(&mut cluster, "manager-3").await, Some(4));
         cluster.restart("manager-3").unwrap();
     }
-    let put = ask(&["namespace", "create", "after"]);
+    let put = run(&["namespace", "create", "after"]);
     assert_eq!(put.status, 0, "{}", put.stderr);
 }

@@ -1,16 +1,16 @@
-//! A machine without a file handle left at the wrong moment: whoever starts processes has to start them again.
+//! Tests a start that runs out of file descriptors. The process must exit so that its supervisor restarts it.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
-use understudy_tools::local_cluster::http_get;
+use understudy_devcluster::local_cluster::http_get;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-/// With more every process starts, with fewer none has its ports.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// With more descriptors every process starts. With fewer, none can open its ports.
 const FILES: std::ops::Range<u32> = 13..27;
 
-/// With so many files at most.
+/// Returns a manager command that is limited to `files` open files.
 fn start(files: &str, data: &Path, admin: u16) -> Command {
     let binary = env!("CARGO_BIN_EXE_understudy");
     let mut command = Command::new("sh");
@@ -32,9 +32,9 @@ fn start(files: &str, data: &Path, admin: u16) -> Command {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_start_without_enough_files_fails_for_now_and_spoils_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("manager");
+async fn start_without_enough_descriptors_fails_temporarily_and_corrupts_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("manager");
     let mut failed = 0;
     for files in FILES {
         let mut process = start(&files.to_string(), &data, 0).spawn().unwrap();
@@ -47,7 +47,7 @@ async fn a_start_without_enough_files_fails_for_now_and_spoils_nothing() {
             sleep(Duration::from_millis(10));
         };
         match ended {
-            // 3 would mean that only a person can help.
+            // Status 3 would mean that the operator has to intervene.
             Some(ended) => assert_eq!(ended.code(), Some(1), "with {files} files"),
             None => {
                 process.kill().unwrap();
@@ -64,7 +64,7 @@ async fn a_start_without_enough_files_fails_for_now_and_spoils_nothing() {
     let mut process = start("1024", &data, port).spawn().unwrap();
     let began = Instant::now();
     while !matches!(http_get(port, "/readyz").await, Ok((200, _))) {
-        assert!(began.elapsed() < PATIENCE, "it does not start any more");
+        assert!(began.elapsed() < TIMEOUT, "it does not start any more");
         sleep(Duration::from_millis(20));
     }
     process.kill().unwrap();

@@ -1,7 +1,7 @@
-//! Nodes, an agent and clients find managers that nobody named to them, and say so when there are too few. Real processes.
+//! Tests, with real processes, that nodes, an agent and clients discover managers that were never configured, and
+//! report when there are too few.
 
-use crate::real;
-use crate::serving;
+use crate::{real, serving};
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::process::Stdio;
@@ -9,16 +9,15 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
-use understudy_client::{Class, Client, Settings};
+use understudy_client::{Class, Client};
+use understudy_devcluster::local_cluster::Shape;
+use understudy_devcluster::local_cluster::ready::{control_client, wait_healthy};
 use understudy_proto::failure::Reason;
-use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::Shape;
-use understudy_tools::local_cluster::ready::{patient_client, wait_whole};
 
 const NAMESPACE: &str = "notes";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Until it comes true; the test's own limit ends what never does.
+/// Waits until the condition holds. The test's own timeout ends a wait that never succeeds.
 async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) {
     eprintln!("waiting until {what}");
     while !is().await {
@@ -26,14 +25,14 @@ async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) 
     }
 }
 
-/// A further manager, with its public and internal address; it ends with the test.
-async fn another_manager(id: u64, folder: &Path) -> (Child, String, String) {
+/// Starts another manager, which ends with the test. Returns it with its public and internal address.
+async fn another_manager(id: u64, dir: &Path) -> (Child, String, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_understudy"))
         .args(["manager", "--port-base=0", "--exit-with-parent"])
         .arg(format!("--id={id}"))
         .arg(format!(
             "--data-dir={}",
-            folder.join(format!("m{id}")).display()
+            dir.join(format!("m{id}")).display()
         ))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -57,34 +56,35 @@ async fn put(client: &Client, key: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn everybody_finds_the_managers_after_all_were_replaced_also_who_was_away() {
-    let folder = tempfile::tempdir().unwrap();
+async fn replaced_managers_are_discovered_even_by_a_node_that_was_paused() {
+    let dir = tempfile::tempdir().unwrap();
     let shape = Shape {
         agent: true,
-        ..real::shape(1, 2, folder.path())
+        ..real::shape(1, 2, dir.path())
     };
     let mut cluster = real::start(&shape).await;
     let client = serving::namespace(&cluster, 2, NAMESPACE, 2).await;
     put(&client, "before").await;
-    // From then on it finds managers of which nobody told it.
-    let heard = folder.path().join("agent").join("MANAGERS");
+    // Once the agent knows a node, it can discover managers that are not in its settings.
+    let managers_file = dir.path().join("agent").join("MANAGERS");
     let knows = |words: &str| {
-        let is_there = std::fs::read_to_string(&heard).is_ok_and(|text| text.contains(words));
+        let is_there =
+            std::fs::read_to_string(&managers_file).is_ok_and(|text| text.contains(words));
         async move { is_there }
     };
     until("the agent knows a node", || knows("nodes = [\"")).await;
-    // Of the second node nobody hears until all is over.
+    // The second node is paused until the managers have been replaced.
     let away = cluster.pid_of("node-2").await.unwrap().unwrap();
     let away = Pid::from_raw(away.cast_signed()).unwrap();
     kill_process(away, Signal::STOP).unwrap();
 
-    let (mut second, public, internal) = another_manager(2, folder.path()).await;
+    let (mut second, public, internal) = another_manager(2, dir.path()).await;
     let managers = client.cluster();
     managers.add_manager(2, &internal, &public).await.unwrap();
     managers.remove_manager(1).await.unwrap();
     cluster.kill("manager-1").await.unwrap();
 
-    // On a busy machine the agent may have started it anew meanwhile, because it hung.
+    // On a busy machine, the agent may have restarted the node meanwhile, because it hung.
     let resumed = kill_process(away, Signal::CONT);
     assert!(matches!(resumed, Ok(()) | Err(rustix::io::Errno::SRCH)));
     let up = || async {
@@ -95,7 +95,8 @@ async fn everybody_finds_the_managers_after_all_were_replaced_also_who_was_away(
     put(&client, "after").await;
     until("the agent knows it too", || knows(&internal)).await;
 
-    // Started again, a node knows the new manager from its folder only, and the agent tells that one of its end.
+    // A restarted node knows the new manager only from its directory, and the agent reports the node's exit to that
+    // manager.
     let killed = cluster.pid_of("node-1").await.unwrap().unwrap();
     cluster.kill_known("node-1", killed).await.unwrap();
     let again = || async {
@@ -103,23 +104,23 @@ async fn everybody_finds_the_managers_after_all_were_replaced_also_who_was_away(
         pid.is_some_and(|pid| pid != killed)
     };
     until("the node runs again", again).await;
-    cluster.wait_member_ready("node-1", PATIENCE).await.unwrap();
+    cluster.wait_member_ready("node-1", TIMEOUT).await.unwrap();
     let log = cluster.agent().unwrap().log().to_path_buf();
-    let told = || async {
+    let has_reported = || async {
         let text = std::fs::read_to_string(&log).unwrap();
-        text.contains("the managers know that it ended")
+        text.contains("the managers have recorded the process exit")
     };
-    until("the agent told of the end", told).await;
+    until("the agent told of the end", has_reported).await;
     until("both nodes are up", up).await;
     put(&client, "again").await;
-    // A new client that is told of a node only.
+    // A new client is given only a node's address.
     let node = cluster.member("node-2").unwrap().endpoint();
-    let new = patient_client(vec![node]).await.unwrap();
+    let new = control_client(vec![node]).await.unwrap();
     let status = new.cluster().status().await.unwrap();
     assert_eq!((status.leader, status.managers.len()), (2, 1));
     put(&new, "new").await;
 
-    // With no manager left the agent starts it all the same.
+    // With no manager left, the agent still restarts the node.
     second.kill().await.unwrap();
     let killed = cluster.pid_of("node-1").await.unwrap().unwrap();
     cluster.kill_known("node-1", killed).await.unwrap();
@@ -133,16 +134,16 @@ async fn everybody_finds_the_managers_after_all_were_replaced_also_who_was_away(
 /// As after `understudy dev --data-dir` with other ports.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_cluster_whose_addresses_all_changed_goes_on() {
+async fn cluster_resumes_after_all_its_addresses_changed() {
     for managers in [1, 3] {
-        let (cluster, folder, client) = serving::cluster(managers, 2, NAMESPACE, 2).await;
+        let (cluster, dir, client) = serving::cluster(managers, 2, NAMESPACE, 2).await;
         put(&client, "before").await;
         drop(client);
         assert_eq!(cluster.stop().await, Vec::<String>::new());
 
-        let cluster = real::start(&real::shape(managers, 2, folder.path())).await;
-        let client = serving::client(&cluster, PATIENCE).await;
-        wait_whole(&client, 2, PATIENCE).await.unwrap();
+        let cluster = real::start(&real::shape(managers, 2, dir.path())).await;
+        let client = serving::client(&cluster, TIMEOUT).await;
+        wait_healthy(&client, 2, TIMEOUT).await.unwrap();
         let kept = client.namespace(NAMESPACE).get("before").await.unwrap();
         assert!(kept.is_some());
         put(&client, "after").await;
@@ -152,20 +153,15 @@ async fn a_cluster_whose_addresses_all_changed_goes_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn without_managers_a_new_client_hears_why_and_a_known_one_goes_on() {
-    let (mut cluster, _folder, known) = serving::cluster(1, 2, NAMESPACE, 2).await;
-    // What was created a moment ago is there for every call at every node, however far its tables are.
+async fn without_managers_a_new_client_gets_the_reason_and_a_known_one_continues() {
+    let (mut cluster, _dir, known) = serving::cluster(1, 2, NAMESPACE, 2).await;
+    // A new namespace is usable at once at every node, however old the node's tables are.
     for number in 0..10 {
         let name = format!("new-{number}");
-        let policy = NamespacePolicy {
-            shards: 1,
-            copies: 2,
-            ..NamespacePolicy::default()
-        };
-        let made = known.cluster().create_namespace(&name, policy, false).await;
-        made.unwrap();
+        let policy = serving::policy(1, 2);
+        serving::start_creating(&known, &name, policy).await;
         let nodes = cluster.members()[1..].iter().map(|node| node.endpoint());
-        let stranger = patient_client(nodes.collect()).await.unwrap();
+        let stranger = control_client(nodes.collect()).await.unwrap();
         let page = stranger.namespace(&name).scan().next_page().await;
         assert!(page.is_ok(), "{page:?}");
     }
@@ -173,11 +169,8 @@ async fn without_managers_a_new_client_hears_why_and_a_known_one_goes_on() {
         put(&known, &format!("{key}")).await;
     }
     cluster.kill("manager-1").await.unwrap();
-    // Longer than the test may take: only an answer ends it.
-    let settings = Settings {
-        deadline: Duration::from_secs(600),
-        ..Settings::default()
-    };
+    // The deadline is longer than the test may take, so only a response can end the call.
+    let settings = serving::settings(Duration::from_secs(600));
     let new = Client::connect_with(cluster.endpoints(), settings).await;
     let refused = new.unwrap().namespace(NAMESPACE).put("x", "1").await;
     let refused = refused.unwrap_err();

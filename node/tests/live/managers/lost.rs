@@ -1,18 +1,19 @@
-//! The majority of the managers is gone for good, on real processes: `cluster managers recover` makes one manager from the last
-//! folder, or from an old one, and everything acknowledged is read back. The commands are those of docs/operating.md.
+//! Tests the permanent loss of the managers' majority, on real processes. `cluster managers recover` creates one
+//! manager from the last directory or an old one, and all acknowledged writes are read back. The commands are those of
+//! docs/operating.md.
 
-use crate::{asked, real};
+use crate::polling::{Polling, pause};
+use crate::running::Running;
+use crate::{asked, real, serving};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use understudy_client::Client;
-use understudy_proto::v1::NamespacePolicy;
+use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, control_client};
+use understudy_devcluster::local_cluster::{LocalCluster, MemberRole, Ports};
 use understudy_proto::v1::namespace_policy::Mode;
-use understudy_tools::local_cluster::ready::wait_whole;
-use understudy_tools::local_cluster::ready::{START_LIMIT, patient_client};
-use understudy_tools::local_cluster::{LocalCluster, MemberRole, Ports};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_understudy");
 const NODES: u16 = 3;
@@ -20,62 +21,56 @@ const KEYS: usize = 60;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn the_last_folder_brings_everything_back() {
+async fn the_last_dir_brings_everything_back() {
     let mut lost = Lost::start().await;
     lost.kill_all().await;
-    let folder = lost.folder("manager-3");
+    let dir = lost.dir("manager-3");
     for gone in ["manager-1", "manager-2"] {
-        std::fs::remove_dir_all(lost.folder(gone)).unwrap();
+        std::fs::remove_dir_all(lost.dir(gone)).unwrap();
     }
-    lost.come_back(&folder).await;
+    lost.come_back(&dir).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn an_old_folder_does_with_what_the_nodes_know_since() {
+async fn old_directory_is_completed_from_the_tables_of_the_nodes() {
     let mut lost = Lost::start().await;
     let old = lost.root.path().join("restored");
     lost.cluster.stop_member("manager-3").await.unwrap();
-    copy(&lost.folder("manager-3"), &old);
-    lost.cluster.restart("manager-3").unwrap();
-    lost.cluster
-        .wait_member_ready("manager-3", START_LIMIT)
-        .await
-        .unwrap();
+    copy(&lost.dir("manager-3"), &old);
+    serving::restart(&mut lost.cluster, "manager-3", START_TIMEOUT).await;
     lost.make("later", Mode::Lazy).await;
     for node in ["node-1", "node-2"] {
         lost.cluster.kill(node).await.unwrap();
         lost.write("lazy", node).await;
         lost.cluster.restart(node).unwrap();
-        wait_whole(&lost.client, u32::from(NODES), START_LIMIT)
-            .await
-            .unwrap();
+        serving::until_healthy(&lost.client, NODES, START_TIMEOUT).await;
     }
     lost.write("strict", "since").await;
     lost.wait_until_remembered("later").await;
     lost.kill_all().await;
     for gone in ["manager-1", "manager-2", "manager-3"] {
-        std::fs::remove_dir_all(lost.folder(gone)).unwrap();
+        std::fs::remove_dir_all(lost.dir(gone)).unwrap();
     }
     lost.come_back(&old).await;
 }
 
-/// Their machines get power again, and start what they always start.
+/// The old managers' machines get power again, and start them as usual.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn the_old_managers_end_when_they_come_back() {
     let mut lost = Lost::start().await;
     lost.kill_all().await;
-    let folder = lost.folder("manager-3");
-    let _new = lost.recover(&folder).await;
+    let dir = lost.dir("manager-3");
+    let _new = lost.recover(&dir).await;
     for old in ["manager-1", "manager-2"] {
         lost.cluster.restart(old).unwrap();
     }
     // In either order.
     let (began, mut ended) = (Instant::now(), Vec::new());
     while ended.len() < 2 {
-        ended.extend(lost.cluster.ended());
-        assert!(began.elapsed() < START_LIMIT, "only {ended:?} ended");
+        ended.extend(lost.cluster.take_exited());
+        assert!(began.elapsed() < START_TIMEOUT, "only {ended:?} ended");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for (old, status) in ended {
@@ -87,38 +82,40 @@ async fn the_old_managers_end_when_they_come_back() {
     lost.read_back().await;
 }
 
-/// Nodes that run on have heard of leaders of whom the folder knows nothing, and of terms that it would take again.
+/// Nodes that keep running have seen leaders that the directory does not know, and terms that a recovered manager would
+/// reuse.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn nodes_that_run_follow_managers_that_were_recovered_twice_from_one_folder() {
+async fn nodes_that_run_follow_managers_that_were_recovered_twice_from_one_dir() {
     let mut lost = Lost::start().await;
     lost.make_with_copies("alone", Mode::Lazy, 1).await;
-    let old = lost.folder("manager-3");
+    let old = lost.dir("manager-3");
     for manager in ["manager-1", "manager-2", "manager-3"] {
         lost.cluster.kill(manager).await.unwrap();
     }
     let ports = lost.cluster.member("manager-3").unwrap().ports;
     for id in [4, 5] {
-        let folder = lost.root.path().join(format!("recovered-{id}"));
-        copy(&old, &folder);
-        let path = folder.to_str().unwrap();
+        let dir = lost.root.path().join(format!("recovered-{id}"));
+        copy(&old, &dir);
+        let path = dir.to_str().unwrap();
         let recover = ["cluster", "managers", "recover", "--data-dir", path];
-        let done = ask(&[&recover[..], &["-o", "json", "--yes"]].concat()).unwrap();
+        let done = run_json(&[&recover[..], &["-o", "json", "--yes"]].concat()).unwrap();
         assert_eq!(done["manager"]["id"], id, "{done:#}");
         // The first time there are more elections than the second time.
         for round in [1, 2, 3].into_iter().skip(2 * (id as usize - 4)) {
-            let _manager = Manager::start(id, &folder, ports);
-            lost.client = patient_client(lost.cluster.endpoints()).await.unwrap();
-            // Without other copies a primary has no lease but that of the managers.
+            let _manager = start_manager(id, &dir, ports);
+            lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
+            // Without other replicas, a primary depends on the managers' lease alone.
             lost.write("alone", &format!("{id}/{round}")).await;
         }
     }
 }
 
-/// Most machines had no power meanwhile, so nobody knows what their copies had. The status says with which command a person goes on.
+/// Most machines were off during the recovery, so the state of their replicas is unknown. The status names the command
+/// with which the operator continues.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn the_status_names_the_command_for_what_waits_for_a_person() {
+async fn status_names_the_command_for_shards_that_wait_for_the_operator() {
     let mut lost = Lost::start().await;
     let listed = lost.client.cluster().nodes().await.unwrap().nodes;
     let off = listed.iter().filter(|node| node.name != "node-3");
@@ -129,17 +126,15 @@ async fn the_status_names_the_command_for_what_waits_for_a_person() {
     for node in ["node-1", "node-2"] {
         lost.cluster.restart(node).unwrap();
     }
-    lost.client = patient_client(lost.cluster.endpoints()).await.unwrap();
+    lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
     let chosen = lost.choose_copies().await;
     assert_eq!(chosen.len(), 4, "the shards in sync: {chosen:?}");
-    wait_whole(&lost.client, u32::from(NODES), START_LIMIT)
-        .await
-        .unwrap();
+    serving::until_healthy(&lost.client, NODES, START_TIMEOUT).await;
     lost.read_back().await;
     lost.write("strict", "new").await;
 }
 
-/// A cluster whose managers will be lost, and what it acknowledged.
+/// A cluster whose managers will be lost, and the writes that it acknowledged.
 struct Lost {
     cluster: LocalCluster,
     root: tempfile::TempDir,
@@ -150,7 +145,7 @@ struct Lost {
 impl Lost {
     async fn start() -> Lost {
         let (cluster, root) = real::cluster(3, NODES, &[]).await;
-        let client = patient_client(cluster.endpoints()).await.unwrap();
+        let client = control_client(cluster.endpoints()).await.unwrap();
         let mut lost = Lost {
             cluster,
             root,
@@ -168,19 +163,8 @@ impl Lost {
     }
 
     async fn make_with_copies(&mut self, namespace: &str, mode: Mode, copies: u32) {
-        let policy = NamespacePolicy {
-            shards: 4,
-            copies,
-            mode: mode.into(),
-            min_in_sync: 2,
-            ..NamespacePolicy::default()
-        };
-        let managers = self.client.cluster();
-        let made = managers.create_namespace(namespace, policy, false);
-        made.await.unwrap();
-        wait_whole(&self.client, u32::from(NODES), START_LIMIT)
-            .await
-            .unwrap();
+        let policy = serving::with_mode(mode, 2, serving::policy(4, copies));
+        serving::create(&self.client, NODES, namespace, policy).await;
         self.write(namespace, "first").await;
     }
 
@@ -193,21 +177,19 @@ impl Lost {
         }
     }
 
-    fn folder(&self, member: &str) -> PathBuf {
-        self.cluster.member(member).unwrap().folder.clone()
+    fn dir(&self, member: &str) -> PathBuf {
+        self.cluster.member(member).unwrap().dir.clone()
     }
 
     fn nodes(&self) -> Vec<String> {
-        let nodes = self.cluster.members().iter();
-        let nodes = nodes.filter(|member| member.role == MemberRole::Node);
-        nodes.map(|member| member.name.clone()).collect()
+        serving::names(&self.cluster, MemberRole::Node)
     }
 
-    /// The nodes keep what they follow a moment after they learned it.
+    /// Waits until every node has persisted tables with this name, which happens shortly after it receives them.
     async fn wait_until_remembered(&self, name: &str) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(50, START_TIMEOUT);
         for node in self.nodes() {
-            let file = self.folder(&node).join("TABLES");
+            let file = self.dir(&node).join("TABLES");
             let knows = || {
                 let bytes = std::fs::read(&file).unwrap_or_default();
                 bytes
@@ -215,8 +197,7 @@ impl Lost {
                     .any(|part| part == name.as_bytes())
             };
             while !knows() {
-                assert!(began.elapsed() < START_LIMIT, "{node} keeps its tables");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                pause!(polling, "{node} keeps its tables");
             }
         }
     }
@@ -229,9 +210,9 @@ impl Lost {
         }
     }
 
-    /// Everything is there, and a second manager joins.
-    async fn come_back(mut self, folder: &Path) {
-        let _first = self.recover(folder).await;
+    /// Recovers, checks that all data is there, and adds a second manager.
+    async fn come_back(mut self, dir: &Path) {
+        let _first = self.recover(dir).await;
         self.read_back().await;
         for namespace in ["lazy", "strict"] {
             self.write(namespace, "new").await;
@@ -239,7 +220,7 @@ impl Lost {
 
         let ports = self.cluster.member("manager-1").unwrap().ports;
         let empty = self.root.path().join("manager-5");
-        let _second = Manager::start(5, &empty, ports);
+        let _second = start_manager(5, &empty, ports);
         let address = |port: u16| format!("127.0.0.1:{port}");
         let (internal, public) = (address(ports.internal), address(ports.public));
         let managers = self.client.cluster();
@@ -253,25 +234,25 @@ impl Lost {
         self.read_back().await;
     }
 
-    /// Nodes are started and wait, and the folder gets a new manager.
-    async fn recover(&mut self, folder: &Path) -> Manager {
+    /// Starts the nodes, which wait for managers, and recovers a new manager from the directory.
+    async fn recover(&mut self, dir: &Path) -> Running {
         for node in self.nodes() {
             self.cluster.restart(&node).unwrap();
         }
-        let folder = folder.to_str().unwrap();
+        let dir = dir.to_str().unwrap();
         let recover = [
             "cluster",
             "managers",
             "recover",
             "--data-dir",
-            folder,
+            dir,
             "-o",
             "json",
         ];
         let shown = self.until_all_answer(&recover).await;
         assert_eq!(shown["manager"]["id"], 4, "{shown:#}");
         assert_eq!(shown["unknown_shards"], serde_json::json!([]), "{shown:#}");
-        let done = ask(&[&recover[..], &["--yes"]].concat()).unwrap();
+        let done = run_json(&[&recover[..], &["--yes"]].concat()).unwrap();
         assert!(
             Path::new(done["kept"].as_str().unwrap())
                 .join("raft")
@@ -279,46 +260,43 @@ impl Lost {
         );
 
         let ports = self.cluster.member("manager-3").unwrap().ports;
-        let first = Manager::start(4, Path::new(folder), ports);
+        let first = start_manager(4, Path::new(dir), ports);
         let nodes = self.nodes();
         for node in &nodes {
             self.cluster
-                .wait_member_ready(node, START_LIMIT)
+                .wait_member_ready(node, START_TIMEOUT)
                 .await
                 .unwrap();
         }
-        let client = patient_client(self.cluster.endpoints()).await.unwrap();
-        wait_whole(&client, u32::from(NODES), START_LIMIT)
-            .await
-            .unwrap();
+        let client = control_client(self.cluster.endpoints()).await.unwrap();
+        serving::until_healthy(&client, NODES, START_TIMEOUT).await;
         self.client = client;
         first
     }
 
-    /// One manager from the folder of the third, while those nodes are off.
-    async fn recover_without(&self, off: &str) -> Manager {
-        let folder = self.folder("manager-3");
-        let data_dir = format!("--data-dir={}", folder.display());
+    /// Recovers one manager from the third manager's directory, while the nodes in `off` are down.
+    async fn recover_without(&self, off: &str) -> Running {
+        let dir = self.dir("manager-3");
+        let data_dir = format!("--data-dir={}", dir.display());
         let without = format!("--without={off}");
         let recover = ["cluster", "managers", "recover", "--yes", "-o", "json"];
         let recover = [&recover[..], &[&data_dir, &without]].concat();
-        let began = Instant::now();
-        while let Err(told) = ask(&recover) {
+        let polling = Polling::every_ms(100, START_TIMEOUT);
+        while let Err(error) = run_json(&recover) {
             // The last node is starting.
-            assert!(began.elapsed() < START_LIMIT, "{told}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            pause!(polling, "{error}");
         }
-        Manager::start(4, &folder, self.cluster.member("manager-3").unwrap().ports)
+        start_manager(4, &dir, self.cluster.member("manager-3").unwrap().ports)
     }
 
-    /// Does what the status says, until it says nothing of choices. Gives the commands that it named.
+    /// Runs the promotions that the status suggests, until it suggests none. Returns the suggested commands.
     async fn choose_copies(&self) -> BTreeSet<String> {
         let endpoints = self.cluster.endpoints().join(",");
         let (began, mut chosen) = (Instant::now(), BTreeSet::new());
         loop {
-            assert!(began.elapsed() < START_LIMIT, "{chosen:?}");
+            assert!(began.elapsed() < START_TIMEOUT, "{chosen:?}");
             let status = self.client.cluster().status().await.unwrap();
-            let waits = |why: &&String| why.contains("wait for a person's choice");
+            let waits = |why: &&String| why.contains("wait for the operator's choice");
             match status.missing.iter().find(waits) {
                 Some(why) => {
                     let command = why.split('`').nth(1).expect("a command is named");
@@ -333,21 +311,20 @@ impl Lost {
     }
 
     async fn until_all_answer(&self, recover: &[&str]) -> Value {
-        let began = Instant::now();
+        let polling = Polling::every_ms(100, START_TIMEOUT);
         loop {
-            let shown = ask(recover).unwrap();
+            let shown = run_json(recover).unwrap();
             let nodes = shown["nodes"].as_array().unwrap();
             if nodes.iter().all(|node| node["answered"] == true) {
                 return shown;
             }
-            assert!(began.elapsed() < START_LIMIT, "{shown:#}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            pause!(polling, "{shown:#}");
         }
     }
 
-    /// What a lazy failover cut off comes back a moment later.
+    /// Reads back all acknowledged writes. Writes that a lazy failover undid return shortly afterwards.
     async fn read_back(&self) {
-        let began = Instant::now();
+        let polling = Polling::every_ms(50, START_TIMEOUT);
         for (namespace, key) in &self.acknowledged {
             let objects = self.client.namespace(namespace);
             loop {
@@ -356,50 +333,34 @@ impl Lost {
                 if value.is_some_and(|value| value[..] == *key.as_bytes()) {
                     break;
                 }
-                assert!(
-                    began.elapsed() < START_LIMIT,
-                    "{namespace}: {key} is missing"
-                );
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                pause!(polling, "{namespace}: {key} is missing");
             }
         }
     }
 }
 
-/// A manager that was not there when the cluster began.
-pub struct Manager(Child);
-
-impl Manager {
-    pub fn start(id: u64, folder: &Path, ports: Ports) -> Manager {
-        let child = Command::new(BINARY)
-            .args(["manager", "--exit-with-parent"])
-            .args([
-                format!("--id={id}"),
-                format!("--port-base={}", ports.public),
-            ])
-            .arg("--data-dir")
-            .arg(folder)
-            .stdin(Stdio::piped())
-            .spawn();
-        Manager(child.unwrap())
-    }
+/// Starts a manager that was not part of the initial cluster.
+pub fn start_manager(id: u64, dir: &Path, ports: Ports) -> Running {
+    let child = Command::new(BINARY)
+        .args(["manager", "--exit-with-parent"])
+        .args([
+            format!("--id={id}"),
+            format!("--port-base={}", ports.public),
+        ])
+        .arg("--data-dir")
+        .arg(dir)
+        .stdin(Stdio::piped())
+        .spawn();
+    Running(child.unwrap())
 }
 
-impl Drop for Manager {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Looks at what a promotion would lose, and accepts it.
+/// Previews the losses of a promotion, and accepts them.
 fn choose(endpoints: &str, command: &str) {
     let args: Vec<&str> = command.split(' ').skip(1).chain(["-o", "json"]).collect();
     let shown = asked::ask(endpoints, &args, b"");
     assert_eq!(shown.status, 0, "{command}: {}", shown.stderr);
     let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
-    // Without a state the copy cannot be promoted at the moment.
+    // Without a state, the replica cannot be promoted at the moment.
     if let Some(state) = shown["state"].as_str().filter(|state| !state.is_empty()) {
         asked::ask(
             endpoints,
@@ -409,13 +370,13 @@ fn choose(endpoints: &str, command: &str) {
     }
 }
 
-/// The document that the command prints, or what it says instead.
-pub fn ask(args: &[&str]) -> Result<Value, String> {
+/// Runs a command and returns its JSON document, or its standard error if it fails.
+pub fn run_json(args: &[&str]) -> Result<Value, String> {
     let ended = Command::new(BINARY).args(args).output().unwrap();
-    let told = String::from_utf8_lossy(&ended.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
     match ended.status.success() {
-        true => serde_json::from_slice(&ended.stdout).map_err(|error| format!("{error}: {told}")),
-        false => Err(told),
+        true => serde_json::from_slice(&ended.stdout).map_err(|error| format!("{error}: {stderr}")),
+        false => Err(stderr),
     }
 }
 
@@ -423,10 +384,10 @@ pub fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for item in std::fs::read_dir(from).unwrap() {
         let item = item.unwrap();
-        let place = to.join(item.file_name());
+        let target = to.join(item.file_name());
         match item.file_type().unwrap().is_dir() {
-            true => copy(&item.path(), &place),
-            false => drop(std::fs::copy(item.path(), place).unwrap()),
+            true => copy(&item.path(), &target),
+            false => drop(std::fs::copy(item.path(), target).unwrap()),
         }
     }
 }

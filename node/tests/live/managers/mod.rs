@@ -1,4 +1,4 @@
-//! Managers that come, go and are lost, and who finds them.
+//! Tests managers that join, leave or are lost, and how other processes find them.
 
 mod come_and_go;
 mod few_files;

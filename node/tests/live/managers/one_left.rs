@@ -1,4 +1,5 @@
-//! One following manager is left, and the others' machines say nothing at all: it tells what it knows.
+//! Tests that the only remaining manager, a follower, reports what it knows while the other managers do not respond at
+//! all.
 
 use crate::{asked, real};
 use rustix::process::Signal;
@@ -7,12 +8,13 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The page waits more than a second for a leader, which is longer than `http_get` does.
+/// Fetches the page directly, because it waits more than a second for a leader, which exceeds the timeout of
+/// `http_get`.
 fn page_at(port: u16) -> String {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     stream.write_all(request).unwrap();
     let mut page = Vec::new();
@@ -22,15 +24,15 @@ fn page_at(port: u16) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn the_last_manager_tells_what_it_knows_though_its_leader_is_gone() {
-    let (cluster, _folder) = real::cluster(3, 1, &[]).await;
-    let ask = |endpoints: &str, args: &[&str]| {
+async fn last_manager_reports_stale_status_without_a_leader() {
+    let (cluster, _dir) = real::cluster(3, 1, &[]).await;
+    let run = |endpoints: &str, args: &[&str]| {
         let ended = asked::ask(endpoints, &[args, &["-o", "json"]].concat(), b"");
         assert_eq!(ended.status, 0, "{args:?}: {}", ended.stderr);
         serde_json::from_str::<Value>(&ended.stdout).unwrap()
     };
     let endpoints = cluster.endpoints();
-    let status = ask(&endpoints.join(","), &["cluster", "status"]);
+    let status = run(&endpoints.join(","), &["cluster", "status"]);
     let leader = format!("manager-{}", status["leader"]);
     let others = ["manager-1", "manager-2", "manager-3"].into_iter();
     let others: Vec<&str> = others.filter(|name| *name != leader).collect();
@@ -39,22 +41,22 @@ async fn the_last_manager_tells_what_it_knows_though_its_leader_is_gone() {
     }
 
     let last = cluster.member(others[1]).unwrap();
-    // Whether it is asked alone, or named behind those that are gone.
-    for asked in [last.endpoint(), endpoints.join(",")] {
+    // Try the manager alone, and listed among the unresponsive ones.
+    for targets in [last.endpoint(), endpoints.join(",")] {
         let began = Instant::now();
         let status = loop {
-            let status = ask(&asked, &["cluster", "status", "--stale"]);
+            let status = run(&targets, &["cluster", "status", "--stale"]);
             if status["leader"] == 0 {
                 break status;
             }
-            assert!(began.elapsed() < PATIENCE, "{status}");
+            assert!(began.elapsed() < TIMEOUT, "{status}");
         };
         let missing = status["missing"][0].as_str().unwrap();
         assert!(missing.contains("start managers until 2"), "{missing}");
         assert_eq!(status["nodes_total"], 1);
-        let nodes = ask(&asked, &["cluster", "nodes", "--stale"]);
+        let nodes = run(&targets, &["cluster", "nodes", "--stale"]);
         assert_eq!(nodes["nodes"][0]["name"], "node-1");
-        ask(&asked, &["cluster", "shards", "--all", "--stale"]);
+        run(&targets, &["cluster", "shards", "--all", "--stale"]);
     }
     let began = Instant::now();
     loop {
@@ -62,6 +64,6 @@ async fn the_last_manager_tells_what_it_knows_though_its_leader_is_gone() {
         if page.contains("node-1") && page.contains("hears no leader") {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{page}");
+        assert!(began.elapsed() < TIMEOUT, "{page}");
     }
 }

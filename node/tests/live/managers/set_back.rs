@@ -1,25 +1,17 @@
-//! Managers whose data folder went back to an earlier state, with their machine or by itself, or is gone. Real processes.
+//! Tests, with real processes, managers whose data directory was rolled back, with or without its machine, or is gone.
 
 use super::come_and_go::status_of;
-use super::lost::{Manager, ask, copy};
-use crate::real;
-use crate::serving;
+use super::lost::{copy, run_json, start_manager};
+use crate::polling::{Polling, pause};
+use crate::{real, serving};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use understudy_client::Client;
-use understudy_proto::v1::NamespacePolicy;
-use understudy_tools::local_cluster::LocalCluster;
-use understudy_tools::local_cluster::ready::START_LIMIT;
+use understudy_devcluster::local_cluster::LocalCluster;
+use understudy_devcluster::local_cluster::ready::START_TIMEOUT;
 
 async fn make(client: &Client, namespace: &str) {
-    let policy = NamespacePolicy {
-        shards: 1,
-        copies: 1,
-        ..NamespacePolicy::default()
-    };
-    let managers = client.cluster();
-    let made = managers.create_namespace(namespace, policy, false);
-    made.await.unwrap();
+    serving::start_creating(client, namespace, serving::policy(1, 1)).await;
     let written = client.namespace(namespace).put("key", "value").await;
     assert!(written.unwrap().applied());
 }
@@ -29,54 +21,53 @@ async fn has(client: &Client, namespace: &str) {
     assert!(found.is_some(), "{namespace}");
 }
 
-fn folder(cluster: &LocalCluster, member: &str) -> PathBuf {
-    cluster.member(member).unwrap().folder.clone()
+fn dir(cluster: &LocalCluster, member: &str) -> PathBuf {
+    cluster.member(member).unwrap().dir.clone()
 }
 
 fn log(cluster: &LocalCluster, member: &str) -> String {
     std::fs::read_to_string(&cluster.member(member).unwrap().log).unwrap()
 }
 
-/// Keeps the folder as it is, as a snapshot of the machine does.
-async fn keep(cluster: &mut LocalCluster, member: &str, kept: &Path) {
+/// Saves a copy of the directory, as a machine snapshot would.
+async fn snapshot(cluster: &mut LocalCluster, member: &str, kept: &Path) {
     cluster.stop_member(member).await.unwrap();
-    copy(&folder(cluster, member), kept);
+    copy(&dir(cluster, member), kept);
     cluster.restart(member).unwrap();
-    let ready = cluster.wait_member_ready(member, START_LIMIT);
+    let ready = cluster.wait_member_ready(member, START_TIMEOUT);
     ready.await.unwrap();
 }
 
-async fn set_back(cluster: &mut LocalCluster, member: &str, kept: &Path) {
+async fn roll_back(cluster: &mut LocalCluster, member: &str, kept: &Path) {
     cluster.kill(member).await.unwrap();
-    std::fs::remove_dir_all(folder(cluster, member)).unwrap();
-    copy(kept, &folder(cluster, member));
+    std::fs::remove_dir_all(dir(cluster, member)).unwrap();
+    copy(kept, &dir(cluster, member));
     cluster.restart(member).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_manager_that_lost_what_nodes_have_seen_ends_and_is_recovered() {
+async fn manager_that_lost_revisions_seen_by_nodes_exits_and_is_recovered() {
     let (mut cluster, root) = real::cluster(1, 1, &[]).await;
-    let client = serving::client(&cluster, START_LIMIT).await;
+    let client = serving::client(&cluster, START_TIMEOUT).await;
     make(&client, "one").await;
     let kept = root.path().join("kept");
-    keep(&mut cluster, "manager-1", &kept).await;
+    snapshot(&mut cluster, "manager-1", &kept).await;
     make(&client, "two").await;
-    set_back(&mut cluster, "manager-1", &kept).await;
+    roll_back(&mut cluster, "manager-1", &kept).await;
     assert_eq!(status_of(&mut cluster, "manager-1").await, Some(3));
-    let told = log(&cluster, "manager-1");
-    assert!(told.contains("has seen revision"), "{told}");
+    let output = log(&cluster, "manager-1");
+    assert!(output.contains("has seen revision"), "{output}");
 
-    let lost = folder(&cluster, "manager-1");
+    let lost = dir(&cluster, "manager-1");
     let recover = ["cluster", "managers", "recover", "--yes", "-o", "json"];
-    let place = ["--data-dir", lost.to_str().unwrap()];
-    ask(&[&recover[..], &place].concat()).unwrap();
+    let dir_args = ["--data-dir", lost.to_str().unwrap()];
+    run_json(&[&recover[..], &dir_args].concat()).unwrap();
     let ports = cluster.member("manager-1").unwrap().ports;
-    let _new = Manager::start(2, &lost, ports);
-    let began = Instant::now();
+    let _new = start_manager(2, &lost, ports);
+    let polling = Polling::every_ms(50, START_TIMEOUT);
     while client.cluster().status().await.is_err() {
-        assert!(began.elapsed() < START_LIMIT, "nobody leads");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        pause!(polling, "nobody leads");
     }
     make(&client, "three").await;
     for namespace in ["one", "two", "three"] {
@@ -84,22 +75,22 @@ async fn a_manager_that_lost_what_nodes_have_seen_ends_and_is_recovered() {
     }
 }
 
-/// Nobody is there to tell, and its tables pass the revision that was seen.
+/// No node is up to reveal the rollback, and the manager's tables advance beyond the revision that the node saw.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_manager_that_went_back_ends_also_when_it_has_gone_on_alone() {
+async fn rolled_back_manager_exits_even_after_it_continued_alone() {
     let (mut cluster, root) = real::cluster(1, 1, &[]).await;
-    let client = serving::client(&cluster, START_LIMIT).await;
+    let client = serving::client(&cluster, START_TIMEOUT).await;
     make(&client, "one").await;
-    // Before that, two managers may lead in one term.
+    // Below that feature level, two managers may lead in one term.
     while !log(&cluster, "manager-1").contains("the feature level has risen") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let kept = root.path().join("kept");
-    keep(&mut cluster, "manager-1", &kept).await;
+    snapshot(&mut cluster, "manager-1", &kept).await;
     make(&client, "two").await;
-    // The node writes down what it follows a moment later.
-    let file = folder(&cluster, "node-1").join("TABLES");
+    // The node persists its tables shortly after it receives them.
+    let file = dir(&cluster, "node-1").join("TABLES");
     let knows = || {
         let bytes = std::fs::read(&file).unwrap_or_default();
         bytes.windows(3).any(|part| part == b"two")
@@ -109,97 +100,90 @@ async fn a_manager_that_went_back_ends_also_when_it_has_gone_on_alone() {
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.kill("node-1").await.unwrap();
-    set_back(&mut cluster, "manager-1", &kept).await;
-    let ready = cluster.wait_member_ready("manager-1", START_LIMIT);
+    roll_back(&mut cluster, "manager-1", &kept).await;
+    let ready = cluster.wait_member_ready("manager-1", START_TIMEOUT);
     ready.await.unwrap();
     for number in 0..30 {
-        let policy = NamespacePolicy {
-            shards: 1,
-            copies: 1,
-            ..NamespacePolicy::default()
-        };
-        let (managers, name) = (client.cluster(), format!("other-{number}"));
-        let made = managers.create_namespace(&name, policy, false);
-        made.await.unwrap();
+        let policy = serving::policy(1, 1);
+        serving::start_creating(&client, &format!("other-{number}"), policy).await;
     }
     cluster.restart("node-1").unwrap();
     assert_eq!(status_of(&mut cluster, "manager-1").await, Some(3));
-    let told = log(&cluster, "manager-1");
-    assert!(told.contains("no leader of term"), "{told}");
+    let output = log(&cluster, "manager-1");
+    assert!(output.contains("no leader of term"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_manager_whose_log_or_folder_is_gone_waits_for_nobody_to_miss_it() {
+async fn manager_whose_log_or_directory_is_gone_exits() {
     let (mut cluster, root) = real::cluster(1, 1, &[]).await;
-    let client = serving::client(&cluster, START_LIMIT).await;
+    let client = serving::client(&cluster, START_TIMEOUT).await;
     make(&client, "one").await;
 
-    // Its disk is not mounted: it founds a cluster, and the node knows it as a manager of another one.
-    let (place, disk) = (folder(&cluster, "manager-1"), root.path().join("disk"));
+    // With its disk unmounted, the manager founds a new cluster, and the node knows it as a manager of another one.
+    let (data_dir, disk) = (dir(&cluster, "manager-1"), root.path().join("disk"));
     cluster.kill("manager-1").await.unwrap();
-    std::fs::rename(&place, &disk).unwrap();
+    std::fs::rename(&data_dir, &disk).unwrap();
     cluster.restart("manager-1").unwrap();
     assert_eq!(status_of(&mut cluster, "manager-1").await, Some(3));
-    let told = log(&cluster, "manager-1");
-    assert!(told.contains("is a disk not mounted"), "{told}");
-    // Nor does a node that starts meanwhile give up.
+    let output = log(&cluster, "manager-1");
+    assert!(output.contains("is a disk not mounted"), "{output}");
+    // A node that starts meanwhile does not exit either.
     cluster.kill("node-1").await.unwrap();
     cluster.restart("manager-1").unwrap();
     cluster.restart("node-1").unwrap();
     assert_eq!(status_of(&mut cluster, "manager-1").await, Some(3));
 
-    std::fs::remove_dir_all(&place).unwrap();
-    std::fs::rename(&disk, &place).unwrap();
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(&disk, &data_dir).unwrap();
     cluster.restart("manager-1").unwrap();
     for member in ["manager-1", "node-1"] {
-        let ready = cluster.wait_member_ready(member, START_LIMIT);
+        let ready = cluster.wait_member_ready(member, START_TIMEOUT);
         ready.await.unwrap();
     }
     has(&client, "one").await;
 
     cluster.stop_member("manager-1").await.unwrap();
-    std::fs::remove_dir_all(place.join("raft")).unwrap();
+    std::fs::remove_dir_all(data_dir.join("raft")).unwrap();
     for _ in 0..2 {
         cluster.restart("manager-1").unwrap();
         assert_eq!(status_of(&mut cluster, "manager-1").await, Some(3));
     }
-    let told = log(&cluster, "manager-1");
-    assert!(told.contains("the managers' log is gone"), "{told}");
+    let output = log(&cluster, "manager-1");
+    assert!(output.contains("the managers' log is gone"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn one_of_three_that_was_set_back_or_lost_its_log_is_taken_in_again() {
+async fn one_of_three_managers_is_readmitted_after_a_rollback_or_a_lost_log() {
     let (mut cluster, root) = real::cluster(3, 1, &[]).await;
-    let client = serving::client(&cluster, START_LIMIT).await;
+    let client = serving::client(&cluster, START_TIMEOUT).await;
     let member = match client.cluster().status().await.unwrap().leader {
         1 => "manager-2",
         _ => "manager-1",
     };
     let kept = root.path().join("kept");
-    keep(&mut cluster, member, &kept).await;
+    snapshot(&mut cluster, member, &kept).await;
     make(&client, "since").await;
-    // It has acknowledged that when it is ready again.
-    keep(&mut cluster, member, &root.path().join("later")).await;
-    set_back(&mut cluster, member, &kept).await;
-    until_taken_in(&cluster, member, 1).await;
+    // Once it is ready again, the manager has acknowledged that change.
+    snapshot(&mut cluster, member, &root.path().join("later")).await;
+    roll_back(&mut cluster, member, &kept).await;
+    until_readmitted(&cluster, member, 1).await;
 
     cluster.kill(member).await.unwrap();
-    std::fs::remove_dir_all(folder(&cluster, member).join("raft")).unwrap();
+    std::fs::remove_dir_all(dir(&cluster, member).join("raft")).unwrap();
     cluster.restart(member).unwrap();
-    until_taken_in(&cluster, member, 2).await;
+    until_readmitted(&cluster, member, 2).await;
 
-    // No majority is without it now.
+    // Now every majority needs this manager.
     cluster.kill("manager-3").await.unwrap();
     make(&client, "after").await;
     has(&client, "since").await;
 }
 
-async fn until_taken_in(cluster: &LocalCluster, member: &str, times: usize) {
-    let began = Instant::now();
+async fn until_readmitted(cluster: &LocalCluster, member: &str, times: usize) {
+    let polling = Polling::every_ms(50, START_TIMEOUT);
     while log(cluster, member).matches("and votes again").count() < times {
-        assert!(began.elapsed() < START_LIMIT, "{}", log(cluster, member));
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        pause!(polling, "{}", log(cluster, member));
     }
 }

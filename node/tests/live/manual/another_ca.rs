@@ -1,12 +1,13 @@
-//! The CA of a cluster at work gives way to another one, as docs/security.md says, and no call fails.
+//! Replaces the CA of a running cluster as docs/security.md describes, without a failed call.
 
-use super::machines::Server;
 use super::walk::{MACHINES, SECURITY, Walk};
+use crate::running::Running;
 use std::fs;
 use std::process::Stdio;
 
-/// They write until there is a file `stop`, or no folder any more, and end with an error when a call fails: each time a new command, one
-/// that goes on, and another program, which asks one node for all keys, shows a token, and repeats requests as docs/http.md says.
+/// Writers that run until the file `stop` exists or the directory is gone, and fail if a call fails. The first starts a
+/// new command for each write, and the second is one long-running command. The third is curl, which sends all keys to
+/// one node, uses a token, and retries as docs/http.md describes.
 const WRITERS: [&str; 3] = [
     "while [ -d certs ] && [ ! -e stop ]; do understudy put command/$((n += 1)) 1 -n shop || exit; done",
     "set -o pipefail; while [ -d certs ] && [ ! -e stop ]; do echo '{\"key\": \"import/'$((n += 1))'\", \"value\": \"1\"}'; sleep 0.01; done |
@@ -16,15 +17,15 @@ const WRITERS: [&str; 3] = [
        \"https://10.0.0.1:7430/v1/shop/objects/web/$((n += 1))?request_id=$id:$n\" || exit; done",
 ];
 
-/// At each machine.
+/// Runs the command for each machine.
 fn everywhere(walk: &Walk, command: &str) {
     for number in 1..=MACHINES {
         walk.done(&command.replace("n1", &format!("n{number}")));
     }
 }
 
-/// Waits until each manager and each node takes whoever has these flags, and is believed by him.
-fn until_all_take(walk: &Walk, flags: &str) {
+/// Waits until every manager and node accepts a client with these flags, and the client trusts them.
+fn until_all_accept(walk: &Walk, flags: &str) {
     for number in 1..=MACHINES {
         let address = format!("https://10.0.0.{number}");
         let manager = format!("understudy cluster status {flags} -e {address}:7420");
@@ -36,7 +37,7 @@ fn until_all_take(walk: &Walk, flags: &str) {
 
 #[test]
 #[ignore = "starts real processes; run by the gate's live part"]
-fn another_ca_takes_the_place_of_the_first_while_everybody_writes() {
+fn ca_is_replaced_while_clients_write() {
     let mut walk = match Walk::begin() {
         Ok(walk) => walk,
         Err(why) => return println!("skipped: no networks can be made here: {why}"),
@@ -46,7 +47,7 @@ fn another_ca_takes_the_place_of_the_first_while_everybody_writes() {
     walk.set_up('n', "10.0.0");
     walk.follow(SECURITY, "understudy namespace create shop");
     walk.follow(SECURITY, "understudy put apple '3 baskets' -n shop");
-    // Before all members told what they know there are no grants.
+    // Grants are unavailable until all members have reported their feature level.
     walk.until("understudy token create robot --file robot.token", "");
     walk.done("understudy grant robot write shop");
     walk.done("understudy cert create-client bob");
@@ -64,7 +65,7 @@ fn another_ca_takes_the_place_of_the_first_while_everybody_writes() {
     walk.done("cp -r certs old; cat certs/ca.crt new/ca.crt > both.crt");
     let writers = WRITERS.map(|writes| {
         let mut writer = walk.shell("alice", writes);
-        Server(writer.stdout(Stdio::null()).spawn().unwrap())
+        Running(writer.stdout(Stdio::null()).spawn().unwrap())
     });
     for key in ["command/1", "import/1", "web/1"] {
         walk.until(&format!("understudy get {key} -n shop"), "1");
@@ -72,16 +73,16 @@ fn another_ca_takes_the_place_of_the_first_while_everybody_writes() {
 
     everywhere(&walk, "cat new/ca.crt >> n1/ca.crt");
     walk.follow(SECURITY, "cat new/ca.crt >> certs/ca.crt");
-    until_all_take(&walk, "--tls-cert new/alice.crt --tls-ca certs/ca.crt");
+    until_all_accept(&walk, "--tls-cert new/alice.crt --tls-ca certs/ca.crt");
 
     everywhere(&walk, "cp new/n1.crt new/n1.key n1");
     walk.follow(SECURITY, "cp new/alice.* certs");
-    until_all_take(&walk, "--tls-cert new/alice.crt");
+    until_all_accept(&walk, "--tls-cert new/alice.crt");
 
     walk.done("cp both.crt old/ca.crt");
     for number in 1..=MACHINES {
         walk.done(&format!("cp new/ca.crt n{number}; rm n{number}/ca.crl"));
-        // Whoever is refused asks again until the deadline.
+        // A refused client retries until its deadline.
         let node = format!("-e https://10.0.0.{number}:7430 --deadline-ms 1000");
         let old = format!("understudy get apple -n shop --tls-cert old/alice.crt {node} 2>&1");
         walk.until(&format!("{old} || true"), "is of another CA");

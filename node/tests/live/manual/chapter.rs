@@ -1,18 +1,18 @@
-//! What a person finds in docs/operating.md and docs/repair.md: the commands of a chapter, and what they are to print.
+//! Extracts the commands of a chapter of docs/operating.md or docs/repair.md, with their expected output.
 
 const OPERATING: &str = include_str!("../../../../docs/operating.md");
 const REPAIR: &str = include_str!("../../../../docs/repair.md");
 
-/// A command, and the lines that are to be among what it prints.
+/// A command, and lines that its output must contain.
 #[derive(Debug)]
 pub struct Step {
-    /// The page that has it, and its line there.
-    pub place: String,
+    /// The page and line of the command.
+    pub location: String,
     pub command: String,
     pub shows: Vec<String>,
 }
 
-/// All commands below a heading, also below the smaller ones in it.
+/// Returns all commands below a heading, including its subsections.
 pub fn steps(heading: &str) -> Vec<Step> {
     let mut steps = steps_in("operating", OPERATING, heading);
     steps.extend(steps_in("repair", REPAIR, heading));
@@ -25,7 +25,7 @@ pub fn steps(heading: &str) -> Vec<Step> {
 
 fn steps_in(page: &str, text: &str, heading: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    // How deep the heading is, while we are below it; and the language of the block that we are in.
+    // The depth of the heading while inside its section, and the language of the current code block.
     let (mut within, mut block) = (None, None);
     for (number, text) in (1..).zip(text.lines()) {
         let text = text.trim();
@@ -43,12 +43,15 @@ fn steps_in(page: &str, text: &str, heading: &str) -> Vec<Step> {
                     within = None;
                 }
             }
-            // What somebody sees, and nobody types.
+            // A `text` block shows output, not commands.
             (Some("text"), _) => {}
             (Some(language), Some(_)) => {
-                let place = format!("docs/{page}.md:{number}");
-                assert_eq!(language, "", "{place}: nobody runs that");
-                read(&mut steps, place, text);
+                let location = format!("docs/{page}.md:{number}");
+                assert_eq!(
+                    language, "",
+                    "{location}: the test cannot run a block in this language"
+                );
+                read(&mut steps, location, text);
             }
             _ => {}
         }
@@ -66,19 +69,19 @@ pub fn consists_of(heading: &str, parts: &[&str]) {
     );
 }
 
-fn read(steps: &mut Vec<Step>, place: String, text: &str) {
+fn read(steps: &mut Vec<Step>, location: String, text: &str) {
     if let Some(shown) = text.strip_prefix('#') {
-        let step = steps.last_mut().expect("a command stands above it");
+        let step = steps.last_mut().expect("expected output follows a command");
         return step.shows.push(shown.trim().to_string());
     }
     steps.push(Step {
-        place,
+        location,
         command: text.to_string(),
         shows: Vec::new(),
     });
 }
 
-/// The file with settings in which that one stands.
+/// Returns the manual's settings file that contains `key`.
 pub fn settings_with(key: &str) -> &'static str {
     let blocks = OPERATING.split("```toml\n").skip(1);
     let mut files = blocks.filter_map(|rest| rest.split("```").next());
@@ -86,15 +89,15 @@ pub fn settings_with(key: &str) -> &'static str {
     file.expect("the manual shows such a file")
 }
 
-/// What is said once, for all commands after it.
+/// Returns the manual's `export` lines, which apply to all later commands.
 pub fn exports() -> String {
     let lines = OPERATING.lines().filter(|line| line.starts_with("export "));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Whether a line is among them, however wide the columns are; `...` at its end stands for the rest of one.
+/// Returns whether the output has this line, ignoring column widths. A trailing `...` matches the rest of a line.
 pub fn is_shown(line: &str, among: &str) -> bool {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let wanted = words(line.trim_end_matches("..."));
-    among.lines().any(|line| words(line).contains(&wanted))
+    let expected = words(line.trim_end_matches("..."));
+    among.lines().any(|line| words(line).contains(&expected))
 }

@@ -1,14 +1,15 @@
-//! Others fill up a disk until it stays full.
+//! Fills a disk, as other programs would, until it stays full.
 
 use crate::small_disk::Disk;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// An eighth of it is the reserve of a node: 64 MiB.
+/// A node's reserve is one eighth of this: 64 MiB.
 pub const DISK_MIB: u64 = 512;
-/// Less than that, and enough for deletes.
+/// Less than the reserve, but enough for deletes.
 const LEFT_MIB: u64 = 60;
-/// When its disk gets full, a node lets go of what is dead in its store. It rests less long than this in between.
+/// When its disk fills up, a node reclaims dead data in its store. Its pauses between these rounds are shorter than
+/// this.
 const CALM: Duration = Duration::from_secs(4);
 
 pub async fn fill(disk: &Disk) {

@@ -1,7 +1,7 @@
-//! Three machines are lost with their disks, and others take their place, as docs/backup.md says.
+//! Loses three machines with their disks, and replaces them from a backup as docs/backup.md describes.
 
-use super::machines::Server;
 use super::walk::{SECURITY, Walk};
+use crate::running::Running;
 use serde_json::Value;
 use std::fs;
 use std::process::Stdio;
@@ -41,7 +41,7 @@ fn three_lost_machines_are_replaced_by_others_from_a_backup() {
     walk.done(&order);
     let writes = "while [ ! -e stop ]; do understudy put load/$((n += 1)) 1 -n shop || exit; done";
     let mut writer = walk.shell("alice", writes);
-    let mut writer = Server(writer.stdout(Stdio::null()).spawn().unwrap());
+    let mut writer = Running(writer.stdout(Stdio::null()).spawn().unwrap());
     walk.until("understudy get load/1 -n shop", "1");
     walk.follow(BACKUP, "understudy backup create monday");
     fs::write(walk.home_of("stop"), "").unwrap();

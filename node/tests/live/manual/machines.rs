@@ -1,53 +1,43 @@
-//! The machines of the manual, as folders and free ports of this one, and a person who types what the manual says, as a rule at
-//! 10.0.0.1.
+//! Simulates the manual's machines with local directories and free ports, and an operator who types the manual's
+//! commands, usually at 10.0.0.1.
 
 use super::chapter::{Step, exports, is_shown, settings_with, steps};
 use crate::asked::{Ended, ask, run};
+use crate::running::Running;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-use understudy_ports::config::split_words;
-use understudy_tools::local_cluster::{LocalCluster, Ports, Shape, http_get};
+use understudy_devcluster::local_cluster::{LocalCluster, Ports, Shape, http_get};
+use understudy_runtime::config::split_words;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_understudy");
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MACHINES: u16 = 5;
 
 pub struct Machines {
-    /// By their settings' file.
-    servers: BTreeMap<String, Server>,
-    /// Of the manager and the node of each machine.
+    /// The running servers, by settings file.
+    servers: BTreeMap<String, Running>,
+    /// The ports of each machine's manager and node.
     ports: Vec<(Ports, Ports)>,
-    /// What only this run knows, by the word that the manual has for it.
-    words: Vec<(&'static str, String)>,
-    /// Where the person is.
+    /// Text in the manual, and the value that replaces it in this run.
+    substitutions: Vec<(&'static str, String)>,
+    /// The machine at which the operator types.
     here: usize,
-    /// The keys that have to be there.
+    /// The keys that must exist.
     pub objects: BTreeSet<String>,
-    folder: tempfile::TempDir,
-}
-
-/// A process that ends with this.
-pub struct Server(pub Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    dir: tempfile::TempDir,
 }
 
 impl Machines {
     pub fn new() -> Machines {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let shape = Shape {
             port_base: 0,
-            ..Shape::new(MACHINES, MACHINES, folder.path())
+            ..Shape::new(MACHINES, MACHINES, dir.path())
         };
         let cluster = LocalCluster::prepare(&shape).unwrap();
         let ports: Vec<Ports> = cluster
@@ -63,29 +53,29 @@ impl Machines {
                 .copied()
                 .zip(nodes.iter().copied())
                 .collect(),
-            words: Vec::new(),
+            substitutions: Vec::new(),
             here: 1,
             objects: BTreeSet::new(),
-            folder,
+            dir,
         }
     }
 
-    /// Where a machine has what the manual keeps in /var/lib/understudy.
-    pub fn folder_of(&self, machine: usize) -> PathBuf {
-        self.folder.path().join(machine.to_string())
+    /// Returns the directory that replaces the manual's /var/lib/understudy for a machine.
+    pub fn dir_of(&self, machine: usize) -> PathBuf {
+        self.dir.path().join(machine.to_string())
     }
 
-    /// The manual's text as it holds here, for somebody at that machine.
+    /// Rewrites the manual's text with the local paths and ports, as seen from that machine.
     fn at(&self, machine: usize, text: &str) -> String {
-        let folder = self.folder_of(machine).display().to_string();
+        let dir = self.dir_of(machine).display().to_string();
         let (manager, node) = self.ports[machine - 1];
         let here = [
-            ("/var/lib/understudy", folder),
+            ("/var/lib/understudy", dir),
             ("127.0.0.1:7422", format!("127.0.0.1:{}", manager.admin)),
             ("127.0.0.1:7432", format!("127.0.0.1:{}", node.admin)),
         ];
         let mut text = text.to_string();
-        for (word, ours) in here.iter().chain(&self.words) {
+        for (word, ours) in here.iter().chain(&self.substitutions) {
             text = text.replace(word, ours);
         }
         for (number, (manager, node)) in (1..).zip(&self.ports) {
@@ -103,12 +93,12 @@ impl Machines {
         text
     }
 
-    pub fn call(&mut self, word: &'static str, it: String) {
-        self.words.push((word, it));
+    pub fn substitute(&mut self, from: &'static str, to: String) {
+        self.substitutions.push((from, to));
     }
 
-    /// Writes the settings of a machine as the manual says: those of the first one with an id, a name and addresses of their own,
-    /// and with `initial_managers` only where the manager is one of them.
+    /// Writes a machine's settings as the manual describes: those of the first machine, with its own id, name and
+    /// addresses. `initial_managers` is set only if the manager is one of them.
     pub fn set_up(&self, machine: usize, node: &str, initial_managers: &[usize]) {
         let own = |line: &str| {
             let key = line.split(' ').next().unwrap_or_default();
@@ -129,12 +119,12 @@ impl Machines {
         for (role, key) in [("m", "initial_managers"), ("n", "name")] {
             let lines = settings_with(key).lines().filter_map(own);
             let text = lines.collect::<Vec<_>>().join("\n") + "\n";
-            let file = self.folder.path().join(format!("{role}{machine}.toml"));
+            let file = self.dir.path().join(format!("{role}{machine}.toml"));
             std::fs::write(file, self.at(machine, &text)).unwrap();
         }
     }
 
-    /// A new cluster of these machines' managers and nodes, with the manual's namespace and some objects.
+    /// Starts a cluster of these machines' managers and nodes, with the manual's namespace and some objects.
     pub async fn begin(&mut self, managers: &[usize], nodes: &[usize], copies: usize) {
         for machine in 1..=usize::from(MACHINES) {
             self.set_up(machine, &format!("n{machine}"), managers);
@@ -161,22 +151,22 @@ impl Machines {
         self.objects.extend(keys);
     }
 
-    /// Does everything that stands below the heading, in its order.
+    /// Runs all commands below the heading, in order.
     pub async fn follow(&mut self, heading: &str) {
         for step in steps(heading) {
-            self.take(&step).await;
+            self.run_step(&step).await;
         }
     }
 
-    /// The same at that machine.
+    /// Like `follow`, but at that machine.
     pub async fn follow_at(&mut self, machine: usize, heading: &str) {
         self.here = machine;
         self.follow(heading).await;
         self.here = 1;
     }
 
-    /// A command that shows something is given again until it does.
-    async fn take(&mut self, step: &Step) {
+    /// Runs one step. A command with expected output is retried until the output appears.
+    async fn run_step(&mut self, step: &Step) {
         let command = self.at(self.here, &step.command);
         eprintln!("$ {command}");
         if let Some(server) = command.strip_suffix('&') {
@@ -198,14 +188,14 @@ impl Machines {
                 return;
             }
             assert!(
-                !shows.is_empty() && began.elapsed() < PATIENCE,
+                !shows.is_empty() && began.elapsed() < TIMEOUT,
                 "{}: `{command}` ended with status {}, without {lacks:?}:\n{}{}",
-                step.place,
+                step.location,
                 ended.status,
                 ended.stdout,
                 ended.stderr
             );
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -215,13 +205,13 @@ impl Machines {
         let mut bash = Command::new("bash");
         bash.args(["-o", "pipefail", "-c"])
             .arg(self.at(self.here, &exports()) + command)
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .env("PATH", format!("{binaries}:{path}"))
             .env("UNDERSTUDY_DEADLINE_MS", "30000");
         run(&mut bash, b"")
     }
 
-    /// Starts `understudy manager --config m4.toml`, or a node, which is waited for.
+    /// Starts a server, such as `understudy manager --config m4.toml`. Waits for a node to be ready.
     async fn start(&mut self, command: &str) {
         let words = split_words(command).unwrap();
         let [program, role, _, settings] = words.as_slice() else {
@@ -231,13 +221,13 @@ impl Machines {
         let child = Command::new(BINARY)
             .args(&words[1..])
             .arg("--exit-with-parent")
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .stdin(Stdio::piped())
             .spawn();
         self.servers
-            .insert(settings.clone(), Server(child.unwrap()));
+            .insert(settings.clone(), Running(child.unwrap()));
         if role == "manager" {
-            // It may wait until it is added.
+            // A manager may not become ready until it is added.
             return;
         }
         let machine = settings.trim_matches(|letter: char| !letter.is_ascii_digit());
@@ -247,12 +237,12 @@ impl Machines {
             .await
             .is_ok_and(|(status, _)| status == 200)
         {
-            assert!(began.elapsed() < PATIENCE, "{settings}: it gets ready");
-            sleep(LOOK_EVERY).await;
+            assert!(began.elapsed() < TIMEOUT, "{settings}: it gets ready");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// As systemd does it with a service of this machine.
+    /// Restarts a server of the current machine, as systemd would.
     async fn restart(&mut self, role: &str) {
         let settings = format!("{}{}.toml", &role[..1], self.here);
         let server = self.servers.get_mut(&settings).expect("it runs");
@@ -266,41 +256,41 @@ impl Machines {
             .await;
     }
 
-    /// The feature level of the cluster, which none of this version begins without.
+    /// Returns the cluster's feature level, which every cluster of this version has from its start.
     pub fn feature_level(&self) -> u64 {
         let status = self.document(&["cluster", "status", "-o", "json"]);
         let level = status["feature_level"]["level"].as_u64();
         level.unwrap_or_else(|| panic!("it tells its level: {status:#}"))
     }
 
-    /// The machine is gone, with all that it had.
+    /// Kills a machine's processes and deletes its data.
     pub fn lose(&mut self, machine: usize) {
         let here = [format!("m{machine}.toml"), format!("n{machine}.toml")];
         self.servers.retain(|settings, _| !here.contains(settings));
-        std::fs::remove_dir_all(self.folder_of(machine)).unwrap();
+        std::fs::remove_dir_all(self.dir_of(machine)).unwrap();
     }
 
-    /// Waits until the cluster consists of these managers and nodes and lacks nothing, and nothing else runs. Then all copies are
-    /// alike, and have what was written.
-    pub async fn are(&mut self, managers: &[u64], nodes: &[&str]) {
+    /// Waits until the cluster consists of exactly these managers and nodes, is healthy, and no other server runs. Then
+    /// checks that all replicas are equal and have the written keys.
+    pub async fn assert_members(&mut self, managers: &[u64], nodes: &[&str]) {
         let running = managers.len() + nodes.len();
-        let wanted = json!({
+        let expected = json!({
             "managers": managers, "nodes": nodes, "running": running,
             "shards_without_primary": 0, "shards_short_of_copies": 0, "open_cuts": 0,
         });
         let began = Instant::now();
         loop {
-            let found = self.look();
-            if found == wanted {
+            let found = self.summary();
+            if found == expected {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "{found:#}\nand not {wanted:#}");
-            sleep(LOOK_EVERY).await;
+            assert!(began.elapsed() < TIMEOUT, "{found:#}\nand not {expected:#}");
+            sleep(POLL_INTERVAL).await;
         }
-        // One that is behind is not compared.
+        // A lagging replica is not compared, so retry.
         while ask(&self.endpoint(), &["cluster", "verify", "-n", "shop"], b"").status != 0 {
-            assert!(began.elapsed() < PATIENCE, "the copies are not alike");
-            sleep(LOOK_EVERY).await;
+            assert!(began.elapsed() < TIMEOUT, "the copies are not alike");
+            sleep(POLL_INTERVAL).await;
         }
         let listed = self.done(&["scan", "--keys-only", "-o", "json", "-n", "shop"], b"");
         let key = |line: &str| serde_json::from_str::<Value>(line).unwrap()["key"].clone();
@@ -309,7 +299,7 @@ impl Machines {
         assert_eq!(keys.collect::<BTreeSet<String>>(), self.objects);
     }
 
-    fn look(&mut self) -> Value {
+    fn summary(&mut self) -> Value {
         let status = self.document(&["cluster", "status", "-o", "json"]);
         let managers = status["managers"].as_array().into_iter().flatten();
         let voters = managers.filter(|manager| manager["voter"] == true);
@@ -332,7 +322,7 @@ impl Machines {
         found["nodes"].as_array().cloned().unwrap_or_default()
     }
 
-    /// What a command prints that has to succeed.
+    /// Runs a command that must succeed, and returns its output.
     fn done(&self, args: &[&str], input: &[u8]) -> String {
         let ended = ask(&self.endpoint(), args, input);
         assert_eq!(
@@ -343,7 +333,7 @@ impl Machines {
         ended.stdout
     }
 
-    /// Null: no answer.
+    /// Returns the command's JSON document, or null if there is none.
     fn document(&self, args: &[&str]) -> Value {
         let ended = ask(&self.endpoint(), args, b"");
         serde_json::from_str(&ended.stdout).unwrap_or_default()

@@ -1,7 +1,7 @@
-//! docs/operating.md and docs/repair.md, followed command by command: growing, shrinking, upgrading, replacing a machine, a full disk,
-//! lost managers. What the manual says is run as it stands there; only its addresses, ports and folders are others here.
+//! Follows docs/operating.md and docs/repair.md command by command: growing, shrinking, upgrading, replacing a machine,
+//! a full disk and lost managers. The commands run as written, except for their addresses, ports and directories.
 //!
-//! `walk` has the manual's addresses and ports, too, and follows docs/security.md and docs/backup.md.
+//! `walk` uses the manual's addresses and ports too, and follows docs/security.md and docs/backup.md.
 
 mod another_ca;
 mod chapter;
@@ -21,24 +21,32 @@ async fn machines_come_are_replaced_and_go_as_the_manual_says() {
     let mut machines = Machines::new();
     machines.begin(&[1], &[1], 3).await;
     machines.follow("Growing").await;
-    machines.are(&[1, 2, 3], &["n1", "n2", "n3"]).await;
+    machines
+        .assert_members(&[1, 2, 3], &["n1", "n2", "n3"])
+        .await;
 
     machines.write("grown", "1", 100);
     let parts = ["One that still runs", "One that is gone for good"];
     chapter::consists_of("Replacing a machine", &parts);
     machines.follow(parts[0]).await;
-    machines.are(&[1, 2, 4], &["n1", "n2", "n4"]).await;
+    machines
+        .assert_members(&[1, 2, 4], &["n1", "n2", "n4"])
+        .await;
 
     machines.write("replaced", "1", 100);
-    machines.are(&[1, 2, 4], &["n1", "n2", "n4"]).await;
+    machines
+        .assert_members(&[1, 2, 4], &["n1", "n2", "n4"])
+        .await;
     machines.lose(2);
     machines.set_up(5, "n2", &[]);
     machines.follow(parts[1]).await;
-    machines.are(&[1, 4, 5], &["n1", "n2", "n4"]).await;
+    machines
+        .assert_members(&[1, 4, 5], &["n1", "n2", "n4"])
+        .await;
 
     machines.write("whole", "1", 100);
     machines.follow("Shrinking").await;
-    machines.are(&[1], &["n1", "n2"]).await;
+    machines.assert_members(&[1], &["n1", "n2"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,20 +63,22 @@ async fn processes_are_restarted_with_another_version_as_the_page_says() {
             cluster.write(&format!("{part}/{machine}"), "1", 10);
         }
     }
-    cluster.are(&[1, 2, 3], &["n1", "n2", "n3"]).await;
+    cluster
+        .assert_members(&[1, 2, 3], &["n1", "n2", "n3"])
+        .await;
 
     // The page begins with the level of the first release.
     let level = cluster.feature_level();
     let held = format!("--feature-level-max {level}");
-    cluster.call("--feature-level-max 1", held);
+    cluster.substitute("--feature-level-max 1", held);
     cluster.follow("Keeping it open").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_full_disk_gets_room_as_the_manual_says() {
+async fn full_disk_is_freed_as_the_manual_says() {
     let mut machines = Machines::new();
-    let disk = match Disk::mount(&machines.folder_of(1), disk::DISK_MIB) {
+    let disk = match Disk::mount(&machines.dir_of(1), disk::DISK_MIB) {
         Ok(disk) => disk,
         Err(why) => return println!("skipped: no small file system can be mounted here: {why}"),
     };
@@ -79,7 +89,7 @@ async fn a_full_disk_gets_room_as_the_manual_says() {
     machines.follow("A full disk").await;
     machines.objects.retain(|key| !key.starts_with("old/"));
     machines.write("new", "1", 100);
-    machines.are(&[1], &["n1"]).await;
+    machines.assert_members(&[1], &["n1"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -87,10 +97,10 @@ async fn a_full_disk_gets_room_as_the_manual_says() {
 async fn one_manager_of_three_is_enough_as_the_manual_says() {
     let mut machines = Machines::new();
     machines.begin(&[1, 2, 3], &[1, 4], 2).await;
-    machines.are(&[1, 2, 3], &["n1", "n4"]).await;
+    machines.assert_members(&[1, 2, 3], &["n1", "n4"]).await;
     machines.lose(2);
     machines.lose(3);
     machines.follow("When the managers are lost").await;
     machines.write("new", "1", 100);
-    machines.are(&[4], &["n1", "n4"]).await;
+    machines.assert_members(&[4], &["n1", "n4"]).await;
 }

@@ -1,19 +1,19 @@
-//! Machines with addresses of their own: network namespaces with a bridge between them. Only root can make them. Nobody else sees
-//! them, and they go with the processes that hold them, also when the test is killed.
+//! Simulates machines with their own addresses: network namespaces joined by a bridge. Only root can create them. They
+//! are invisible to other processes, and disappear with the processes that hold them, even if the test is killed.
 
-use super::machines::Server;
+use crate::running::Running;
 use crate::small_disk::done;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-/// What a shell says in a new one. Then it stays there until the test ends.
+/// The shell script that announces a new namespace, and holds it until the test ends.
 const HOLD: &str = "echo made; exec cat";
 
 /// A network namespace, for as long as a process is in it.
-pub struct Network(Server);
+pub struct Network(Running);
 
 impl Network {
-    /// With nothing but a loopback device.
+    /// Creates a namespace with only a loopback device.
     fn make() -> Result<Network, String> {
         let mut holder = Command::new("unshare");
         holder
@@ -24,17 +24,17 @@ impl Network {
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
         let output = holder.stdout.take().expect("it is piped");
-        let network = Network(Server(holder));
-        let mut said = String::new();
-        let read = BufReader::new(output).read_line(&mut said);
-        if read.is_err() || said.is_empty() {
+        let network = Network(Running(holder));
+        let mut line = String::new();
+        let read = BufReader::new(output).read_line(&mut line);
+        if read.is_err() || line.is_empty() {
             return Err("unshare makes no network namespace".to_string());
         }
         network.ip("link set lo up")?;
         Ok(network)
     }
 
-    /// A command that runs there.
+    /// Returns a command that runs in this namespace.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command

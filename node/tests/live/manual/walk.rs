@@ -1,10 +1,10 @@
-//! Machines with the addresses and the ports of the manual, made an encrypted cluster as docs/security.md says, and people who type
-//! what the pages say.
+//! Simulates machines with the manual's addresses and ports, set up as an encrypted cluster as docs/security.md
+//! describes, and users who type the documented commands.
 
 use super::chapter::settings_with;
-use super::machines::Server;
 use super::networks::{Network, Networks};
 use crate::asked::{Ended, run};
+use crate::running::Running;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,26 +12,26 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub const SECURITY: &str = include_str!("../../../../docs/security.md");
-/// What each process has in place of `insecure`.
+/// The setting that replaces `insecure` for each process.
 const TLS: &str = "[tls]\ncert = \"/etc/understudy/n1.crt\"";
 const BINARY: &str = env!("CARGO_BIN_EXE_understudy");
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const MACHINES: usize = 3;
 
 pub struct Walk {
-    /// They end before their networks and folders go.
-    servers: Vec<Server>,
+    /// Declared first, so that the servers are killed before their networks and directories are removed.
+    servers: Vec<Running>,
     machines: Vec<Network>,
-    /// Where the people are.
+    /// The network namespace of the users' workstation.
     desk: Network,
     networks: Networks,
     pub endpoints: String,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Walk {
-    /// An error: networks cannot be made here.
+    /// Fails if network namespaces cannot be created here.
     pub fn begin() -> Result<Walk, String> {
         let mut networks = Networks::new()?;
         Ok(Walk {
@@ -40,33 +40,33 @@ impl Walk {
             desk: networks.machine("10.0.9.9")?,
             networks,
             endpoints: String::new(),
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
         })
     }
 
     pub fn home_of(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// With the certificate of that person.
-    pub fn shell(&self, who: &str, command: &str) -> Command {
+    /// Returns a shell command that uses the certificate of `user`.
+    pub fn shell(&self, user: &str, command: &str) -> Command {
         let binaries = Path::new(BINARY).parent().unwrap().display();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut bash = self.desk.command("bash");
         bash.args(["-c", command])
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .env("PATH", format!("{binaries}:{path}"))
-            .env("UNDERSTUDY_TLS_CERT", format!("certs/{who}.crt"))
+            .env("UNDERSTUDY_TLS_CERT", format!("certs/{user}.crt"))
             .env("UNDERSTUDY_ENDPOINTS", &self.endpoints)
             .env("UNDERSTUDY_DEADLINE_MS", "30000");
         bash
     }
 
-    pub fn type_in(&self, who: &str, command: &str) -> Ended {
-        run(&mut self.shell(who, command), b"")
+    pub fn type_in(&self, user: &str, command: &str) -> Ended {
+        run(&mut self.shell(user, command), b"")
     }
 
-    /// What it prints. It has to succeed.
+    /// Runs a command that must succeed, and returns its output.
     pub fn done(&self, command: &str) -> String {
         let ended = self.type_in("alice", command);
         assert_eq!(
@@ -77,7 +77,7 @@ impl Walk {
         ended.stdout
     }
 
-    /// The same for a command that stands on the page.
+    /// Like `done`, but first asserts that the page contains the command.
     pub fn follow(&self, page: &str, command: &str) {
         let mut lines = page.lines().map(str::trim);
         assert!(
@@ -87,8 +87,8 @@ impl Walk {
         self.done(command);
     }
 
-    /// Makes machines with a manager and a node each, and waits for their cluster. `network`: the beginning of their addresses;
-    /// `letter`: that of their names.
+    /// Creates machines with a manager and a node each, and waits for their cluster. `network` is the prefix of their
+    /// addresses, and `letter` that of their names.
     pub fn set_up(&mut self, letter: char, network: &str) {
         assert!(SECURITY.contains(TLS), "the manual has other settings");
         for number in 1..=MACHINES {
@@ -107,11 +107,11 @@ impl Walk {
                 };
                 let lines: Vec<String> = settings_with(key).lines().map(own).collect();
                 let home = self.home_of(&name);
-                let folder = home.display().to_string();
+                let dir = home.display().to_string();
                 let text = lines
                     .join("\n")
-                    .replace("/var/lib/understudy", &folder)
-                    .replace("/etc/understudy", &folder);
+                    .replace("/var/lib/understudy", &dir)
+                    .replace("/etc/understudy", &dir);
                 let settings = home.join(format!("{role}.toml"));
                 fs::write(&settings, text).unwrap();
                 let mut server = machine.command(BINARY);
@@ -119,7 +119,7 @@ impl Walk {
                     .args([role, "--exit-with-parent", "--config"])
                     .arg(settings)
                     .stdin(Stdio::piped());
-                self.servers.push(Server(server.spawn().unwrap()));
+                self.servers.push(Running(server.spawn().unwrap()));
             }
             self.machines.push(machine);
         }
@@ -136,16 +136,16 @@ impl Walk {
                 return;
             }
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "`{command}` does not show {shows}: {}{}",
                 ended.stdout,
                 ended.stderr
             );
-            sleep(LOOK_EVERY);
+            sleep(POLL_INTERVAL);
         }
     }
 
-    /// The machines of that letter are gone, with all that they had.
+    /// Kills the machines with that letter and deletes their data.
     pub fn lose(&mut self, letter: char) {
         self.servers.clear();
         self.machines.clear();

@@ -1,16 +1,17 @@
-//! Answers as text: what every etcd says in the same way. Revisions are counted by the writes of the transcript: `r2` is that of the second.
+//! Formats etcd responses as text that is the same for every server. Revisions are numbered by the transcript's writes:
+//! `r2` is the revision of the second.
 
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::response_op::Response;
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_etcd::messages::mvccpb::{Event, KeyValue};
 
-/// The revisions of all writes so far, in their order.
+/// The revisions of all writes so far, in order.
 #[derive(Default)]
 pub struct Revisions(Vec<i64>);
 
 impl Revisions {
-    pub fn wrote(&mut self, header: &Option<pb::ResponseHeader>) {
+    pub fn on_write(&mut self, header: &Option<pb::ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         if self.0.last() != Some(&revision) {
             self.0.push(revision);
@@ -21,7 +22,7 @@ impl Revisions {
         self.0.len()
     }
 
-    /// `r0` is from before the first write.
+    /// Returns a revision's name. `r0` is a revision before the first write.
     pub fn name(&self, revision: i64) -> String {
         match revision {
             0 => "none".to_string(),
@@ -46,17 +47,17 @@ impl Revisions {
 
     pub fn key(&self, kv: &KeyValue) -> String {
         let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
-        let mut told = format!("{}={}", text(&kv.key), text(&kv.value));
-        told += &format!(
+        let mut out = format!("{}={}", text(&kv.key), text(&kv.value));
+        out += &format!(
             ", version {}, made {}, written {}",
             kv.version,
             self.name(kv.create_revision),
             self.name(kv.mod_revision)
         );
         if kv.lease != 0 {
-            told += &format!(", lease {}", kv.lease);
+            out += &format!(", lease {}", kv.lease);
         }
-        told
+        out
     }
 
     pub fn event(&self, event: &Event) -> String {
@@ -64,20 +65,20 @@ impl Revisions {
             EventType::Put => "put",
             EventType::Delete => "delete",
         };
-        let mut told = format!("{kind} {}", self.key(event.kv.as_ref().unwrap()));
+        let mut out = format!("{kind} {}", self.key(event.kv.as_ref().unwrap()));
         if let Some(before) = &event.prev_kv {
-            told += &format!("; before: {}", self.key(before));
+            out += &format!("; before: {}", self.key(before));
         }
-        told
+        out
     }
 
     pub fn range(&self, answer: &pb::RangeResponse) -> String {
         let more = if answer.more { ", and more" } else { "" };
-        let mut told = format!("{} of {}{more}", answer.kvs.len(), answer.count);
+        let mut out = format!("{} of {}{more}", answer.kvs.len(), answer.count);
         for kv in &answer.kvs {
-            told += &format!("\n{}", self.key(kv));
+            out += &format!("\n{}", self.key(kv));
         }
-        told
+        out
     }
 
     pub fn put(&self, answer: &pb::PutResponse) -> String {
@@ -88,15 +89,15 @@ impl Revisions {
     }
 
     pub fn delete(&self, answer: &pb::DeleteRangeResponse) -> String {
-        let mut told = format!("deleted {}", answer.deleted);
+        let mut out = format!("deleted {}", answer.deleted);
         for kv in &answer.prev_kvs {
-            told += &format!("\nbefore: {}", self.key(kv));
+            out += &format!("\nbefore: {}", self.key(kv));
         }
-        told
+        out
     }
 
     pub fn txn(&self, answer: &pb::TxnResponse) -> String {
-        let mut told = match answer.succeeded {
+        let mut out = match answer.succeeded {
             true => "succeeded".to_string(),
             false => "failed".to_string(),
         };
@@ -108,14 +109,14 @@ impl Revisions {
                 Response::ResponseTxn(answer) => self.txn(answer),
             };
             for line in inner.lines() {
-                told += &format!("\n  {line}");
+                out += &format!("\n  {line}");
             }
         }
-        told
+        out
     }
 }
 
-/// Whether it changed something.
+/// Returns whether the transaction changed anything.
 pub fn wrote(answer: &pb::TxnResponse) -> bool {
     answer
         .responses

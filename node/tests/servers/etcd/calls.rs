@@ -1,8 +1,9 @@
-//! The calls of a transcript, one a line, each at the next of some servers.
+//! Parses and sends the calls of a transcript, one per line, to several servers in turn.
 //!
-//! `put K V`, `get K [END]`, `delete K [END]` with options such as `prev` or `limit=2`; `txn CMP, CMP ? OP; OP : OP`, where a comparison is
-//! `create K = 0` and an operation one of these or a `txn` in parentheses; `grant ID TTL`, `revoke ID`, `renew ID`, `lease ID`, `leases`;
-//! `compact r3`. `\0` is a zero byte, and `-` no bytes.
+//! The calls are `put K V`, `get K [END]` and `delete K [END]`, with options such as `prev` or `limit=2`; `txn CMP, CMP
+//! ? OP; OP : OP`, where a comparison looks like `create K = 0` and an operation is one of these calls or a `txn` in
+//! parentheses; `grant ID TTL`, `revoke ID`, `renew ID`, `lease ID`, `leases`; and `compact r3`. `\0` is a zero byte,
+//! and `-` is the empty string.
 
 use super::answers::{Revisions, wrote};
 use bytes::Bytes;
@@ -30,13 +31,13 @@ fn bytes(word: &str) -> Bytes {
     }
 }
 
-/// The words that stand alone, and the options.
-fn words(text: &str) -> (Vec<&str>, Vec<(&str, &str)>) {
-    let (options, alone): (Vec<&str>, Vec<&str>) = text
+/// Splits the arguments into positional ones and options.
+fn split_args(text: &str) -> (Vec<&str>, Vec<(&str, &str)>) {
+    let (options, positional): (Vec<&str>, Vec<&str>) = text
         .split_whitespace()
         .partition(|word| word.contains('=') && !word.starts_with('='));
     let options = options.iter().filter_map(|word| word.split_once('='));
-    (alone, options.collect())
+    (positional, options.collect())
 }
 
 fn number(text: &str) -> i64 {
@@ -62,8 +63,8 @@ impl Caller {
         }
     }
 
-    /// That server gets the next call.
-    pub fn turn_to(&mut self, server: usize) {
+    /// Selects the server for the next call.
+    pub fn select_server(&mut self, server: usize) {
         self.calls = server + self.servers.len() - 1;
     }
 
@@ -99,7 +100,7 @@ impl Caller {
             }
             "put" => {
                 let answer = kv.put(put(rest)).await?.into_inner();
-                revisions.wrote(&answer.header);
+                revisions.on_write(&answer.header);
                 format!(
                     "{}, {}",
                     revisions.header(&answer.header),
@@ -109,7 +110,7 @@ impl Caller {
             "delete" => {
                 let answer = kv.delete_range(delete(rest)).await?.into_inner();
                 if answer.deleted > 0 {
-                    revisions.wrote(&answer.header);
+                    revisions.on_write(&answer.header);
                 }
                 format!(
                     "{}, {}",
@@ -120,7 +121,7 @@ impl Caller {
             "txn" => {
                 let answer = kv.txn(txn(rest, revisions)).await?.into_inner();
                 if wrote(&answer) {
-                    revisions.wrote(&answer.header);
+                    revisions.on_write(&answer.header);
                 }
                 format!(
                     "{}, {}",
@@ -144,29 +145,29 @@ impl Caller {
             }
             "revoke" => {
                 let id = number(rest);
-                let asked = pb::LeaseTimeToLiveRequest { id, keys: true };
-                let keys = lease.lease_time_to_live(asked).await?.into_inner().keys;
+                let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+                let keys = lease.lease_time_to_live(request).await?.into_inner().keys;
                 let answer = lease.lease_revoke(pb::LeaseRevokeRequest { id }).await?;
-                // etcd counts no revision for a lease alone.
+                // etcd creates no revision when it revokes a lease without keys.
                 if !keys.is_empty() {
-                    revisions.wrote(&answer.into_inner().header);
+                    revisions.on_write(&answer.into_inner().header);
                 }
                 "revoked".to_string()
             }
             "renew" => {
-                let asked = pb::LeaseKeepAliveRequest { id: number(rest) };
-                let asked = Request::new(tokio_stream::iter([asked]));
-                let mut answers = lease.lease_keep_alive(asked).await?.into_inner();
+                let request = pb::LeaseKeepAliveRequest { id: number(rest) };
+                let request = Request::new(tokio_stream::iter([request]));
+                let mut answers = lease.lease_keep_alive(request).await?.into_inner();
                 let answer = answers.next().await.expect("an answer to each")?;
                 format!("lease {} for {} s", answer.id, answer.ttl)
             }
             "lease" => {
-                let asked = pb::LeaseTimeToLiveRequest {
+                let request = pb::LeaseTimeToLiveRequest {
                     id: number(rest),
                     keys: true,
                 };
-                let answer = lease.lease_time_to_live(asked).await?.into_inner();
-                // How much is left depends on how fast this machine is.
+                let answer = lease.lease_time_to_live(request).await?.into_inner();
+                // The remaining TTL depends on the machine's speed, so it is not printed.
                 let is_there = if answer.ttl >= 0 {
                     "there"
                 } else {
@@ -199,23 +200,23 @@ impl Caller {
 }
 
 fn range(text: &str, revisions: &Revisions) -> pb::RangeRequest {
-    let (alone, options) = words(text);
-    let mut asked = pb::RangeRequest {
-        key: bytes(alone[0]),
-        range_end: alone.get(1).map(|end| bytes(end)).unwrap_or_default(),
+    let (positional, options) = split_args(text);
+    let mut request = pb::RangeRequest {
+        key: bytes(positional[0]),
+        range_end: positional.get(1).map(|end| bytes(end)).unwrap_or_default(),
         ..pb::RangeRequest::default()
     };
     for (name, value) in options {
         match name {
-            "limit" => asked.limit = number(value),
-            "at" => asked.revision = revisions.parse(value),
+            "limit" => request.limit = number(value),
+            "at" => request.revision = revisions.parse(value),
             "order" => {
-                asked.set_sort_order(match value {
+                request.set_sort_order(match value {
                     "up" => SortOrder::Ascend,
                     _ => SortOrder::Descend,
                 });
             }
-            "by" => asked.set_sort_target(match value {
+            "by" => request.set_sort_target(match value {
                 "version" => SortTarget::Version,
                 "create" => SortTarget::Create,
                 "mod" => SortTarget::Mod,
@@ -223,48 +224,51 @@ fn range(text: &str, revisions: &Revisions) -> pb::RangeRequest {
                 _ => SortTarget::Key,
             }),
             "only" => {
-                asked.keys_only = value == "keys";
-                asked.count_only = value == "count";
+                request.keys_only = value == "keys";
+                request.count_only = value == "count";
             }
-            "min-mod" => asked.min_mod_revision = revisions.parse(value),
-            "max-mod" => asked.max_mod_revision = revisions.parse(value),
-            "min-create" => asked.min_create_revision = revisions.parse(value),
-            "max-create" => asked.max_create_revision = revisions.parse(value),
+            "min-mod" => request.min_mod_revision = revisions.parse(value),
+            "max-mod" => request.max_mod_revision = revisions.parse(value),
+            "min-create" => request.min_create_revision = revisions.parse(value),
+            "max-create" => request.max_create_revision = revisions.parse(value),
             _ => panic!("no option {name}"),
         }
     }
-    asked
+    request
 }
 
 fn put(text: &str) -> pb::PutRequest {
-    let (alone, options) = words(text);
-    let mut asked = pb::PutRequest {
-        key: bytes(alone[0]),
-        value: alone.get(1).map(|value| bytes(value)).unwrap_or_default(),
+    let (positional, options) = split_args(text);
+    let mut request = pb::PutRequest {
+        key: bytes(positional[0]),
+        value: positional
+            .get(1)
+            .map(|value| bytes(value))
+            .unwrap_or_default(),
         ..pb::PutRequest::default()
     };
     for (name, value) in options {
         match (name, value) {
-            ("lease", id) => asked.lease = number(id),
-            ("prev", _) => asked.prev_kv = true,
-            ("keep", "value") => asked.ignore_value = true,
-            ("keep", _) => asked.ignore_lease = true,
+            ("lease", id) => request.lease = number(id),
+            ("prev", _) => request.prev_kv = true,
+            ("keep", "value") => request.ignore_value = true,
+            ("keep", _) => request.ignore_lease = true,
             _ => panic!("no option {name}"),
         }
     }
-    asked
+    request
 }
 
 fn delete(text: &str) -> pb::DeleteRangeRequest {
-    let (alone, options) = words(text);
+    let (positional, options) = split_args(text);
     pb::DeleteRangeRequest {
-        key: bytes(alone[0]),
-        range_end: alone.get(1).map(|end| bytes(end)).unwrap_or_default(),
+        key: bytes(positional[0]),
+        range_end: positional.get(1).map(|end| bytes(end)).unwrap_or_default(),
         prev_kv: !options.is_empty(),
     }
 }
 
-/// Where a sign stands that is in no parentheses.
+/// Returns the offset of the first `sign` outside parentheses.
 fn outside(text: &str, sign: char) -> Option<usize> {
     let mut depth = 0;
     text.char_indices().find_map(|(at, letter)| {

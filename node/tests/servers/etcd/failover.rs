@@ -1,10 +1,10 @@
-//! Calls, watches and leases while the primary changes, and after a forced promotion took revisions back.
+//! Tests calls, watches and leases while the primary changes, and after a forced promotion has rolled revisions back.
 
 use super::calls::Caller;
 use super::json::Poster;
 use super::watcher::{Watcher, everything};
-use super::{PATIENCE, enable, make, native, until};
-use crate::nodes::{process, run};
+use super::{TIMEOUT, make, run_enabled, until};
+use crate::nodes::{client, manager_config, policy, process};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -17,11 +17,11 @@ use understudy_client::Client;
 use understudy_client::v1::{NamespacePolicy, ShardInfo, namespace_policy::Mode};
 use understudy_etcd::messages::etcdserverpb::WatchCreateRequest;
 use understudy_managers::manager;
-use understudy_ports::config::{ManagerConfig, NodeConfig};
-use understudy_ports::process::Stopper;
+use understudy_runtime::config::NodeConfig;
+use understudy_runtime::process::Stopper;
 use understudy_server::data_node;
 
-/// The shard, once it has so many secondaries.
+/// Waits until the shard has this many secondaries, and returns it.
 async fn shard(client: &Client, secondaries: usize) -> ShardInfo {
     until("all copies are there", async || {
         let shard = client
@@ -36,23 +36,21 @@ async fn shard(client: &Client, secondaries: usize) -> ShardInfo {
     .await
 }
 
-/// True: an attempt before timed out, as one may on a busy machine.
-async fn answered(caller: &mut Caller, call: &str) -> (String, bool) {
+/// Retries a call until it does not time out. Also returns whether an attempt timed out, as one may on a busy machine.
+async fn call_with_retry(caller: &mut Caller, call: &str) -> (String, bool) {
     let mut has_timed_out = false;
     loop {
         match caller.call(call).await {
-            told if told.ends_with("request timed out") => has_timed_out = true,
-            told => return (told, has_timed_out),
+            response if response.ends_with("request timed out") => has_timed_out = true,
+            response => return (response, has_timed_out),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
-        let client = native(&addresses[..]).await;
+async fn calls_watches_and_leases_survive_primary_changes() {
+    run_enabled(async |addresses| {
+        let client = client(&addresses[..]).await;
         let mut caller = Caller::new(&addresses[1..]);
         let key = || WatchCreateRequest {
             key: "n".into(),
@@ -87,16 +85,19 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
         let writing = async {
             let mut puts = 0;
             while !is_done.load(Relaxed) || !caller.call("get mortal").await.ends_with("0 of 0") {
-                // It would fail if the one before had run twice, or not at all.
+                // This put would fail if the previous one had run twice, or not at all.
                 let put = format!("txn version n = {puts} ? put n {puts}");
-                let (told, may_have_run) = answered(&mut caller, &put).await;
-                assert!(told.contains("succeeded") || may_have_run, "{told}");
+                let (response, may_have_run) = call_with_retry(&mut caller, &put).await;
+                assert!(response.contains("succeeded") || may_have_run, "{response}");
                 puts += 1;
-                assert_eq!(answered(&mut caller, "renew 1").await.0, "lease 1 for 30 s");
+                assert_eq!(
+                    call_with_retry(&mut caller, "renew 1").await.0,
+                    "lease 1 for 30 s"
+                );
             }
             puts
         };
-        let ((), puts) = timeout(2 * PATIENCE, async { tokio::join!(changing, writing) })
+        let ((), puts) = timeout(2 * TIMEOUT, async { tokio::join!(changing, writing) })
             .await
             .unwrap();
         assert!(caller.call("get kept").await.contains("1 of 1"));
@@ -105,15 +106,15 @@ async fn calls_watches_and_leases_go_on_while_the_primary_changes() {
             .revisions
             .parse(&format!("r{}", caller.revisions.writes()));
         for mut watcher in watchers {
-            let told = watcher.until_progress(last).await.into_iter();
-            let versions: Vec<i64> = told.map(|(_, event)| event.kv.unwrap().version).collect();
+            let events = watcher.until_progress(last).await.into_iter();
+            let versions: Vec<i64> = events.map(|(_, event)| event.kv.unwrap().version).collect();
             assert_eq!(versions, (1..=puts).collect::<Vec<_>>());
         }
     })
     .await;
 }
 
-/// A node that can be stopped. It has a runtime of its own, so that nothing of it goes on.
+/// A node that can be stopped. It has its own runtime, so that none of its tasks outlives it.
 struct Running {
     name: String,
     address: String,
@@ -130,18 +131,19 @@ impl Running {
             shutdown_timeout_ms: 1_000,
             ..NodeConfig::default()
         };
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let ended = spawn_blocking(move || {
             Runtime::new().unwrap().block_on(async {
                 let (process, stopper) = process().await;
                 assert!(
-                    tell.send((process.bound.public.to_string(), stopper))
+                    sender
+                        .send((process.bound.public.to_string(), stopper))
                         .is_ok()
                 );
                 data_node::run(config, process).await.unwrap();
             });
         });
-        let (address, stopper) = told.await.unwrap();
+        let (address, stopper) = receiver.await.unwrap();
         Running {
             name: name.to_string(),
             address,
@@ -156,7 +158,7 @@ impl Running {
     }
 }
 
-/// Else a test that fails would wait for it.
+/// Stops the node, because a failing test would otherwise wait for it.
 impl Drop for Running {
     fn drop(&mut self) {
         self.stopper.stop();
@@ -164,29 +166,22 @@ impl Drop for Running {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_end_as_compacted_when_a_forced_promotion_takes_revisions_back() {
+async fn watches_end_as_compacted_when_a_forced_promotion_rolls_revisions_back() {
     LocalSet::new()
         .run_until(Box::pin(forced_promotion()))
         .await;
 }
 
 async fn forced_promotion() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (managing, stop_manager) = process().await;
-    let (internal, public) = (
-        managing.bound.internal.to_string(),
-        managing.bound.public.to_string(),
-    );
-    let config = ManagerConfig {
-        id: 1,
-        data_dir: folder.path().join("manager"),
-        initial_managers: vec![format!("1@{internal}/{public}")],
-        ..ManagerConfig::default()
-    };
+    let internal = managing.bound.internal.to_string();
+    let public = managing.bound.public.to_string();
+    let config = manager_config(dir.path(), managing.bound);
     let managed = spawn_local(manager::run(config, managing));
-    let client = native(&[public]).await;
+    let client = client(&[public]).await;
     let cluster = client.cluster();
-    let start = async |name: &str| Running::start(folder.path().join(name), &internal, name).await;
+    let start = async |name: &str| Running::start(dir.path().join(name), &internal, name).await;
     let mut nodes = vec![start("n1").await, start("n2").await];
     let listed = until("both are there", async || {
         Some(cluster.nodes().await.ok()?.nodes).filter(|nodes| nodes.len() == 2)
@@ -194,10 +189,8 @@ async fn forced_promotion() {
     .await;
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
-        shards: 1,
-        copies: 2,
         min_in_sync: 1,
-        ..NamespacePolicy::default()
+        ..policy(1, 2)
     };
     make(&client, policy).await;
     let placed = shard(&client, 1).await;
@@ -206,7 +199,7 @@ async fn forced_promotion() {
     nodes.sort_by_key(|node| node.name == *behind_name);
     let [primary, secondary] = <[Running; 2]>::try_from(nodes).ok().unwrap();
 
-    // It has no copy, so it outlives both.
+    // This node has no replica, so it outlives both others.
     let beside = start("n3").await;
     let mut caller = Caller::new(std::slice::from_ref(&beside.address));
     until("it serves", async || {
@@ -221,15 +214,15 @@ async fn forced_promotion() {
     let lost = caller.revisions.parse("r21");
     assert_eq!(watcher.until_progress(lost).await.len(), 20);
     primary.stop().await;
-    // A folder stays locked as long as its process lives.
-    let copy = folder.path().join("copy");
+    // A directory stays locked as long as its OS process lives, so the node restarts from a copy.
+    let copy = dir.path().join("copy");
     let copied = Command::new("cp")
         .arg("-r")
-        .args([&folder.path().join(behind_name), &copy])
+        .args([&dir.path().join(behind_name), &copy])
         .status();
     assert!(copied.unwrap().success());
     let secondary = Running::start(copy, &internal, behind_name).await;
-    // Meanwhile the copy tells what it has to those who take that.
+    // Meanwhile the replica serves its stale data to serializable reads.
     let mut poster = Poster::new(std::slice::from_ref(&secondary.address));
     let stale = r#"kv/range {"key":<a>,"range_end":<b>,"serializable":true}"#;
     until("the copy answers", async || {
@@ -254,7 +247,7 @@ async fn forced_promotion() {
         ended.canceled && (1..lost).contains(&ended.compact_revision),
         "{ended:?}"
     );
-    // So does that of a client who comes back with what he saw last.
+    // So does the watch of a client that resumes from the last revision that it saw.
     watcher
         .create(WatchCreateRequest {
             start_revision: lost + 1,
@@ -262,7 +255,7 @@ async fn forced_promotion() {
         })
         .await;
     assert!(watcher.next().await.compact_revision > 0);
-    // Who reads anew goes on.
+    // A client that reads again can continue.
     assert!(caller.call("get a").await.contains("a=1,"));
     watcher.create(everything()).await;
     caller.call("put a 2").await;

@@ -1,8 +1,8 @@
-//! The calls of a transcript over HTTP, one a line, each at the next of some servers.
+//! Sends the calls of a transcript over HTTP, one per line, to several servers in turn.
 //!
-//! A line is `[USER] PATH BODY`, with a path below `/v3/`. `<text>` stands for its base64, and `LEADER` for what the last campaign gave. A
-//! user shows the token that he got last, or else his name as one. Of a stream the first document is told. Headers, revisions, tokens and
-//! hashes are left out.
+//! A line is `[USER] PATH BODY`, with a path below `/v3/`. `<text>` is replaced by its base64, and `LEADER` by the
+//! result of the last campaign. A user sends their last token, or else their name as a token. For a stream, only the
+//! first document is returned. Headers, revisions, tokens and hashes are omitted.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -48,8 +48,8 @@ impl Poster {
         let token = self.tokens.get(user).map_or(user, String::as_str);
         let (status, mut answer) = post(server, path, token, &body).await;
         if let Some(token) = answer["token"].as_str() {
-            let asked: Value = serde_json::from_str(&body).unwrap();
-            let name = asked["name"].as_str().unwrap();
+            let credentials: Value = serde_json::from_str(&body).unwrap();
+            let name = credentials["name"].as_str().unwrap();
             self.tokens.insert(name.to_string(), token.to_string());
         }
         if answer["leader"].is_object() {
@@ -64,18 +64,18 @@ impl Poster {
     }
 }
 
-/// The status, and the first document. HTTP/1.0 has no chunks.
+/// Returns the status and the first document. Uses HTTP/1.0 to avoid chunked encoding.
 async fn post(server: &str, path: &str, token: &str, body: &str) -> (String, Value) {
-    let shown = match token {
+    let authorization = match token {
         "" => String::new(),
         token => format!("authorization: {token}\r\n"),
     };
     let length = body.len();
-    let asked = format!(
-        "POST /v3/{path} HTTP/1.0\r\nhost: {server}\r\n{shown}content-length: {length}\r\n\r\n{body}"
+    let request = format!(
+        "POST /v3/{path} HTTP/1.0\r\nhost: {server}\r\n{authorization}content-length: {length}\r\n\r\n{body}"
     );
     let mut connection = TcpStream::connect(server).await.unwrap();
-    connection.write_all(asked.as_bytes()).await.unwrap();
+    connection.write_all(request.as_bytes()).await.unwrap();
     let mut lines = BufReader::new(connection).lines();
     let mut next = async || lines.next_line().await.unwrap().expect("a whole answer");
     let status = next().await.split(' ').nth(1).unwrap().to_string();
@@ -90,7 +90,7 @@ async fn post(server: &str, path: &str, token: &str, body: &str) -> (String, Val
 
 fn with_base64(body: &str) -> String {
     let parts = body.split(['<', '>']).enumerate();
-    let parts = parts.map(|(place, part)| match place % 2 {
+    let parts = parts.map(|(index, part)| match index % 2 {
         0 => part.to_string(),
         _ => format!("\"{}\"", STANDARD.encode(part.replace("\\0", "\0"))),
     });

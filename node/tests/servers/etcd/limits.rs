@@ -1,33 +1,13 @@
 //! Transactions and leases at the limits of what the primary computes for one request.
 
 use super::calls::Caller;
-use super::enable;
-use crate::nodes::run;
+use super::requests::{op, put, transaction};
+use super::run_enabled;
 use bytes::Bytes;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::lease_client::LeaseClient;
 use understudy_etcd::messages::etcdserverpb::request_op::Request;
-
-fn op(request: Request) -> pb::RequestOp {
-    let request = Some(request);
-    pb::RequestOp { request }
-}
-
-fn put(key: Bytes, lease: i64) -> pb::RequestOp {
-    op(Request::RequestPut(pb::PutRequest {
-        key,
-        lease,
-        ..pb::PutRequest::default()
-    }))
-}
-
-fn transaction(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
-    pb::TxnRequest {
-        success,
-        ..pb::TxnRequest::default()
-    }
-}
 
 fn count(key: &'static str, range_end: &'static str) -> pb::RangeRequest {
     pb::RangeRequest {
@@ -40,9 +20,7 @@ fn count(key: &'static str, range_end: &'static str) -> pb::RangeRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_a_transaction_only_reads_count_towards_its_size() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let mut client = KvClient::new(Caller::new(&addresses[1..]).next());
         let long = |prefix: &str, number: usize| Bytes::from(format!("{prefix}{number:03999}"));
         for first in (0..1_000).step_by(100) {
@@ -84,9 +62,7 @@ async fn keys_that_a_transaction_only_reads_count_towards_its_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_with_more_keys_than_a_request_may_read_is_listed_and_revoked() {
     const KEYS: usize = 5_100;
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let channel = Caller::new(&addresses[1..]).next();
         let (mut client, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
         let id = 7;

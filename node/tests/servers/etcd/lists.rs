@@ -1,8 +1,9 @@
-//! Lists in parts, as programs read what is large: every part at the revision of the first, whatever is written meanwhile.
+//! Tests paginated lists, as programs read large ranges: every page is at the revision of the first, whatever is
+//! written meanwhile.
 
 use super::calls::Caller;
-use super::enable;
-use crate::nodes::run;
+use super::requests::{op, transaction};
+use super::run_enabled;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::transport::Channel;
@@ -11,7 +12,7 @@ use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::request_op::Request;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 
-/// More than one request may look at, so that no part is read at one moment.
+/// More keys than one request may read, so that no page is read atomically.
 const KEYS: usize = 12_000;
 const PART: i64 = 500;
 
@@ -20,29 +21,24 @@ fn key(number: usize) -> Bytes {
 }
 
 fn put(number: usize, value: &str) -> pb::RequestOp {
-    let asked = pb::PutRequest {
+    let request = pb::PutRequest {
         key: key(number),
         value: Bytes::copy_from_slice(value.as_bytes()),
         ..pb::PutRequest::default()
     };
-    pb::RequestOp {
-        request: Some(Request::RequestPut(asked)),
-    }
+    op(Request::RequestPut(request))
 }
 
 async fn fill(server: Channel) {
     let mut client = KvClient::new(server);
     let numbers: Vec<usize> = (0..KEYS).map(|number| number * 2).collect();
     for some in numbers.chunks(128) {
-        let asked = pb::TxnRequest {
-            success: some.iter().map(|number| put(*number, "old")).collect(),
-            ..pb::TxnRequest::default()
-        };
-        client.txn(asked).await.unwrap();
+        let request = transaction(some.iter().map(|number| put(*number, "old")).collect());
+        client.txn(request).await.unwrap();
     }
 }
 
-/// Changes, deletes and adds keys all over the range until it is told to stop.
+/// Changes, deletes and adds keys across the range until `stops` is set.
 async fn disturb(server: Channel, stops: &AtomicBool) -> usize {
     let mut client = KvClient::new(server);
     let mut written = 0;
@@ -54,20 +50,15 @@ async fn disturb(server: Channel, stops: &AtomicBool) -> usize {
             key: key((number + 4_000) % (2 * KEYS)),
             ..pb::DeleteRangeRequest::default()
         };
-        let delete = pb::RequestOp {
-            request: Some(Request::RequestDeleteRange(delete)),
-        };
-        let asked = pb::TxnRequest {
-            success: vec![put(number, "new"), delete],
-            ..pb::TxnRequest::default()
-        };
-        client.txn(asked).await.unwrap();
+        let delete = op(Request::RequestDeleteRange(delete));
+        let request = transaction(vec![put(number, "new"), delete]);
+        client.txn(request).await.unwrap();
         written += 1;
     }
     written
 }
 
-/// A list that is read part by part.
+/// A list that is read page by page.
 struct List {
     client: KvClient<Channel>,
     revision: i64,
@@ -85,35 +76,33 @@ impl List {
         list
     }
 
-    /// False: that was the last one.
+    /// Reads the next page, and returns whether there are more.
     async fn read_part(&mut self) -> bool {
         let from = match self.found.last() {
             Some((last, _)) => [&last[..], &[0]].concat().into(),
             None => key(0),
         };
-        let asked = pb::RangeRequest {
+        let request = pb::RangeRequest {
             key: from,
             range_end: Bytes::from_static(b"many0"),
             limit: PART,
             revision: self.revision,
             ..pb::RangeRequest::default()
         };
-        let part = self.client.range(asked).await.unwrap().into_inner();
+        let part = self.client.range(request).await.unwrap().into_inner();
         if self.revision == 0 {
             self.revision = part.header.unwrap().revision;
         }
         assert_eq!(part.count as usize, KEYS - self.found.len());
-        let told = part.kvs.into_iter().map(|kv| (kv.key, kv.value));
-        self.found.extend(told);
+        let entries = part.kvs.into_iter().map(|kv| (kv.key, kv.value));
+        self.found.extend(entries);
         part.more
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_in_parts_is_that_of_its_first_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn paginated_list_is_at_its_first_revision() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         fill(caller.next()).await;
         let stops = AtomicBool::new(false);
@@ -136,21 +125,19 @@ async fn a_list_in_parts_is_that_of_its_first_revision() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_serializable_read_finds_what_was_written_at_the_same_node() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         for (round, address) in addresses[1..].iter().cycle().take(12).enumerate() {
             let mut poster = super::json::Poster::new(std::slice::from_ref(address));
             let end = ["", r#","range_end":<b>"#][round % 2];
             poster
                 .call(&format!(r#"kv/put {{"key":<a>,"value":<{round}>}}"#))
                 .await;
-            let told = poster
+            let response = poster
                 .call(&format!(
                     r#"kv/range {{"key":<a>,"serializable":true{end}}}"#
                 ))
                 .await;
-            assert!(told.contains(&format!("<{round}>")), "{told}");
+            assert!(response.contains(&format!("<{round}>")), "{response}");
         }
     })
     .await;
@@ -158,9 +145,7 @@ async fn a_serializable_read_finds_what_was_written_at_the_same_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_may_be_larger_than_any_message_between_nodes() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let mut client = KvClient::new(Caller::new(&addresses[1..]).next())
             .max_decoding_message_size(usize::MAX);
         let keys = INTERNAL_MESSAGE_BYTES_MAX / 1_000_000 + 1;
@@ -187,17 +172,18 @@ async fn a_range_may_be_larger_than_any_message_between_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_limit_is_enough_for_the_largest_values() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
-        // Together they are more than a range may have.
+        // Together these values exceed the size limit of a range.
         let value = "v".repeat(1_000_000);
         for key in 10..80 {
             caller.call(&format!("put a{key} {value}")).await;
         }
-        let told = caller.call("get a b limit=2 only=keys").await;
-        assert!(told.contains("a11=") && told.contains(" of 70"), "{told}");
+        let response = caller.call("get a b limit=2 only=keys").await;
+        assert!(
+            response.contains("a11=") && response.contains(" of 70"),
+            "{response}"
+        );
     })
     .await;
 }

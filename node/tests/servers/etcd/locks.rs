@@ -1,8 +1,8 @@
-//! Locks and elections while others wait.
+//! Tests locks and elections with waiting clients.
 
 use super::calls::Caller;
-use super::{PATIENCE, enable, native};
-use crate::nodes::run;
+use super::{TIMEOUT, run_enabled};
+use crate::nodes::client;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -15,7 +15,7 @@ use understudy_etcd::messages::v3electionpb::{
 use understudy_etcd::messages::v3lockpb::lock_client::LockClient;
 use understudy_etcd::messages::v3lockpb::{LockRequest, UnlockRequest};
 
-/// Returns when so many hold the lock `l` or wait for it.
+/// Waits until `keys` clients hold the lock `l` or wait for it.
 async fn until_queue_has(caller: &mut Caller, keys: usize) {
     let has = async {
         while !caller
@@ -26,7 +26,7 @@ async fn until_queue_has(caller: &mut Caller, keys: usize) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, has).await.expect("the queue changes");
+    timeout(TIMEOUT, has).await.expect("the queue changes");
 }
 
 fn lock(caller: &mut Caller, lease: i64) -> JoinHandle<Result<Bytes, Status>> {
@@ -42,10 +42,8 @@ fn lock(caller: &mut Caller, lease: i64) -> JoinHandle<Result<Bytes, Status>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_goes_to_the_next_who_still_waits_and_has_his_lease() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn lock_goes_to_the_next_waiter_that_still_has_its_lease() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         let mut waiting = Vec::new();
         for lease in 1..=5 {
@@ -75,10 +73,8 @@ async fn a_lock_goes_to_the_next_who_still_waits_and_has_his_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_observer_hears_what_each_leader_proclaims_and_nothing_of_those_who_wait() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn observer_sees_each_leaders_proclamations_and_no_waiting_candidate() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         let name = Bytes::from_static(b"l");
         let mut client = ElectionClient::new(caller.next());
@@ -87,7 +83,7 @@ async fn an_observer_hears_what_each_leader_proclaims_and_nothing_of_those_who_w
         let mut next = async || observed.message().await.unwrap().unwrap().kv.unwrap().value;
         let campaign = |caller: &mut Caller, value: &'static str| {
             let mut client = ElectionClient::new(caller.next());
-            // Each gets a lease of his own.
+            // With lease 0, each candidate gets its own lease.
             let (name, lease, value) = (name.clone(), 0, value.into());
             tokio::spawn(async move {
                 client
@@ -119,14 +115,12 @@ async fn an_observer_hears_what_each_leader_proclaims_and_nothing_of_those_who_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_is_refused_a_lock_has_left_the_queue_by_then() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn refused_lock_request_has_left_the_queue() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         caller.call("grant 1 600").await;
-        // One can enter this queue, but not read it.
-        let client = native(&addresses[..]).await;
+        // With a counter in its range, the queue can be entered but not read.
+        let client = client(&addresses[..]).await;
         client.namespace("etcd").add("l/x", "", 1).await.unwrap();
         for _ in 0..20 {
             let refused = lock(&mut caller, 1).await.unwrap().unwrap_err();

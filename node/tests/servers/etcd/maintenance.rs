@@ -1,8 +1,7 @@
-//! Hashes and sizes, which are not those of an etcd.
+//! Tests hashes and sizes, whose values differ from etcd's.
 
 use super::calls::Caller;
-use super::enable;
-use crate::nodes::run;
+use super::run_enabled;
 use tonic::{Code, Status};
 use understudy_etcd::messages::etcdserverpb::maintenance_client::MaintenanceClient;
 use understudy_etcd::messages::etcdserverpb::{HashKvRequest, HashKvResponse, StatusRequest};
@@ -17,11 +16,9 @@ async fn hash(caller: &mut Caller, revision: i64) -> Result<HashKvResponse, Stat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hash_is_of_all_keys_at_a_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
-        // More than are read at once.
+        // Write more keys than are read at once.
         for part in 0..6 {
             let puts: Vec<String> = (0..100).map(|key| format!("put {part}/{key} v")).collect();
             caller.call(&format!("txn ? {}", puts.join(";"))).await;
@@ -48,10 +45,8 @@ async fn a_hash_is_of_all_keys_at_a_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_status_tells_what_the_store_takes_on_the_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn status_reports_the_disk_size_of_the_store() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         caller.call("put a b").await;
         let mut client = MaintenanceClient::new(caller.next());

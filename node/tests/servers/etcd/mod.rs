@@ -1,7 +1,8 @@
-//! Programs that speak etcd v3: the same calls at a real etcd and here, with the same answers.
+//! Tests the etcd v3 API: the same calls must get the same responses from a real etcd and from Understudy.
 //!
-//! `calls.txt` has the calls, `json.txt` and `users.txt` those over HTTP, and below each what etcd answers. Here any of three nodes is asked. Where there is a program `etcd`, it is asked
-//! as well, so that the file tells the truth; with `UNDERSTUDY_REWRITE=1` its answers are written into it.
+//! `calls.txt` has the gRPC calls, and `json.txt` and `users.txt` the HTTP calls, each followed by etcd's response. The
+//! calls go to the three nodes in turn. If the program `etcd` is installed, it is called too, which verifies the files.
+//! With `UNDERSTUDY_REWRITE=1`, its responses are written into them.
 
 mod answers;
 mod calls;
@@ -14,86 +15,82 @@ mod maintenance;
 mod random;
 mod real;
 mod refusals;
+mod requests;
 mod sequences;
 mod users;
 mod watcher;
 mod watches;
 
-use crate::nodes::run;
+use crate::nodes::{client, run};
 use calls::Caller;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use understudy_client::Client;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
-use understudy_client::{Client, Settings};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The file with what these servers answer.
-async fn told_anew(file: &str, mut call: impl AsyncFnMut(&str) -> String) -> String {
-    let mut told = String::new();
+/// Replays the calls of a transcript, and returns it with the actual responses.
+async fn replay(file: &str, mut call: impl AsyncFnMut(&str) -> String) -> String {
+    let mut actual = String::new();
     for line in file.lines().filter(|line| !line.starts_with("    ")) {
-        told += line;
-        told += "\n";
+        actual += line;
+        actual += "\n";
         if !line.is_empty() && !line.starts_with('#') {
-            let answer = timeout(PATIENCE, call(line)).await;
+            let answer = timeout(TIMEOUT, call(line)).await;
             let answer = answer.unwrap_or_else(|_| panic!("no answer to: {line}"));
             for line in answer.lines() {
-                told += &format!("    {line}\n");
+                actual += &format!("    {line}\n");
             }
         }
     }
-    told
+    actual
 }
 
-/// Tells of every difference at once.
+/// Panics with all differences at once.
 #[track_caller]
-fn compare(who: &str, expected: &str, told: &str) {
+fn compare(server: &str, expected: &str, actual: &str) {
     let (mut call, mut differences) = ("", String::new());
-    for (expected, told) in expected.lines().zip(told.lines()) {
-        if !told.starts_with("    ") {
-            call = told;
+    for (expected, actual) in expected.lines().zip(actual.lines()) {
+        if !actual.starts_with("    ") {
+            call = actual;
         }
-        if told != expected {
-            differences += &format!("{call}\n  -{expected}\n  +{told}\n");
+        if actual != expected {
+            differences += &format!("{call}\n  -{expected}\n  +{actual}\n");
         }
     }
     assert!(
         differences.is_empty(),
-        "{who} answers something else:\n{differences}"
+        "{server} answers something else:\n{differences}"
     );
-    assert_eq!(told.lines().count(), expected.lines().count(), "{who}");
+    assert_eq!(actual.lines().count(), expected.lines().count(), "{server}");
 }
 
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+async fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let found = async {
         loop {
-            match look().await {
+            match poll().await {
                 Some(found) => return found,
                 None => sleep(Duration::from_millis(50)).await,
             }
         }
     };
-    timeout(PATIENCE, found).await.expect(what)
+    timeout(TIMEOUT, found).await.expect(what)
 }
 
-async fn native(addresses: &[String]) -> Client {
-    let settings = Settings {
-        deadline: PATIENCE,
-        ..Settings::default()
-    };
-    let servers: Vec<String> = addresses.iter().map(|a| format!("http://{a}")).collect();
-    Client::connect_with(servers, settings).await.unwrap()
-}
-
-/// Makes the namespace, and waits until it answers.
-async fn enable(addresses: &[String]) {
+/// Runs `test` against a cluster whose namespace `etcd` serves. `test` gets the public addresses, the manager's first.
+async fn run_enabled(test: impl AsyncFnOnce(&[String; 4])) {
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
         shards: 1,
         ..NamespacePolicy::default()
     };
-    make(&native(addresses).await, policy).await;
+    Box::pin(run(async |addresses, _| {
+        make(&client(addresses).await, policy).await;
+        test(addresses).await;
+    }))
+    .await;
 }
 
 async fn make(client: &Client, policy: NamespacePolicy) {
@@ -105,24 +102,23 @@ async fn make(client: &Client, policy: NamespacePolicy) {
     }
 }
 
-/// `calls`: makes those of the file at these servers, and gives it with their answers.
-async fn is_answered_as_by_etcd(file: &str, calls: impl AsyncFn(&str, &[String]) -> String) {
+/// Compares the responses of etcd and of Understudy with a transcript file. `calls` replays the transcript at some
+/// servers, and returns it with their responses.
+async fn assert_matches_etcd(file: &str, calls: impl AsyncFn(&str, &[String]) -> String) {
     let file = Path::new("tests/servers/etcd").join(file);
     let mut expected = std::fs::read_to_string(&file).unwrap();
     match real::Etcd::start().await {
         None => println!("there is no etcd 3.5 here, so only the recorded answers are compared"),
         Some(etcd) => {
-            let told = calls(&expected, std::slice::from_ref(&etcd.address)).await;
+            let actual = calls(&expected, std::slice::from_ref(&etcd.address)).await;
             if std::env::var_os("UNDERSTUDY_REWRITE").is_some() {
-                std::fs::write(&file, &told).unwrap();
-                expected.clone_from(&told);
+                std::fs::write(&file, &actual).unwrap();
+                expected.clone_from(&actual);
             }
-            compare("etcd", &expected, &told);
+            compare("etcd", &expected, &actual);
         }
     }
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         compare(
             "Understudy",
             &expected,
@@ -134,33 +130,31 @@ async fn is_answered_as_by_etcd(file: &str, calls: impl AsyncFn(&str, &[String])
 
 async fn over_http(file: &str, addresses: &[String]) -> String {
     let mut poster = json::Poster::new(addresses);
-    told_anew(file, async |line| poster.call(line).await).await
+    replay(file, async |line| poster.call(line).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_is_answered_as_by_etcd() {
-    is_answered_as_by_etcd("calls.txt", async |file, addresses| {
+    assert_matches_etcd("calls.txt", async |file, addresses| {
         let mut caller = Caller::new(addresses);
-        told_anew(file, async |line| caller.call(line).await).await
+        replay(file, async |line| caller.call(line).await).await
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_over_http_are_answered_as_by_etcd() {
-    is_answered_as_by_etcd("json.txt", over_http).await;
+    assert_matches_etcd("json.txt", over_http).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn users_and_roles_are_kept_and_obeyed_as_by_etcd() {
-    is_answered_as_by_etcd("users.txt", over_http).await;
+    assert_matches_etcd("users.txt", over_http).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_inside_another_has_the_operations_that_this_one_left() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn nested_transaction_gets_the_remaining_operation_budget() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         let nested = |ops| format!("txn ? (txn ? {})", "get a;".repeat(ops));
         assert!(caller.call(&nested(127)).await.contains("succeeded"));
@@ -176,17 +170,15 @@ async fn a_transaction_inside_another_has_the_operations_that_this_one_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compacted_revision_counts_only_in_the_branch_that_is_chosen() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
         for call in ["put a 1", "put a 2", "compact r2"] {
             caller.call(call).await;
         }
-        let told = caller.call("txn ? get a : get a at=r1").await;
-        assert!(told.contains("succeeded"), "{told}");
-        let told = caller.call("txn ? get a at=r1 : get a").await;
-        assert!(told.ends_with("has been compacted"), "{told}");
+        let actual = caller.call("txn ? get a : get a at=r1").await;
+        assert!(actual.contains("succeeded"), "{actual}");
+        let actual = caller.call("txn ? get a at=r1 : get a").await;
+        assert!(actual.ends_with("has been compacted"), "{actual}");
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! A real etcd beside ours, if the machine has one.
+//! Starts a real etcd for comparison, if one is installed.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -9,17 +9,17 @@ use tokio::time::sleep;
 pub struct Etcd {
     pub address: String,
     process: Child,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Etcd {
-    /// `None`: there is no such program, or one of another version than the one that is spoken here.
+    /// Returns `None` if etcd is not installed, or is not version 3.5, which Understudy implements.
     pub async fn start() -> Option<Etcd> {
         let version = Command::new("etcd").arg("--version").output().ok()?;
         if !version.stdout.starts_with(b"etcd Version: 3.5.") {
             return None;
         }
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let free = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (clients, peers) = (free(), free());
         let address = clients.local_addr().unwrap().to_string();
@@ -27,7 +27,7 @@ impl Etcd {
         drop((clients, peers));
         let process = Command::new("etcd")
             .arg("--data-dir")
-            .arg(folder.path().join("data"))
+            .arg(dir.path().join("data"))
             .args([
                 "--listen-client-urls",
                 &urls[0],
@@ -52,7 +52,7 @@ impl Etcd {
         Some(Etcd {
             address,
             process,
-            _folder: folder,
+            _dir: dir,
         })
     }
 }

@@ -1,17 +1,17 @@
-//! What an etcd would take and Understudy cannot: one line says what to do.
+//! Tests requests that etcd would accept but Understudy cannot. Each gets a one-line error that says what to do.
 
 use super::calls::Caller;
-use super::{enable, make, native};
-use crate::nodes::run;
+use super::{make, run_enabled};
+use crate::nodes::{client, run};
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 
-async fn is_refused(caller: &mut Caller, calls: &[&str], with: &str) {
+async fn assert_refused(caller: &mut Caller, calls: &[&str], with: &str) {
     for call in calls {
-        let told = caller.call(call).await;
-        let is_told = told.starts_with("refused") && told.contains(with);
+        let response = caller.call(call).await;
+        let is_refusal = response.starts_with("refused") && response.contains(with);
         assert!(
-            is_told && told.lines().count() == 1,
-            "{call:.40}: {told:.300}"
+            is_refusal && response.lines().count() == 1,
+            "{call:.40}: {response:.300}"
         );
     }
 }
@@ -26,18 +26,17 @@ const CALLS: [&str; 6] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_without_one_order_on_several_disks_is_refused() {
+async fn namespace_that_is_lazy_or_has_several_shards_is_refused() {
     for (mode, shards) in [(Mode::Lazy, 1), (Mode::InSync, 2)] {
-        let folder = tempfile::tempdir().unwrap();
-        run(folder.path(), async |addresses, _| {
+        run(async |addresses, _| {
             let mode = mode.into();
             let policy = NamespacePolicy {
                 mode,
                 shards,
                 ..NamespacePolicy::default()
             };
-            make(&native(&addresses[..]).await, policy).await;
-            is_refused(
+            make(&client(&addresses[..]).await, policy).await;
+            assert_refused(
                 &mut Caller::new(&addresses[1..]),
                 &CALLS,
                 "delete it, and make it with `understudy etcd enable`",
@@ -49,14 +48,12 @@ async fn a_namespace_without_one_order_on_several_disks_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_and_what_is_too_large_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn counters_and_oversized_requests_are_refused() {
+    run_enabled(async |addresses| {
         let mut caller = Caller::new(&addresses[1..]);
-        let client = native(&addresses[..]).await;
+        let client = client(&addresses[..]).await;
         client.namespace("etcd").add("a", "", 1).await.unwrap();
-        is_refused(&mut caller, &["get a", "get a b", "put a 1"], "a counter").await;
+        assert_refused(&mut caller, &["get a", "get a b", "put a 1"], "a counter").await;
         let (key, value) = ("k".repeat(5_000), "v".repeat(1_100_000));
         let large = [
             format!("get {key}"),
@@ -64,7 +61,7 @@ async fn counters_and_what_is_too_large_are_refused() {
             format!("put k {value}"),
         ];
         let large = large.each_ref().map(String::as_str);
-        is_refused(
+        assert_refused(
             &mut caller,
             &large,
             "code 3: etcdserver: request is too large",

@@ -1,4 +1,5 @@
-//! Random sequences of calls, as lines of a transcript. Each has keys and leases of its own, so that many can run at once.
+//! Generates random sequences of calls as transcript lines. Each sequence has its own keys and leases, so that many can
+//! run at once.
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -9,7 +10,7 @@ pub const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
 pub enum Step {
     Call(String),
-    /// From the revision of that write on, if one is named.
+    /// A watch, which starts at the named write's revision if there is one.
     Watch(WatchCreateRequest, Option<String>),
 }
 
@@ -24,7 +25,7 @@ impl Sequence {
         Sequence { seed, random }
     }
 
-    /// Which of three clients does what, after so many writes.
+    /// Picks one of three clients and its next step. `writes` is the number of writes so far.
     pub fn next(&mut self, writes: usize) -> (usize, Step) {
         let client = self.below(3);
         let call = match self.below(20) {
@@ -40,7 +41,7 @@ impl Sequence {
         (client, Step::Call(call))
     }
 
-    /// So that most calls find a lease, and keys.
+    /// Returns setup calls, so that most later calls find a lease and keys.
     pub fn first_calls(&self) -> [String; 2] {
         let (seed, lease) = (self.seed, self.seed * 2 + 1);
         [
@@ -49,7 +50,7 @@ impl Sequence {
         ]
     }
 
-    /// Each key is put, and then all are deleted: every watch hears of one of these last.
+    /// Returns final calls that put each key and then delete all, so that every watch ends with one of these events.
     pub fn last_calls(&self) -> [String; 2] {
         let seed = self.seed;
         let puts = KEYS.map(|key| format!("put {seed}/{key} last prev=yes"));
@@ -79,7 +80,7 @@ impl Sequence {
         format!("{}/{key}", self.seed)
     }
 
-    /// One, or a range, which may be empty.
+    /// Returns one key or a range, which may be empty.
     fn keys(&mut self) -> String {
         match self.below(4) {
             0 => format!("{0}/ {0}0", self.seed),
@@ -88,12 +89,12 @@ impl Sequence {
         }
     }
 
-    /// Mostly the one that was granted first.
+    /// Returns a lease id, mostly the one that was granted first.
     fn lease(&mut self) -> u64 {
         self.seed * 2 + 1 + u64::from(self.below(3) == 0)
     }
 
-    /// Of a write so far, or one that never comes.
+    /// Returns the revision of an earlier write, or one that never exists.
     fn revision(&mut self, writes: usize) -> String {
         format!("r{}", 1 + self.below(writes + 1))
     }

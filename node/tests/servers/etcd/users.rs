@@ -1,19 +1,17 @@
-//! Users over gRPC, and the calls for which etcd 3.5.16 asks for less than Understudy does.
+//! Tests etcd users over gRPC, and the calls for which etcd 3.5.16 requires fewer permissions than Understudy does.
 
 use super::calls::Caller;
-use super::enable;
 use super::json::Poster;
-use crate::nodes::run;
+use super::requests::{put, transaction};
+use super::run_enabled;
 use tonic::{Code, Request};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::auth_client::AuthClient;
 use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn token_is_valid_at_every_node_and_most_calls_need_one() {
+    run_enabled(async |addresses| {
         let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
         caller.call("grant 1 2").await;
         caller.call("put mortal 1 lease=1").await;
@@ -39,11 +37,14 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
             "election/campaign",
             "election/observe",
         ] {
-            let told = poster.call(&format!("{path} {{}}")).await;
-            assert!(told.contains("user name is empty"), "{path}: {told}");
+            let response = poster.call(&format!("{path} {{}}")).await;
+            assert!(
+                response.contains("user name is empty"),
+                "{path}: {response}"
+            );
         }
 
-        // A copy may not have heard of it yet.
+        // A secondary may not know yet that authentication is enabled.
         for end in ["", r#","range_end":<n>"#] {
             let stale = format!(r#"kv/range {{"key":<mortal>,"serializable":true{end}}}"#);
             super::until("copies refuse", async || {
@@ -63,12 +64,14 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
             .await;
         let token = token.unwrap().into_inner().token;
         let mut get = async |token: &str| {
-            let mut asked = Request::new(pb::RangeRequest {
+            let mut request = Request::new(pb::RangeRequest {
                 key: "mortal".into(),
                 ..pb::RangeRequest::default()
             });
-            asked.metadata_mut().insert("token", token.parse().unwrap());
-            KvClient::new(caller.next()).range(asked).await
+            request
+                .metadata_mut()
+                .insert("token", token.parse().unwrap());
+            KvClient::new(caller.next()).range(request).await
         };
         for _ in 0..3 {
             get(&token).await.unwrap();
@@ -77,7 +80,7 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
             get("other").await.unwrap_err().code(),
             Code::Unauthenticated
         );
-        // The node is no user, and still ends leases.
+        // The node expires leases although it is not a user.
         super::until("the lease ends", async || {
             (get(&token).await.unwrap().get_ref().count == 0).then_some(())
         })
@@ -87,10 +90,8 @@ async fn a_token_counts_at_every_node_and_little_is_done_without_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_grant_that_was_refused_leaves_nothing_and_takes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+async fn refused_lease_grant_has_no_effect() {
+    run_enabled(async |addresses| {
         let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
         for call in [
             r#"auth/user/add {"name":"root","password":"r"}"#,
@@ -111,7 +112,7 @@ async fn a_grant_that_was_refused_leaves_nothing_and_takes_nothing() {
         client.auth_disable(disable).await.unwrap();
 
         assert_eq!(caller.call("grant 1 3").await, "lease 1 for 3 s");
-        // It is there already, and has to end all the same.
+        // The lease exists already, and must still expire.
         caller.call("grant 1 3").await;
         super::until("the lease ends", async || {
             (caller.call("leases").await == "[]").then_some(())
@@ -123,9 +124,7 @@ async fn a_grant_that_was_refused_leaves_nothing_and_takes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_fills_a_lease_with_transactions_of_many_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    run(folder.path(), async |addresses, _| {
-        enable(&addresses[..]).await;
+    run_enabled(async |addresses| {
         let (mut caller, mut poster) = (Caller::new(&addresses[1..]), Poster::new(&addresses[1..]));
         caller.call("grant 1 600").await;
         for call in [
@@ -143,21 +142,12 @@ async fn a_user_fills_a_lease_with_transactions_of_many_keys() {
         let mut client = AuthClient::new(caller.next());
         let token = client.authenticate(pb::AuthenticateRequest { name, password });
         let token = token.await.unwrap().into_inner().token;
-        let put = |number| pb::RequestOp {
-            request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
-                key: format!("a{number}").into(),
-                lease: 1,
-                ..pb::PutRequest::default()
-            })),
-        };
-        // If the lease's keys were looked at for each put, that would be more than a request may.
+        let put = |number| put(format!("a{number}").into(), 1);
+        // Reading the lease's keys for each put would exceed the read limit of a request.
         for numbers in [0..128, 128..256] {
-            let mut asked = Request::new(pb::TxnRequest {
-                success: numbers.map(put).collect(),
-                ..pb::TxnRequest::default()
-            });
-            asked.metadata_mut().insert("token", token.parse().unwrap());
-            KvClient::new(caller.next()).txn(asked).await.unwrap();
+            let mut request = Request::new(transaction(numbers.map(put).collect()));
+            request.metadata_mut().insert("token", token.parse().unwrap());
+            KvClient::new(caller.next()).txn(request).await.unwrap();
         }
     })
     .await;

@@ -1,6 +1,6 @@
-//! The client's end of a stream of watches.
+//! The client's end of a watch stream.
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -13,59 +13,67 @@ use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::mvccpb::Event;
 
 pub struct Watcher {
-    say: mpsc::Sender<pb::WatchRequest>,
-    heard: Streaming<pb::WatchResponse>,
+    requests: mpsc::Sender<pb::WatchRequest>,
+    responses: Streaming<pb::WatchResponse>,
 }
 
 impl Watcher {
-    /// With its first watch, and the answer to that: etcd says nothing before.
+    /// Opens the stream with its first watch, and returns that watch's response. etcd sends nothing before it.
     pub async fn begin(
         server: Channel,
         first: pb::WatchCreateRequest,
     ) -> (Watcher, pb::WatchResponse) {
-        let (say, said) = mpsc::channel(128);
+        let (requests, outgoing) = mpsc::channel(128);
         let request_union = Some(RequestUnion::CreateRequest(first));
-        say.send(pb::WatchRequest { request_union }).await.unwrap();
-        let heard = WatchClient::new(server)
-            .watch(ReceiverStream::new(said))
+        requests
+            .send(pb::WatchRequest { request_union })
+            .await
+            .unwrap();
+        let responses = WatchClient::new(server)
+            .watch(ReceiverStream::new(outgoing))
             .await;
         let mut watcher = Watcher {
-            say,
-            heard: heard.unwrap().into_inner(),
+            requests,
+            responses: responses.unwrap().into_inner(),
         };
         let created = watcher.next().await;
         assert!(created.created, "{created:?}");
         (watcher, created)
     }
 
-    pub async fn ask(&self, asked: RequestUnion) {
-        let request_union = Some(asked);
-        self.say
+    pub async fn send(&self, request: RequestUnion) {
+        let request_union = Some(request);
+        self.requests
             .send(pb::WatchRequest { request_union })
             .await
             .unwrap();
     }
 
-    pub async fn create(&mut self, asked: pb::WatchCreateRequest) -> pb::WatchResponse {
-        self.ask(RequestUnion::CreateRequest(asked)).await;
+    pub async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
+        self.send(RequestUnion::CreateRequest(request)).await;
         let created = self.next().await;
         assert!(created.created, "{created:?}");
         created
     }
 
-    /// All events that are told before the answer to a request for progress, each with its watch.
+    /// Returns all events, each with its watch id, up to a progress response with at least `revision`.
     pub async fn until_progress(&mut self, revision: i64) -> Vec<(i64, Event)> {
         let mut events = Vec::new();
         loop {
-            self.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+            self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
                 .await;
             let progress = loop {
-                let told = self.next().await;
-                assert!(!told.canceled, "{told:?}");
-                if told.watch_id == -1 {
-                    break told;
+                let response = self.next().await;
+                assert!(!response.canceled, "{response:?}");
+                if response.watch_id == -1 {
+                    break response;
                 }
-                events.extend(told.events.into_iter().map(|event| (told.watch_id, event)));
+                events.extend(
+                    response
+                        .events
+                        .into_iter()
+                        .map(|event| (response.watch_id, event)),
+                );
             };
             if progress.header.unwrap().revision >= revision {
                 return events;
@@ -74,7 +82,7 @@ impl Watcher {
     }
 
     pub async fn next(&mut self) -> pb::WatchResponse {
-        let next = timeout(PATIENCE, self.heard.message()).await;
+        let next = timeout(TIMEOUT, self.responses.message()).await;
         next.expect("something is told")
             .unwrap()
             .expect("the stream goes on")

@@ -1,4 +1,4 @@
-//! Names that applications bind: watched, and listed.
+//! Tests watching and listing the names that applications bind.
 
 use super::group::{LIMIT, channel, managers};
 use understudy_client::Client;
@@ -46,12 +46,12 @@ async fn bindings_are_watched_without_a_hole_from_any_manager() {
         one.bind(bind(&format!("w/{number}"))).await.unwrap();
         one.bind(bind(&format!("wide/{number}"))).await.unwrap();
     }
-    let asked = NamingWatchRequest {
+    let request = NamingWatchRequest {
         after_revision: Some(begin),
         prefix: "w".to_string(),
         all_tables: false,
     };
-    let mut stream = two.watch(asked).await.unwrap().into_inner();
+    let mut stream = two.watch(request).await.unwrap().into_inner();
     for number in 20..40 {
         one.bind(bind(&format!("w/{number}"))).await.unwrap();
     }
@@ -71,7 +71,7 @@ async fn bindings_are_watched_without_a_hole_from_any_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_bindings_comes_whole_however_long_it_is() {
+async fn list_of_bindings_is_complete_at_any_length() {
     let managers = managers(1).await;
     let address = managers[&1].address();
     let mut naming = NamingClient::new(channel(&address));
@@ -95,23 +95,23 @@ async fn a_list_of_bindings_comes_whole_however_long_it_is() {
         "5.8 MB, which no message to this client may have"
     );
 
-    let mut ask = async |prefix: &str, in_pages| {
-        let asked = ListBindingsRequest {
+    let mut list = async |prefix: &str, in_pages| {
+        let request = ListBindingsRequest {
             prefix: prefix.to_string(),
             in_pages,
             ..Default::default()
         };
-        naming.list_bindings(asked).await.unwrap().into_inner()
+        naming.list_bindings(request).await.unwrap().into_inner()
     };
-    let page = ask("many", true).await;
+    let page = list("many", true).await;
     assert!(
         page.more && page.bindings.len() < 20,
         "{}",
         page.bindings.len()
     );
-    let all = ask("few", false).await;
+    let all = list("few", false).await;
     assert!(
         !all.more && all.bindings.len() == 2,
-        "who asks for no pages gets all"
+        "a request without paging returns everything"
     );
 }

@@ -1,5 +1,5 @@
-//! What managers make of certificates: which nodes may register, whose request ids somebody uses, and that nobody but a founder over TLS
-//! lets a cluster begin with grants.
+//! Tests how managers use certificates: which nodes may register, who may use a request id, and that only a founder
+//! over TLS can make a cluster begin with grants.
 
 use super::bindings::bind;
 use super::group::{LIMIT, Manager, channel, eventually, managers};
@@ -12,14 +12,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use understudy_managers::manager::services::cluster::ClusterServer;
 use understudy_managers::manager::services::heartbeat::HeartbeatServer;
-use understudy_ports::access::Access;
-use understudy_ports::clock;
-use understudy_ports::listening::{Listener, serve, server};
-use understudy_ports::stop::{Stopper, stopper};
-use understudy_ports::tls::{Acceptor, Authority, CertificateRequest, Files, Role, Tls};
-use understudy_ports::transport::connector;
-use understudy_ports::wire::manager_calls::RegisterRequest;
-use understudy_ports::wire::request_id;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::cluster_server::ClusterServer as ClusterService;
@@ -33,8 +25,16 @@ use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::access::{
     AccessChange, AccessTable, AccessUpdate, Administrator, GRANTS_FROM_FOUNDING,
 };
-use understudy_protocol::tables::refusal::{FOLDER_OF, REVISION};
+use understudy_protocol::tables::refusal::{DIR_OF, REVISION};
 use understudy_protocol::tables::{Command, Envelope, LaunchId, Registration, Tables};
+use understudy_runtime::access::Access;
+use understudy_runtime::clock;
+use understudy_runtime::listening::{Listener, serve, server};
+use understudy_runtime::stop::{Stopper, stopper};
+use understudy_runtime::tls::{Acceptor, Authority, CertificateRequest, Files, Role, Tls};
+use understudy_runtime::transport::connector;
+use understudy_wire::manager_calls::RegisterRequest;
+use understudy_wire::request_id;
 
 static IDS: AtomicU64 = AtomicU64::new(1);
 
@@ -49,7 +49,7 @@ fn next_id() -> RequestId {
 async fn run(manager: &Manager, command: Command) {
     let id = next_id();
     let view = manager.group.read(LIMIT).await.unwrap();
-    let client = view.look(|tables| tables.id_of_server(id.client));
+    let client = view.with(|tables| tables.id_of_server(id.client));
     let envelope = Envelope {
         id: RequestId { client, ..id },
         command,
@@ -60,7 +60,8 @@ async fn run(manager: &Manager, command: Command) {
 
 async fn register(channel: &Channel, name: &str, store: u128) -> Result<(), Failure> {
     match register_after(channel, name, store, None).await {
-        // Another process may live there, and this one has its folder.
+        // Another process may be running under this name, and this one has its directory: retry with the row's
+        // revision.
         Err(refused) if refused.metadata.contains_key(REVISION) => {
             let revision = refused.metadata[REVISION].parse().unwrap();
             register_after(channel, name, store, Some(Revision(revision))).await
@@ -97,39 +98,39 @@ async fn register_after(
     registered.map(drop).map_err(refused)
 }
 
-/// A CA, and a port that takes its certificates.
+/// A CA, and a port that accepts its certificates.
 struct Port {
-    folder: TempDir,
+    dir: TempDir,
     address: String,
     _stopper: Stopper,
 }
 
 impl Port {
     async fn serve(routes: Routes, access: Access) -> Port {
-        let folder = tempfile::tempdir().unwrap();
-        Authority::create(folder.path(), 1).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        Authority::create(dir.path(), 1).unwrap();
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap().to_string();
-        let own = certify(folder.path(), "here", Role::Manager);
-        let listener = Listener::over(port, Some(Acceptor::new(own))).guarded(access);
+        let own = certify(dir.path(), "here", Role::Manager);
+        let listener = Listener::new(port, Some(Acceptor::new(own))).with_access(access);
         let (_stopper, stop) = stopper();
         tokio::spawn(async move { serve(server(), routes, listener, 16, stop).await });
         Port {
-            folder,
+            dir,
             address,
             _stopper,
         }
     }
 
     fn channel(&self, name: &str, role: Role) -> Channel {
-        let tls = certify(self.folder.path(), name, role);
+        let tls = certify(self.dir.path(), name, role);
         let channel = connector(Some(&tls)).channel(&self.address, |endpoint| endpoint);
         channel.unwrap()
     }
 }
 
-fn certify(folder: &Path, name: &str, role: Role) -> Tls {
-    let wanted = CertificateRequest {
+fn certify(dir: &Path, name: &str, role: Role) -> Tls {
+    let request = CertificateRequest {
         name: name.to_string(),
         roles: vec![role],
         hosts: match role {
@@ -139,24 +140,24 @@ fn certify(folder: &Path, name: &str, role: Role) -> Tls {
         days: 1,
         renew: false,
     };
-    let authority = Authority::open(folder).unwrap();
-    authority.issue(wanted).unwrap();
-    Tls::load(Files::beside(folder.join(format!("{name}.crt")))).unwrap()
+    let authority = Authority::open(dir).unwrap();
+    authority.issue(request).unwrap();
+    Tls::load(Files::beside(dir.join(format!("{name}.crt")))).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_runs_a_command_under_the_request_ids_of_another() {
+async fn caller_cannot_use_the_request_ids_of_another() {
     let managers = managers(1).await;
     let manager = &managers[&1];
     let mut table = AccessTable::default();
-    table.take(&AccessUpdate::Switched(true), Revision(1));
+    table.apply(&AccessUpdate::Switched(true), Revision(1));
     let access = Access::default();
     access.update(&table);
     let routes = Routes::new(ClusterService::new(ClusterServer::new(
         manager.group.clone(),
     )));
     let port = Port::serve(routes, access).await;
-    // Where no node is, no leader sets it.
+    // Without nodes, no leader sets the cluster's clock.
     let clock = Command::RaiseClock {
         from_ms: 0,
         to_ms: clock::unix_ms(),
@@ -189,7 +190,7 @@ async fn a_known_store_comes_back_under_any_certificate_and_a_new_node_needs_its
     let port = Port::serve(routes, Access::default()).await;
     let db1 = port.channel("db1", Role::Node);
 
-    // It has the machine's name, and grants are not on yet.
+    // The node uses the machine's name, which is allowed while grants are off.
     eventually("a node registers", || async {
         register(&db1, "host-7", 1).await.ok()
     })
@@ -202,7 +203,7 @@ async fn a_known_store_comes_back_under_any_certificate_and_a_new_node_needs_its
     run(manager, Command::ChangeAccess { by, change }).await;
     assert_eq!(register(&db1, "host-7", 1).await, Ok(()), "after a restart");
     let remade = register(&db1, "host-8", 1).await.unwrap_err();
-    assert_eq!(remade.metadata[FOLDER_OF], "host-7", "{remade}");
+    assert_eq!(remade.metadata[DIR_OF], "host-7", "{remade}");
     let new = register(&db1, "host-9", 2).await.unwrap_err();
     assert_eq!(new.reason, Reason::NotAllowed);
     assert!(new.message.contains("create-server"), "{new}");
@@ -216,7 +217,7 @@ async fn a_cluster_in_plain_text_never_begins_with_grants() {
     for _ in 0..20 {
         let managers = managers(1).await;
         let manager = &managers[&1];
-        // As through a manager of an earlier version, which takes the name from anybody.
+        // Bind the name as a manager of an earlier version would, which accepts it from any caller.
         let armed = Command::Bind {
             name: GRANTS_FROM_FOUNDING.to_string(),
             endpoints: vec!["on".to_string()],
@@ -225,15 +226,15 @@ async fn a_cluster_in_plain_text_never_begins_with_grants() {
         };
         run(manager, armed).await;
         let view = manager.group.read(LIMIT).await.unwrap();
-        if view.look(has_level) {
-            // Too late: the level has risen before.
+        if view.with(has_level) {
+            // Too late: the feature level has already risen.
             continue;
         }
         eventually("the level rises", || async {
-            view.look(has_level).then_some(())
+            view.with(has_level).then_some(())
         })
         .await;
-        assert!(!view.look(|tables| tables.access().is_on() || is_bound(tables)));
+        assert!(!view.with(|tables| tables.access().is_on() || is_bound(tables)));
 
         let mut naming = NamingClient::new(channel(&manager.address()));
         let unbind = UnbindRequest {

@@ -1,9 +1,7 @@
-//! The level of what all members know: it rises by itself, and is held by a setting.
+//! Tests the feature level, which all members support: it rises automatically, and a setting can cap it.
 
 use super::group::{channel, eventually, managers};
 use understudy_client::Client;
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::RegisterRequest;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::heartbeat_client::HeartbeatClient;
 use understudy_proto::v1::{ControlRequest, SettingsChange};
@@ -11,6 +9,8 @@ use understudy_proto::{ClientId, RequestId, Sequence, StoreId};
 use understudy_protocol::control::message;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::Registration;
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::RegisterRequest;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_feature_level_rises_and_no_older_version_gets_in_after_that() {
@@ -55,7 +55,7 @@ async fn the_feature_level_rises_and_no_older_version_gets_in_after_that() {
     };
     let late = cluster.change_settings(held(known - 1)).await.unwrap_err();
     assert!(late.to_string().contains("no way back"), "{late}");
-    // Twice free: nobody holds it any more, and that is no error.
+    // Removing the cap (0) twice is not an error.
     for max in [known, known + 1, 0, 0] {
         let settings = cluster.change_settings(held(max)).await.unwrap();
         assert_eq!(settings.settings.unwrap().feature_level_max, max);

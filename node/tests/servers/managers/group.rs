@@ -1,4 +1,4 @@
-//! The managers of a test, each with its services on a port of its own.
+//! Starts the managers of a test, each with its services on its own port.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use understudy_managers::raft::{
     ClusterControl, ClusterControlSettings, Group, GroupConfig, ManagerNode, RaftServer,
     RaftSettings,
 };
-use understudy_ports::connector::Connector;
-use understudy_ports::listening::{serve, server};
-use understudy_ports::stop::stopper;
 use understudy_proto::v1::cluster_server::ClusterServer as ClusterService;
 use understudy_proto::v1::heartbeat_server::HeartbeatServer as HeartbeatService;
 use understudy_proto::v1::naming_server::NamingServer as NamingService;
 use understudy_proto::v1::raft_server::RaftServer as RaftService;
+use understudy_runtime::connector::Connector;
+use understudy_runtime::listening::{serve, server};
+use understudy_runtime::stop::stopper;
 
-/// No test waits that long unless something is broken.
+/// No test waits this long unless something is broken.
 pub const LIMIT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 256;
 
@@ -31,7 +31,7 @@ pub struct Manager {
     pub control: ClusterControl,
     address: String,
     served: JoinHandle<()>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 pub async fn managers(count: u64) -> BTreeMap<u64, Manager> {
@@ -61,11 +61,11 @@ async fn manager(
     listener: TcpListener,
     initial_managers: BTreeMap<u64, ManagerNode>,
 ) -> Manager {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let config = GroupConfig {
         id,
-        folder: folder.path().to_path_buf(),
+        dir: dir.path().to_path_buf(),
         has_cluster: false,
         initial_managers,
         internal_address: address.clone(),
@@ -91,7 +91,7 @@ async fn manager(
         control,
         address,
         served,
-        _folder: folder,
+        _dir: dir,
     }
 }
 
@@ -112,7 +112,7 @@ pub fn channel(address: &str) -> Channel {
         .connect_lazy()
 }
 
-/// Repeats what a starting or leaderless cluster may refuse.
+/// Retries an attempt that a starting or leaderless cluster may refuse.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     what: &str,
     mut attempt: impl FnMut() -> F,

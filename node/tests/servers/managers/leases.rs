@@ -1,23 +1,20 @@
-//! Leases, and what becomes of them when a primary or the leader falls.
+//! Tests leases when a primary or the leader fails.
 
 use super::group::{channel, eventually, managers};
 use super::nodes::Node;
-use understudy_ports::clock;
+use crate::nodes::policy;
 use understudy_proto::v1::cluster_client::ClusterClient;
 use understudy_proto::v1::naming_client::NamingClient;
-use understudy_proto::v1::{CreateNamespaceRequest, NamespacePolicy, RouteRequest, RouteResponse};
+use understudy_proto::v1::{CreateNamespaceRequest, RouteRequest, RouteResponse};
 use understudy_proto::{Epoch, ShardId};
+use understudy_runtime::clock;
 
 async fn create_namespace(address: &str, copies: u32) {
     let client = ClusterClient::new(channel(address));
     eventually("a namespace is made", || {
         let mut client = client.clone();
         async move {
-            let policy = NamespacePolicy {
-                copies,
-                shards: 2,
-                ..Default::default()
-            };
+            let policy = policy(2, copies);
             let request = CreateNamespaceRequest {
                 name: "n".to_string(),
                 policy: Some(policy),
@@ -30,8 +27,8 @@ async fn create_namespace(address: &str, copies: u32) {
     .await;
 }
 
-/// The route, once every shard has that primary.
-async fn route_led_by(address: &str, wanted: impl Fn(u64) -> bool + Copy) -> RouteResponse {
+/// Waits until every shard's primary satisfies `predicate`, and returns the route.
+async fn route_led_by(address: &str, predicate: impl Fn(u64) -> bool + Copy) -> RouteResponse {
     let client = NamingClient::new(channel(address));
     eventually("all shards are led", || {
         let mut client = client.clone();
@@ -41,8 +38,8 @@ async fn route_led_by(address: &str, wanted: impl Fn(u64) -> bool + Copy) -> Rou
                 ..Default::default()
             };
             let route = client.route(request).await.ok()?.into_inner();
-            let led =
-                route.shards.len() == 2 && route.shards.iter().all(|shard| wanted(shard.primary));
+            let led = route.shards.len() == 2
+                && route.shards.iter().all(|shard| predicate(shard.primary));
             led.then_some(route)
         }
     })
@@ -86,7 +83,7 @@ async fn a_primary_that_falls_silent_is_replaced_and_its_leases_end_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_go_on_under_a_new_leader() {
+async fn leases_continue_under_a_new_leader() {
     let mut managers = managers(3).await;
     let address = managers[&1].address();
     let node = Node::start("only", 1, &address).await;

@@ -1,7 +1,8 @@
-//! Managers with all their services, and nodes that register, beat, follow the tables and let themselves be sealed.
+//! Tests managers with all their services, against nodes that register, send heartbeats, follow the tables and accept
+//! seals.
 //!
-//! The nodes here have the real lease logic and no data: what is tested is that the managers place, grant, seal and
-//! promote over real connections, and that nothing of it is lost with a leader.
+//! These nodes have the real lease logic but no data. The tests check that the managers place, grant, seal and promote
+//! over real connections, and that none of this is lost with a leader.
 
 mod bindings;
 mod certificates;

@@ -1,4 +1,4 @@
-//! Nodes with leases and without data.
+//! Test nodes that have leases but no data.
 
 use super::group::{channel, eventually};
 use std::collections::BTreeMap;
@@ -9,10 +9,6 @@ use tokio::task::JoinHandle;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status};
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::{
-    FollowItem, FollowRequest, RegisterRequest, RegisterResponse,
-};
 use understudy_proto::v1::heartbeat_client::HeartbeatClient;
 use understudy_proto::v1::replica_server::{Replica, ReplicaServer};
 use understudy_proto::v1::{ControlRequest, ControlResponse};
@@ -27,6 +23,10 @@ use understudy_protocol::control::message::{
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{Address, Changed, Registration, ShardRow, Tables};
 use understudy_protocol::time;
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::{
+    FollowItem, FollowRequest, RegisterRequest, RegisterResponse,
+};
 
 pub struct Node {
     pub control: Arc<Mutex<NodeControl>>,
@@ -46,17 +46,17 @@ impl Replica for Copies {
         &self,
         request: Request<ControlRequest>,
     ) -> Result<Response<ControlResponse>, Status> {
-        let asked: SealRequest = message::decode(&request.into_inner().payload).unwrap();
+        let body: SealRequest = message::decode(&request.into_inner().payload).unwrap();
         let control = self.control.lock().unwrap().clone().unwrap();
-        for seal in &asked.seals {
-            control.lock().unwrap().give_up(seal.shard);
+        for seal in &body.seals {
+            control.lock().unwrap().release(seal.shard);
         }
         let sealed = SealOutcome::Sealed {
             last: LogPosition::new(1, 1),
         };
         let answer = SealAnswer {
             from: self.process.lock().unwrap().unwrap(),
-            seals: asked
+            seals: body
                 .seals
                 .into_iter()
                 .map(|seal| (seal.claim(), sealed))
@@ -73,16 +73,16 @@ impl Replica for Copies {
         &self,
         request: Request<ControlRequest>,
     ) -> Result<Response<ControlResponse>, Status> {
-        let asked: HandOverRequest = message::decode(&request.into_inner().payload).unwrap();
+        let body: HandOverRequest = message::decode(&request.into_inner().payload).unwrap();
         let promised = HandOverOutcome::Promised {
             last: LogPosition::new(1, 1),
         };
         let answer = HandOverAnswer {
             from: self.process.lock().unwrap().unwrap(),
-            hand_overs: asked
+            hand_overs: body
                 .hand_overs
                 .into_iter()
-                .map(|wanted| (wanted, promised))
+                .map(|hand_over| (hand_over, promised))
                 .collect(),
         };
         let payload = message::encode(&answer).into();
@@ -226,13 +226,13 @@ pub async fn beat(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse
     }
 }
 
-/// Claims what the tables name this process for, from whichever manager answers.
+/// Follows the tables from any manager that responds, and claims the shards whose primary is this process.
 async fn follow(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse) {
     let mut after = None;
     for (_, address) in registered.managers.iter().cycle() {
         let mut client = HeartbeatClient::new(channel(address));
-        let asked = message::encode(&FollowRequest { after });
-        if let Ok(stream) = client.follow(request(&registered, asked)).await {
+        let payload = message::encode(&FollowRequest { after });
+        if let Ok(stream) = client.follow(request(&registered, payload)).await {
             let mut stream = stream.into_inner();
             let mut snapshot = Vec::new();
             while let Ok(Some(item)) = stream.message().await {
@@ -242,7 +242,7 @@ async fn follow(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse) 
                         if last {
                             let tables = Tables::decode(&std::mem::take(&mut snapshot)).unwrap();
                             for (shard, entry) in tables.shards() {
-                                take(&control, *shard, entry);
+                                apply_row(&control, *shard, entry);
                             }
                             after = Some(tables.revision());
                         }
@@ -250,7 +250,7 @@ async fn follow(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse) 
                     FollowItem::Changes { revision, changes } => {
                         for change in changes {
                             if let Changed::Shard(shard, entry) = change.what {
-                                take(&control, shard, &entry);
+                                apply_row(&control, shard, &entry);
                             }
                         }
                         after = Some(revision);
@@ -262,17 +262,17 @@ async fn follow(control: Arc<Mutex<NodeControl>>, registered: RegisterResponse) 
     }
 }
 
-fn take(control: &Mutex<NodeControl>, shard: ShardId, entry: &ShardRow) {
+fn apply_row(control: &Mutex<NodeControl>, shard: ShardId, entry: &ShardRow) {
     let mut control = control.lock().unwrap();
     let process = control.process();
     if entry.primary == Some(process) {
         control.claim(shard, entry.epoch);
     } else {
-        control.give_up(shard);
+        control.release(shard);
     }
     control.report(CopyReport {
         shard,
-        present: entry.names(process.copy()),
+        present: entry.has_copy(process.copy()),
         last: LogPosition::new(1, 1),
         promised: entry.epoch,
         followed: entry.epoch,

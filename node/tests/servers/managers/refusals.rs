@@ -1,4 +1,4 @@
-//! What the managers refuse, and how they say it.
+//! Tests the requests that the managers refuse, and their reason codes.
 
 use super::bindings::bind;
 use super::group::{channel, eventually, managers};
@@ -12,7 +12,7 @@ use understudy_proto::v1::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_is_said_by_its_reason() {
+async fn invalid_requests_get_their_reason_codes() {
     let managers = managers(1).await;
     let address = managers[&1].address();
     let mut naming = NamingClient::new(channel(&address));

@@ -1,21 +1,21 @@
-//! What holds for the whole cluster: its lengths of time, and its clock.
+//! Tests the cluster-wide timing settings and the cluster's clock.
 
 use super::group::{channel, eventually, managers};
 use super::nodes::{beat, register, request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use understudy_client::Client;
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::{NodeRequest, NodeResponse};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::SettingsChange;
 use understudy_proto::v1::heartbeat_client::HeartbeatClient;
 use understudy_proto::{ClientId, NodeId, RequestId, Sequence};
 use understudy_protocol::control::{NodeControl, message};
 use understudy_protocol::time;
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::{NodeRequest, NodeResponse};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lengths_are_changed_while_the_cluster_runs_and_only_when_they_go_together() {
+async fn timing_settings_change_at_run_time_only_if_consistent() {
     let managers = managers(3).await;
     let address = managers[&1].address();
     let client = Client::connect([format!("http://{address}")])
@@ -74,34 +74,34 @@ async fn lengths_are_changed_while_the_cluster_runs_and_only_when_they_go_togeth
     );
 }
 
-/// A new cluster's clock is at zero until its nodes were heard.
+/// A new cluster's clock is zero until its nodes have sent heartbeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_waits_for_the_clusters_clock() {
     let managers = managers(1).await;
     let address = managers[&1].address();
     let registered = register("n1", 1, "127.0.0.1:1", &address).await;
-    let ask = || {
+    let open_session = || {
         let client = ClientId::from_parts(clock::unix_ms(), 7);
         let id = RequestId {
             client: ClientId::from_parts(clock::unix_ms(), rand::random()),
             sequence: Sequence(1),
         };
-        let asked = NodeRequest::RegisterSession {
+        let body = NodeRequest::RegisterSession {
             id,
             client,
             owner: None,
         };
-        let request = request(&registered, message::encode(&asked));
+        let request = request(&registered, message::encode(&body));
         let mut heartbeat = HeartbeatClient::new(channel(&address));
         async move { heartbeat.request(request).await }
     };
-    let failure = Failure::from_status(&ask().await.unwrap_err()).unwrap();
+    let failure = Failure::from_status(&open_session().await.unwrap_err()).unwrap();
     assert_eq!(failure.reason, Reason::Starting, "{failure}");
 
     let interval = time::Duration::from_millis(100);
     let control = NodeControl::new(registered.process, vec![NodeId(1)], interval);
     let beating = tokio::spawn(beat(Arc::new(Mutex::new(control)), registered.clone()));
-    let answer = eventually("the clock is set", || async { ask().await.ok() }).await;
+    let answer = eventually("the clock is set", || async { open_session().await.ok() }).await;
     let answer: NodeResponse = message::decode(&answer.into_inner().payload).unwrap();
     assert!(matches!(answer, NodeResponse::Session(_)), "{answer:?}");
     beating.abort();

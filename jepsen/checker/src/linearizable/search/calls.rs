@@ -1,4 +1,5 @@
-//! What a search knows of the calls before it begins: the order of their events, which unknown ones are alike, who writes and who sees a value.
+//! Preprocesses the calls for a search: the order of their events, the groups of equal unknown calls, and the writers
+//! and observers of each value.
 
 use super::{Choice, Cursor, Search};
 use crate::history::NEVER;
@@ -11,37 +12,37 @@ pub enum Event {
     Return(u32),
 }
 
-/// Calls of unknown outcome that are alike.
+/// A group of equal calls with an unknown outcome.
 pub struct UnknownKind {
     pub class: Class,
     /// The events of their invocations.
     pub invoked: Vec<u32>,
-    /// After this event nobody can see what they leave.
+    /// After this event, no call can observe what these calls write.
     pub until: u32,
 }
 
-/// For models of plain values ([`Model::plain_values`]), by state.
+/// Indexes by state, for models of plain values ([`Model::plain_values`]).
 pub struct Values {
-    /// The call that must see it and returns last.
+    /// The last call to return among those that must observe the state.
     pub last_seen_by: FxHashMap<State, u32>,
-    /// Calls and kinds that leave it.
+    /// The calls and kinds that write the state.
     pub writers: FxHashMap<State, Vec<Choice>>,
-    /// After this event nobody can see it, neither a call that must be placed nor an unknown one that may be of use.
+    /// The event after which neither a required call nor a useful unknown one can observe the state.
     pub seen_until: FxHashMap<State, u32>,
 }
 
-/// For models that look ahead.
+/// Indexes for models that look ahead.
 pub struct Ahead {
-    /// Calls that only read and must be placed, by return.
+    /// The read-only calls that must be placed, in order of return.
     pub reads: Vec<u32>,
-    /// By event: the first of `reads` that returns there or later.
+    /// For each event, the first of `reads` that returns there or later.
     pub first: Vec<u32>,
-    /// By event: the resetting calls that were invoked before it.
+    /// For each event, the number of resetting calls invoked before it.
     pub resets: Vec<u32>,
 }
 
 impl<'a, M: Model> Search<'a, M> {
-    /// For `calls`, which are in the order of their invocations.
+    /// Prepares a search. `calls` must be in order of invocation.
     pub fn new(model: &'a mut M, calls: &'a [Call], start: State) -> Search<'a, M> {
         let events = events_of(calls);
         let mut invoked = vec![0; calls.len()];
@@ -80,7 +81,7 @@ impl<'a, M: Model> Search<'a, M> {
             failed: FxHashMap::default(),
             offered: vec![(0, NEVER); classes],
             round: 0,
-            looked_at: 0,
+            visited: 0,
             bytes: 0,
         };
         search.find_kinds(&seen_until);
@@ -98,13 +99,13 @@ impl<'a, M: Model> Search<'a, M> {
         let mut by_class: FxHashMap<Class, u32> = FxHashMap::default();
         for call in 0..self.calls.len() as u32 {
             let class = self.class(call);
-            if self.must(call) || self.model.reads(class) {
+            if self.is_required(call) || self.model.reads(class) {
                 continue;
             }
             let until = match self.model.plain_values() {
                 false => NEVER,
                 true => {
-                    let left = may_leave(self.model, class);
+                    let left = states_left(self.model, class);
                     left.filter_map(|left| seen_until.get(&left))
                         .max()
                         .copied()
@@ -130,15 +131,15 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The number of the event at a place of the history.
-    fn event_after(&self, place: u32) -> u32 {
+    /// Converts an event index of the whole history into an index of this search's events.
+    fn event_after(&self, index: u32) -> u32 {
         let position = |event: &Event| match *event {
             Event::Invoke(call) => self.calls[call as usize].invoked,
             Event::Return(call) => self.calls[call as usize].ended,
         };
-        match place {
+        match index {
             NEVER => NEVER,
-            place => self.events.partition_point(|event| position(event) < place) as u32,
+            index => self.events.partition_point(|event| position(event) < index) as u32,
         }
     }
 
@@ -151,7 +152,7 @@ impl<'a, M: Model> Search<'a, M> {
             writers: FxHashMap::default(),
             seen_until: events.collect(),
         };
-        for call in (0..self.calls.len() as u32).filter(|call| self.must(*call)) {
+        for call in (0..self.calls.len() as u32).filter(|call| self.is_required(*call)) {
             let class = self.class(call);
             if let Some(value) = self.model.needs(class) {
                 let last = values.last_seen_by.entry(value).or_insert(call);
@@ -159,13 +160,13 @@ impl<'a, M: Model> Search<'a, M> {
                     *last = call;
                 }
             }
-            for value in may_leave(self.model, class) {
+            for value in states_left(self.model, class) {
                 let writers = values.writers.entry(value).or_default();
                 writers.push(Choice::Open(call));
             }
         }
         for (index, kind) in self.kinds.iter().enumerate() {
-            for value in may_leave(self.model, kind.class) {
+            for value in states_left(self.model, kind.class) {
                 let writer = Choice::Unknown(index as u32);
                 values.writers.entry(value).or_default().push(writer);
             }
@@ -195,38 +196,38 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// By value, for models of plain values: after which place in the history nobody can see it, so that it makes no
-/// difference whether it was written; [`NEVER`]: somebody may always.
+/// Returns, for each value of a model of plain values, the event index after which no call can observe it, so that it
+/// no longer matters whether it was written. [`NEVER`] means that it may always be observed.
 pub fn seen_until<M: Model>(model: &M, calls: &[Call]) -> FxHashMap<State, u32> {
     let mut until: FxHashMap<State, u32> = FxHashMap::default();
     if !model.plain_values() {
         return until;
     }
     for call in calls.iter().filter(|call| call.ended != NEVER) {
-        for value in may_need(model, call.class) {
+        for value in states_needed(model, call.class) {
             let end = until.entry(value).or_default();
             *end = (*end).max(call.ended);
         }
     }
-    // An unknown call that somebody may depend on sees what it needs at any time, and so on from one to the next.
-    let mut leave: FxHashMap<State, Vec<&Call>> = FxHashMap::default();
+    // An unknown call on which another call may depend can observe its inputs at any time. This applies transitively.
+    let mut writers: FxHashMap<State, Vec<&Call>> = FxHashMap::default();
     for call in calls.iter().filter(|call| call.ended == NEVER) {
-        for value in may_leave(model, call.class) {
-            leave.entry(value).or_default().push(call);
+        for value in states_left(model, call.class) {
+            writers.entry(value).or_default().push(call);
         }
     }
-    let mut wanted: Vec<State> = until.keys().copied().collect();
-    while let Some(value) = wanted.pop() {
+    let mut pending: Vec<State> = until.keys().copied().collect();
+    while let Some(value) = pending.pop() {
         let end = until[&value];
-        let useful = leave
+        let useful = writers
             .get(&value)
             .into_iter()
             .flatten()
             .filter(|call| call.invoked < end);
         for call in useful {
-            for needed in may_need(model, call.class) {
+            for needed in states_needed(model, call.class) {
                 if until.insert(needed, NEVER) != Some(NEVER) {
-                    wanted.push(needed);
+                    pending.push(needed);
                 }
             }
         }
@@ -234,15 +235,15 @@ pub fn seen_until<M: Model>(model: &M, calls: &[Call]) -> FxHashMap<State, u32> 
     until
 }
 
-/// The states in which it makes a difference what the call finds.
-pub fn may_need<M: Model>(model: &M, class: Class) -> impl Iterator<Item = State> {
-    let transitions = model.transitions(class).iter().map(|(found, _)| *found);
+/// Returns the states on which the call's behaviour depends.
+pub fn states_needed<M: Model>(model: &M, class: Class) -> impl Iterator<Item = State> {
+    let transitions = model.transitions(class).iter().map(|(from, _)| *from);
     model.needs(class).into_iter().chain(transitions)
 }
 
-/// The states that it may leave and that somebody may need.
-pub fn may_leave<M: Model>(model: &M, class: Class) -> impl Iterator<Item = State> {
-    let transitions = model.transitions(class).iter().map(|(_, left)| *left);
+/// Returns the states that the call may write and that another call may need.
+pub fn states_left<M: Model>(model: &M, class: Class) -> impl Iterator<Item = State> {
+    let transitions = model.transitions(class).iter().map(|(_, to)| *to);
     model.leaves(class).into_iter().chain(transitions)
 }
 
@@ -258,7 +259,7 @@ pub fn events_of(calls: &[Call]) -> Vec<Event> {
     events.into_iter().map(|(_, event)| event).collect()
 }
 
-/// A bit for each call that must be placed; calls that are open at the same time have different ones.
+/// Assigns a bit to each call that must be placed. Calls that are open at the same time get different bits.
 pub fn slots_of(calls: usize, events: &[Event], returned: &[u32]) -> (Vec<u32>, usize) {
     let mut slot = vec![NEVER; calls];
     let mut free: Vec<u32> = Vec::new();

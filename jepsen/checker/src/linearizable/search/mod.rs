@@ -1,62 +1,65 @@
-//! Whether calls can be put into one order that their model allows: the search of Wing and Gong, with Lowe's two
-//! improvements: states that failed are remembered, and a call is put in place only when one that must have its place now
-//! (because it returns) needs it.
+//! Searches for an order of calls that their model allows. This is the algorithm of Wing and Gong with Lowe's two
+//! improvements: failed configurations are memoized, and a call is linearized (*placed*) just in time, only when a call
+//! that returns needs it. An *unknown* call is one whose outcome is unknown, and a *kind* is a group of equal unknown
+//! calls.
 //!
 //! Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability" (2017).
-//! Beyond them, each with the reason why nothing is lost:
+//! Further optimizations, each with the reason why it loses no order:
 //!
-//! - A read is put in place as soon as it is legal: it changes nothing, so what can follow later can follow now.
-//! - A call of unknown outcome is put in place only when the next one depends on it: otherwise the order without it is
-//!   legal too, and it is still at hand. Equal ones are interchangeable, so only their number counts.
-//! - What failed with some unknown calls used up fails with more of them used up; and only those count that were asked for
-//!   in vain on the way to that failure, for with any number of the others the same would have been tried.
-//! - A call of unknown outcome that leaves a value which nobody sees afterwards is left out, as above.
-//! - A state that a read to come rules out is not gone into ([`Model::leads_to`]; and for models of plain values: a value
-//!   that somebody still has to see is not left when nobody is left to write it).
-//! - A blind write whose value nobody has to see any more goes along, unseen, before the next blind write.
+//! - A read is placed as soon as it is legal. It changes nothing, so whatever could follow it later can follow it now.
+//! - An unknown call is placed only if the next call depends on it. Otherwise the order without it is legal too, and
+//!   the call stays available. Equal unknown calls are interchangeable, so only their number matters.
+//! - A configuration that failed with some unknown calls used also fails with more of them used. Only the kinds that
+//!   ran out on the way to that failure (*blocked* kinds) matter, because any number of the others gives the same
+//!   search.
+//! - An unknown call is dropped if no later call observes the value that it writes, for the same reason as above.
+//! - A state that a later read rules out is not explored ([`Model::leads_to`]). For models of plain values, a value
+//!   that a call must still observe is not overwritten if no writer of it remains.
+//! - A blind write whose value no call must still observe is placed, unobserved, right before the next blind write.
 
 mod calls;
 mod sets;
 
-pub use calls::{may_leave, seen_until};
+pub use calls::{seen_until, states_left};
 
 use crate::history::NEVER;
 use crate::linearizable::budget::Budget;
 use crate::model::{Call, Class, Model, State};
-use calls::{Ahead, Event, UnknownKind, Values, may_need};
+use calls::{Ahead, Event, UnknownKind, Values, states_needed};
 use rustc_hash::FxHashMap;
 use sets::{Bits, Used, clear, heap, is_set, is_within, set, use_up, used};
 use smallvec::SmallVec;
 
-/// No state.
+/// Marks the absence of a state.
 const NONE: State = State::MAX;
-/// Writers of one value that are looked through before it is taken for granted that one is left.
-const WRITERS_LOOKED_AT: usize = 8;
-/// Sets of used unknown calls that are remembered for one place; more are compared with only these.
+/// If a value has more writers than this, one of them is assumed to remain.
+const WRITERS_CHECKED_MAX: usize = 8;
+/// The maximum number of sets of used unknown calls that are memoized for one configuration. The oldest is evicted.
 const SETS_KEPT: usize = 64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SearchResult {
-    /// There is such an order.
+    /// An order exists.
     Order,
-    /// There is none.
+    /// No order exists.
     NoOrder,
-    /// The budget did not suffice to tell.
+    /// The budget ran out before a verdict.
     Exhausted,
 }
 
-/// How far an order has come.
+/// A node of the search: the calls placed so far, and the resulting state.
 #[derive(Clone)]
 struct Configuration {
-    /// The event that comes next: the return of a call that has no place yet.
+    /// The next event, which is the return of a call that is not placed yet.
     at: u32,
     state: State,
-    /// By slot: the open calls that have their place.
+    /// The open (invoked, not yet returned) calls that are placed. Each open call has one bit, its slot.
     done: Bits,
+    /// The number of placed unknown calls of each kind.
     used: Used,
-    /// Resetting calls that have their place.
+    /// The number of placed calls that reset the state.
     resets: u32,
-    /// The state before the unknown call that was placed last; what follows must depend on that call.
+    /// The state before the unknown call that was just placed. The next call must depend on that call.
     before_unknown: State,
 }
 
@@ -72,9 +75,9 @@ struct Frame {
     configuration: Configuration,
     choices: SmallVec<[Choice; 8]>,
     next: u32,
-    /// Kinds that were asked for in vain from here on, because all of them were used up.
+    /// The kinds that the search needed from this frame on, but whose calls were all used.
     blocked: Blocked,
-    /// What it took from the budget.
+    /// The bytes that this frame took from the budget.
     bytes: usize,
 }
 
@@ -91,34 +94,34 @@ pub struct Search<'a, M> {
     calls: &'a [Call],
     start: State,
     events: Vec<Event>,
-    /// By call: the events of its invocation and of its return ([`NEVER`] for unknown ones).
+    /// The invocation and return event of each call. Unknown calls return at [`NEVER`].
     invoked: Vec<u32>,
     returned: Vec<u32>,
-    /// By call: which bit of `done`.
+    /// Each call's bit in `done`.
     slot: Vec<u32>,
     slots: usize,
     kinds: Vec<UnknownKind>,
-    /// By call of unknown outcome: its kind; [`NEVER`] for what has no use.
+    /// The kind of each unknown call, or [`NEVER`] if the call is of no use.
     kind_of: Vec<u32>,
     values: Option<Values>,
     ahead: Option<Ahead>,
     cursor: Cursor,
     failed: FxHashMap<Key, SmallVec<[Used; 1]>>,
-    /// By class: the round of choosing in which it was offered last, and as which choice.
+    /// For each class, the last round in which it was offered, and its index among that round's choices.
     offered: Vec<(u64, u32)>,
     round: u64,
-    /// Places that were looked at.
-    pub looked_at: u64,
-    /// What `failed` takes.
+    /// The number of configurations visited.
+    pub visited: u64,
+    /// The size of `failed`.
     bytes: usize,
 }
 
-/// What is open before an event.
+/// The calls that are open just before an event.
 struct Cursor {
     at: u32,
-    /// By slot.
+    /// The open call in each slot.
     open: Vec<u32>,
-    /// By kind: how many were invoked.
+    /// The number of invoked calls of each kind.
     ready: Vec<u32>,
 }
 
@@ -127,11 +130,11 @@ impl<M: Model> Search<'_, M> {
         self.calls[call as usize].class
     }
 
-    fn must(&self, call: u32) -> bool {
+    fn is_required(&self, call: u32) -> bool {
         self.returned[call as usize] != NEVER
     }
 
-    /// What it took from its budget and has no use for any more.
+    /// Returns the bytes that the finished search can return to its budget.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -147,9 +150,9 @@ impl<M: Model> Search<'_, M> {
         };
         self.settle(&mut configuration);
         let mut stack: Vec<Frame> = Vec::new();
-        let mut coming = Some(configuration);
+        let mut pending = Some(configuration);
         loop {
-            if let Some(configuration) = coming.take() {
+            if let Some(configuration) = pending.take() {
                 if configuration.at as usize == self.events.len() {
                     return SearchResult::Order;
                 }
@@ -157,7 +160,7 @@ impl<M: Model> Search<'_, M> {
                     let kinds = set.iter().map(|(kind, _)| *kind).collect();
                     block(stack.last_mut(), kinds);
                 } else {
-                    self.looked_at += 1;
+                    self.visited += 1;
                     let (choices, blocked) = self.choices(&configuration);
                     let bytes = size_of::<Frame>()
                         + heap_of(&configuration)
@@ -185,14 +188,14 @@ impl<M: Model> Search<'_, M> {
                     let mut configuration = frame.configuration.clone();
                     self.seek(configuration.at);
                     match self.choose(&mut configuration, choice) {
-                        Ok(()) => coming = Some(configuration),
+                        Ok(()) => pending = Some(configuration),
                         Err(blocked) => block(stack.last_mut(), blocked),
                     }
                 }
                 None => {
-                    let failed = stack.pop().expect("it was there");
+                    let failed = stack.pop().expect("the stack is not empty");
                     budget.give_back(failed.bytes);
-                    let grown = self.remember(failed.configuration, &failed.blocked);
+                    let grown = self.memoize(failed.configuration, &failed.blocked);
                     block(stack.last_mut(), failed.blocked);
                     self.bytes += grown;
                     if !budget.take(0, grown) {
@@ -203,7 +206,7 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// What may get its place next, the call that returns first of all.
+    /// Returns the calls that may be placed next, starting with the one that returns first.
     fn choices(&mut self, configuration: &Configuration) -> (SmallVec<[Choice; 8]>, Blocked) {
         let mut choices = SmallVec::new();
         let mut blocked = Blocked::new();
@@ -214,15 +217,15 @@ impl<M: Model> Search<'_, M> {
             choices.push(Choice::Open(target));
         }
         self.round += 1;
-        let alike = self.class(target) as usize;
-        self.offered[alike] = (self.round, NEVER);
+        let target_class = self.class(target) as usize;
+        self.offered[target_class] = (self.round, NEVER);
         for slot in 0..self.slots {
             let call = self.cursor.open[slot];
             if call == NEVER || call == target || is_set(&configuration.done, slot) {
                 continue;
             }
             let class = self.class(call);
-            // Of calls that are alike only the one that returns first: in any order they can change places.
+            // Among equal calls, only the one that returns first is offered, because they can swap places in any order.
             let (round, index) = self.offered[class as usize];
             if round == self.round {
                 if let Some(Choice::Open(other)) = choices.get_mut(index as usize)
@@ -232,7 +235,7 @@ impl<M: Model> Search<'_, M> {
                 }
                 continue;
             }
-            // A read that is not done is not legal here.
+            // An open read that is not placed is illegal in this state.
             if !self.model.reads(class) && self.may_follow(configuration, class) {
                 self.offered[class as usize] = (self.round, choices.len() as u32);
                 choices.push(Choice::Open(call));
@@ -242,7 +245,7 @@ impl<M: Model> Search<'_, M> {
             true => self.offer_needed_unknown(configuration, &mut choices, &mut blocked),
             false => {
                 for kind in 0..self.kinds.len() as u32 {
-                    if self.is_left(configuration, kind, &mut blocked) {
+                    if self.is_available(configuration, kind, &mut blocked) {
                         self.offer_unknown(configuration, kind, &mut choices);
                     }
                 }
@@ -251,19 +254,24 @@ impl<M: Model> Search<'_, M> {
         (choices, blocked)
     }
 
-    fn is_left(&self, configuration: &Configuration, kind: u32, blocked: &mut Blocked) -> bool {
+    fn is_available(
+        &self,
+        configuration: &Configuration,
+        kind: u32,
+        blocked: &mut Blocked,
+    ) -> bool {
         let ready = self.cursor.ready[kind as usize];
         if ready == 0 || self.kinds[kind as usize].until < configuration.at {
             return false;
         }
-        let left = ready > used(&configuration.used, kind);
-        if !left && !blocked.contains(&kind) {
+        let has_unused = ready > used(&configuration.used, kind);
+        if !has_unused && !blocked.contains(&kind) {
             blocked.push(kind);
         }
-        left
+        has_unused
     }
 
-    /// Unless it changes nothing.
+    /// Offers an unknown call, unless it would leave the state unchanged.
     fn offer_unknown(
         &mut self,
         configuration: &Configuration,
@@ -279,7 +287,7 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// Unknown calls that leave what an open call needs, or what another such unknown call needs for that.
+    /// Offers the unknown calls that write a value which an open call needs, directly or through other unknown calls.
     fn offer_needed_unknown(
         &mut self,
         configuration: &Configuration,
@@ -289,34 +297,34 @@ impl<M: Model> Search<'_, M> {
         if self.kinds.is_empty() {
             return;
         }
-        let mut wanted: SmallVec<[State; 16]> = SmallVec::new();
+        let mut required: SmallVec<[State; 16]> = SmallVec::new();
         for slot in 0..self.slots {
             let call = self.cursor.open[slot];
             if call == NEVER || is_set(&configuration.done, slot) {
                 continue;
             }
-            for value in may_need(self.model, self.class(call)) {
-                if !wanted.contains(&value) {
-                    wanted.push(value);
+            for value in states_needed(self.model, self.class(call)) {
+                if !required.contains(&value) {
+                    required.push(value);
                 }
             }
         }
         let mut at = 0;
-        while let Some(value) = wanted.get(at).copied() {
+        while let Some(value) = required.get(at).copied() {
             at += 1;
             let mut offered: SmallVec<[u32; 8]> = SmallVec::new();
             let values = self.values.as_ref().expect("this model has plain values");
-            // Kinds stand after calls.
+            // Kinds come after calls in the list of writers.
             for writer in values.writers.get(&value).into_iter().flatten().rev() {
                 let Choice::Unknown(kind) = *writer else {
                     break;
                 };
-                if !self.is_left(configuration, kind, blocked) {
+                if !self.is_available(configuration, kind, blocked) {
                     continue;
                 }
-                for needed in may_need(self.model, self.kinds[kind as usize].class) {
-                    if !wanted.contains(&needed) {
-                        wanted.push(needed);
+                for needed in states_needed(self.model, self.kinds[kind as usize].class) {
+                    if !required.contains(&needed) {
+                        required.push(needed);
                     }
                 }
                 if !offered.contains(&kind) {
@@ -329,7 +337,7 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// Whether it is legal here, and depends on the unknown call before it if there is one.
+    /// Returns whether the call is legal here and depends on the preceding unknown call, if there is one.
     fn may_follow(&mut self, configuration: &Configuration, class: Class) -> bool {
         let Some(after) = self.model.step(configuration.state, class) else {
             return false;
@@ -338,7 +346,7 @@ impl<M: Model> Search<'_, M> {
             || self.model.step(configuration.before_unknown, class) != Some(after)
     }
 
-    /// An error: this leads nowhere, because of the kinds that are used up.
+    /// Places a call. An error means a dead end, and lists the used-up kinds that caused it.
     fn choose(&mut self, configuration: &mut Configuration, choice: Choice) -> Result<(), Blocked> {
         let before = configuration.state;
         let class = match choice {
@@ -360,14 +368,14 @@ impl<M: Model> Search<'_, M> {
         configuration.resets += u32::from(self.model.resets(class));
         if self.values.is_some() && configuration.state != before {
             if self.model.needs(class).is_none() && self.model.leaves(class).is_some() {
-                self.take_unseen_along(configuration);
+                self.place_unobserved_writes(configuration);
             }
-            if let Some(blocked) = self.leaves_behind(configuration, before) {
+            if let Some(blocked) = self.check_overwrite(configuration, before) {
                 return Err(blocked);
             }
         }
-        if self.ahead.is_some() && !self.may_lead_on(configuration) {
-            // With fewer of these in their places, one of them might reset what rules this out.
+        if self.ahead.is_some() && !self.can_satisfy_next_read(configuration) {
+            // Had fewer of these calls been placed, one of them could still reset the state that causes the dead end.
             let kinds = configuration.used.iter().map(|(kind, _)| *kind);
             return Err(kinds.filter(|kind| self.resets(*kind)).collect());
         }
@@ -379,8 +387,8 @@ impl<M: Model> Search<'_, M> {
         self.model.resets(self.kinds[kind as usize].class)
     }
 
-    /// Blind writes that nobody has to see get their place before the blind write that was just placed.
-    fn take_unseen_along(&mut self, configuration: &mut Configuration) {
+    /// Places the blind writes that no call must observe, before the blind write that was just placed.
+    fn place_unobserved_writes(&mut self, configuration: &mut Configuration) {
         let values = self.values.as_ref().expect("this model has plain values");
         for slot in 0..self.slots {
             let call = self.cursor.open[slot];
@@ -398,8 +406,9 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// Not none if somebody still has to see `value` and nobody is left to write it: the kinds of writers that are used up.
-    fn leaves_behind(&self, configuration: &Configuration, value: State) -> Option<Blocked> {
+    /// Returns `Some` if a call must still observe `value` and no writer of it remains. The result lists the used-up
+    /// kinds of writers.
+    fn check_overwrite(&self, configuration: &Configuration, value: State) -> Option<Blocked> {
         let values = self.values.as_ref().expect("this model has plain values");
         let last = values.last_seen_by.get(&value)?;
         if self.is_done(configuration, *last) {
@@ -407,11 +416,11 @@ impl<M: Model> Search<'_, M> {
         }
         let until = self.returned[*last as usize];
         let writers = values.writers.get(&value).map_or(&[][..], Vec::as_slice);
-        if writers.len() > WRITERS_LOOKED_AT {
+        if writers.len() > WRITERS_CHECKED_MAX {
             return None;
         }
         let mut blocked = Blocked::new();
-        let left = writers.iter().any(|writer| match *writer {
+        let has_writer = writers.iter().any(|writer| match *writer {
             Choice::Open(call) => {
                 call != *last
                     && self.invoked[call as usize] < until
@@ -424,7 +433,7 @@ impl<M: Model> Search<'_, M> {
                 ready > used(&configuration.used, kind)
             }
         });
-        (!left).then_some(blocked)
+        (!has_writer).then_some(blocked)
     }
 
     fn is_done(&self, configuration: &Configuration, call: u32) -> bool {
@@ -434,8 +443,8 @@ impl<M: Model> Search<'_, M> {
                 && is_set(&configuration.done, self.slot[call as usize] as usize))
     }
 
-    /// Whether the read that returns next can still come true.
-    fn may_lead_on(&mut self, configuration: &Configuration) -> bool {
+    /// Returns whether the read that returns next can still be satisfied.
+    fn can_satisfy_next_read(&mut self, configuration: &Configuration) -> bool {
         let ahead = self.ahead.as_ref().expect("this model looks ahead");
         let from = ahead.first[configuration.at as usize] as usize;
         let next = ahead.reads[from..]
@@ -448,7 +457,7 @@ impl<M: Model> Search<'_, M> {
         resets > configuration.resets || self.model.leads_to(configuration.state, self.class(read))
     }
 
-    /// Places the reads that are legal, and goes on to the next return of a call without a place.
+    /// Places the legal reads, and advances to the next return of a call that is not placed.
     fn settle(&mut self, configuration: &mut Configuration) {
         self.place_reads(configuration);
         loop {
@@ -460,7 +469,7 @@ impl<M: Model> Search<'_, M> {
                 Event::Invoke(call) => {
                     configuration.at += 1;
                     let class = self.class(call);
-                    if self.must(call)
+                    if self.is_required(call)
                         && self.model.reads(class)
                         && self.model.step(configuration.state, class).is_some()
                     {
@@ -494,7 +503,7 @@ impl<M: Model> Search<'_, M> {
             let class = self.class(call);
             if self.model.reads(class) && self.model.step(configuration.state, class).is_some() {
                 set(&mut configuration.done, slot);
-                // It depends on the unknown call before it: without it, it would have had its place.
+                // The read depends on the preceding unknown call, because it would have been placed earlier otherwise.
                 configuration.before_unknown = NONE;
             }
         }
@@ -535,7 +544,7 @@ impl<M: Model> Search<'_, M> {
         }
     }
 
-    /// What was used up when the same failed, if it did and that is used up here too.
+    /// Returns the used calls with which this configuration failed before, if they are all used now too.
     fn failed_with(&self, configuration: &Configuration) -> Option<&Used> {
         if self.failed.is_empty() {
             return None;
@@ -550,8 +559,9 @@ impl<M: Model> Search<'_, M> {
         sets.iter().find(|set| is_within(set, &configuration.used))
     }
 
-    /// That no order begins like this, with so many of the blocked kinds used up. Gives the bytes that it takes.
-    fn remember(&mut self, mut configuration: Configuration, blocked: &Blocked) -> usize {
+    /// Memoizes that the configuration fails with its current use of the blocked kinds. Returns the bytes that this
+    /// takes.
+    fn memoize(&mut self, mut configuration: Configuration, blocked: &Blocked) -> usize {
         configuration
             .used
             .retain(|(kind, _)| blocked.contains(kind));
@@ -563,16 +573,16 @@ impl<M: Model> Search<'_, M> {
             done: configuration.done,
         };
         let sets = self.failed.entry(key).or_default();
-        let before = sets.len();
+        let old_len = sets.len();
         sets.retain(|set| !is_within(&configuration.used, set));
         if sets.len() == SETS_KEPT {
             sets.remove(0);
         }
         sets.push(configuration.used);
-        match before {
-            // Twice: a hash table that has just grown is half empty.
+        match old_len {
+            // The size is doubled, because a hash table that has just grown is half empty.
             0 => 2 * size_of::<(Key, SmallVec<[Used; 1]>)>() + heap,
-            before if sets.len() > before => size_of::<Used>() + heap,
+            old_len if sets.len() > old_len => size_of::<Used>() + heap,
             _ => 0,
         }
     }
@@ -582,7 +592,7 @@ fn heap_of(configuration: &Configuration) -> usize {
     heap(&configuration.done) + heap(&configuration.used)
 }
 
-/// Adds kinds to those that were asked for in vain.
+/// Adds kinds to the frame's blocked kinds.
 fn block(frame: Option<&mut Frame>, kinds: Blocked) {
     if let Some(frame) = frame {
         let new = kinds

@@ -1,10 +1,10 @@
-//! Small sets of calls: those that have their place, as bits, and how many of each kind of unknown ones were used.
+//! Small sets for the search: the placed calls as bits, and the number of used unknown calls of each kind.
 
 use smallvec::SmallVec;
 
 pub type Bits = SmallVec<[u64; 2]>;
 
-/// Unknown calls that were used: how many of which kind, by kind.
+/// The used unknown calls as (kind, count), sorted by kind.
 pub type Used = SmallVec<[(u32, u32); 2]>;
 
 pub fn is_set(bits: &Bits, at: usize) -> bool {
@@ -30,12 +30,12 @@ pub fn use_up(used: &mut Used, kind: u32) {
     }
 }
 
-/// Whether `more` has everything of `less`.
+/// Returns whether `less` is a sub-multiset of `more`.
 pub fn is_within(less: &Used, more: &Used) -> bool {
     less.iter().all(|(kind, n)| used(more, *kind) >= *n)
 }
 
-/// What a vector has beside itself.
+/// Returns the bytes that the vector has on the heap.
 pub fn heap<A: smallvec::Array>(vector: &SmallVec<A>) -> usize {
     if vector.spilled() {
         vector.capacity() * size_of::<A::Item>()

@@ -1,38 +1,39 @@
-//! What could be set up otherwise, each with the command that does it. Copies move as the managers move them.
+//! Generates the alternative settings that `advise` evaluates, each with the command that applies it. Replicas are
+//! placed as the managers would place them.
 
-use super::model::Copies;
+use super::model::Layout;
 use super::observed::Observed;
 use understudy_client::v1::namespace_policy::{Forward, Mode};
 
-/// Something to try.
+/// An alternative to the current settings.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub what: String,
     pub command: String,
-    /// What else comes with it.
+    /// Side effects of the change.
     pub note: &'static str,
-    pub copies: Copies,
+    pub copies: Layout,
 }
 
 const COPIES_MAX: usize = 7;
-/// With more sites only single ones and pairs are tried.
+/// With more sites than this, only single sites and pairs of sites are tried.
 const SITES_FOR_ALL_SETS: usize = 4;
 
-pub fn present(observed: &Observed) -> Copies {
-    Copies {
+pub fn current_layout(observed: &Observed) -> Layout {
+    Layout {
         in_sync: observed.policy.mode() == Mode::InSync,
         forward: name_of(observed.policy.forward()),
         shards: observed.shards.clone(),
     }
 }
 
-pub fn possible(observed: &Observed) -> Vec<Change> {
-    let now = present(observed);
+pub fn alternatives(observed: &Observed) -> Vec<Change> {
+    let current = current_layout(observed);
     let name = quoted(&observed.namespace);
     let alter = |flags: &str| format!("understudy namespace alter {name} {flags}");
     let mut changes = Vec::new();
-    let mut add = |what: String, command: String, note: &'static str, copies: Copies| {
-        if copies != now {
+    let mut add = |what: String, command: String, note: &'static str, copies: Layout| {
+        if copies != current {
             changes.push(Change {
                 what,
                 command,
@@ -44,14 +45,14 @@ pub fn possible(observed: &Observed) -> Vec<Change> {
     if !observed.policy.primary_near_writers()
         && let Some(site) = busiest_writers(observed)
     {
-        let copies = with_primaries_at(observed, &now, site);
+        let copies = with_primaries_at(observed, &current, site);
         let what = "primaries near those who write".to_string();
         let note = "moves them within some minutes, and again when the writers move";
         add(what, alter("--primary-near-writers"), note, copies);
     }
-    let wanted = observed.policy.copies as usize;
+    let configured = observed.policy.copies as usize;
     for sites in site_sets(observed.sites.len()) {
-        let Some(copies) = with_copies(observed, &now, wanted, &sites) else {
+        let Some(copies) = with_copies(observed, &current, configured, &sites) else {
             continue;
         };
         let names: Vec<&str> = sites
@@ -74,16 +75,16 @@ pub fn possible(observed: &Observed) -> Vec<Change> {
         );
     }
     let allowed = allowed_sites(observed);
-    let least = match now.in_sync {
+    let count_min = match current.in_sync {
         true => observed.policy.min_in_sync.max(2) as usize,
         false => 2,
     };
-    for count in least..=COPIES_MAX {
-        let Some(copies) = with_copies(observed, &now, count, &allowed) else {
+    for count in count_min..=COPIES_MAX {
+        let Some(copies) = with_copies(observed, &current, count, &allowed) else {
             continue;
         };
-        let note = match count < wanted {
-            true => "fewer copies survive less",
+        let note = match count < configured {
+            true => "fewer copies survive fewer failures",
             false => "",
         };
         add(
@@ -94,30 +95,30 @@ pub fn possible(observed: &Observed) -> Vec<Change> {
         );
     }
     for forward in ["components", "operation", "object"] {
-        let copies = Copies {
+        let copies = Layout {
             forward,
-            ..now.clone()
+            ..current.clone()
         };
         let what = format!("{forward} sent to the copies");
         add(what, alter(&format!("--forward {forward}")), "", copies);
     }
-    let (mode, note) = match now.in_sync {
+    let (mode, note) = match current.in_sync {
         true => (
             "lazy",
-            "a new namespace, for the mode is fixed; the newest updates are on one disk only",
+            "a new namespace, because the mode is fixed; the newest updates are on one disk only",
         ),
-        false => ("in_sync", "a new namespace, for the mode is fixed"),
+        false => ("in_sync", "a new namespace, because the mode is fixed"),
     };
     let command = create_in_mode(observed, mode);
-    let copies = Copies {
-        in_sync: !now.in_sync,
-        ..now.clone()
+    let copies = Layout {
+        in_sync: !current.in_sync,
+        ..current.clone()
     };
     add(format!("mode {mode}"), command, note, copies);
     changes
 }
 
-/// A namespace like this one but for its mode.
+/// Returns the command that creates a namespace like the observed one, but in another mode.
 fn create_in_mode(observed: &Observed, mode: &str) -> String {
     let policy = &observed.policy;
     let name = quoted(&format!("{}-{mode}", observed.namespace));
@@ -125,7 +126,7 @@ fn create_in_mode(observed: &Observed, mode: &str) -> String {
         "understudy namespace create {name} --mode {mode} --shards {} --copies {}",
         policy.shards, policy.copies
     );
-    // Lazy ones keep it, too, and there it may be more than the copies.
+    // Lazy namespaces also store `min_in_sync`, and there it may exceed the number of replicas.
     let min_in_sync = policy.min_in_sync.min(policy.copies);
     if mode == "in_sync" && min_in_sync > 0 {
         command += &format!(" --min-in-sync {min_in_sync}");
@@ -150,11 +151,11 @@ fn name_of(forward: Forward) -> &'static str {
     }
 }
 
-/// The site from which more than half of the updates come.
+/// Returns the site that sends more than half of the updates, if any.
 fn busiest_writers(observed: &Observed) -> Option<usize> {
-    let all = observed.asked_from(None).updates;
+    let all = observed.usage_from(None).updates;
     let mut sites = 0..observed.sites.len();
-    sites.find(|site| observed.asked_from(Some(*site)).updates * 2 > all)
+    sites.find(|site| observed.usage_from(Some(*site)).updates * 2 > all)
 }
 
 fn allowed_sites(observed: &Observed) -> Vec<usize> {
@@ -165,40 +166,46 @@ fn allowed_sites(observed: &Observed) -> Vec<usize> {
 }
 
 fn site_sets(sites: usize) -> Vec<Vec<usize>> {
-    let of = |set: u64| {
+    let members = |set: u64| {
         (0..sites)
             .filter(|site| (set >> site) & 1 == 1)
             .collect::<Vec<_>>()
     };
     if sites <= SITES_FOR_ALL_SETS {
-        return (1..1_u64 << sites).map(of).collect();
+        return (1..1_u64 << sites).map(members).collect();
     }
     let pairs = (0..sites).flat_map(|a| (a..sites).map(move |b| (a, b)));
     let distinct = |(a, b)| if a == b { vec![a] } else { vec![a, b] };
     pairs.map(distinct).collect()
 }
 
-/// Where a copy is at that site, the primary goes there.
-fn with_primaries_at(observed: &Observed, now: &Copies, site: usize) -> Copies {
+/// Moves each primary to `site`, if the shard has a replica there.
+fn with_primaries_at(observed: &Observed, current: &Layout, site: usize) -> Layout {
     let mut primaries = vec![0; observed.nodes.len()];
-    let mut shards = now.shards.clone();
+    let mut shards = current.shards.clone();
     for copies in &mut shards {
-        let there = copies.iter().enumerate();
-        let there = there.filter(|(_, node)| observed.nodes[**node].site == site);
-        let best = there.min_by_key(|(_, node)| primaries[**node]);
-        if let Some(place) = best.map(|(place, _)| place) {
-            copies[..=place].rotate_right(1);
+        let local = copies.iter().enumerate();
+        let local = local.filter(|(_, node)| observed.nodes[**node].site == site);
+        let best = local.min_by_key(|(_, node)| primaries[**node]);
+        if let Some(index) = best.map(|(index, _)| index) {
+            copies[..=index].rotate_right(1);
         }
         primaries[copies[0]] += 1;
     }
-    Copies {
+    Layout {
         shards,
-        ..now.clone()
+        ..current.clone()
     }
 }
 
-/// So many copies at these sites: what may stay stays, and the rest goes where there is least. `None`: there are too few nodes.
-fn with_copies(observed: &Observed, now: &Copies, count: usize, sites: &[usize]) -> Option<Copies> {
+/// Places `count` replicas of each shard in `sites`. Existing replicas stay if possible, and new ones go to the least
+/// loaded nodes. Returns `None` if there are too few nodes.
+fn with_copies(
+    observed: &Observed,
+    current: &Layout,
+    count: usize,
+    sites: &[usize],
+) -> Option<Layout> {
     let nodes: Vec<usize> = (0..observed.nodes.len())
         .filter(|node| sites.contains(&observed.nodes[*node].site))
         .collect();
@@ -206,11 +213,12 @@ fn with_copies(observed: &Observed, now: &Copies, count: usize, sites: &[usize])
         return None;
     }
     let mut load = vec![0; observed.nodes.len()];
-    now.shards
+    current
+        .shards
         .iter()
         .flatten()
         .for_each(|node| load[*node] += 1);
-    let mut shards = now.shards.clone();
+    let mut shards = current.shards.clone();
     for copies in &mut shards {
         copies.retain(|node| nodes.contains(node));
         let in_site = |copies: &[usize], node: usize| {
@@ -221,13 +229,13 @@ fn with_copies(observed: &Observed, now: &Copies, count: usize, sites: &[usize])
                 .count()
         };
         while copies.len() > count {
-            // Not the primary, which is the first.
-            let others = (1..copies.len()).max_by_key(|place| {
-                let node = copies[*place];
+            // Never remove the primary, which comes first.
+            let others = (1..copies.len()).max_by_key(|index| {
+                let node = copies[*index];
                 (in_site(copies, node), load[node])
             });
-            let gone = copies.remove(others?);
-            load[gone] -= 1;
+            let removed = copies.remove(others?);
+            load[removed] -= 1;
         }
         while copies.len() < count {
             let free = nodes.iter().copied().filter(|node| !copies.contains(node));
@@ -236,13 +244,13 @@ fn with_copies(observed: &Observed, now: &Copies, count: usize, sites: &[usize])
             load[best] += 1;
         }
     }
-    Some(Copies {
+    Some(Layout {
         shards,
-        ..now.clone()
+        ..current.clone()
     })
 }
 
-/// As a shell takes it for one word.
+/// Quotes `word` for a shell, if necessary.
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./,:@".contains(c);
     match !word.is_empty() && word.chars().all(plain) {
@@ -259,7 +267,7 @@ mod tests {
     #[test]
     fn each_change_has_its_command_and_leaves_the_number_of_copies() {
         let observed = observed();
-        let changes = possible(&observed);
+        let changes = alternatives(&observed);
         let commands: Vec<&str> = changes
             .iter()
             .map(|change| change.command.as_str())
@@ -272,7 +280,7 @@ mod tests {
             "understudy namespace create shop-in_sync --mode in_sync --shards 16 --copies 3",
         ];
         assert_eq!(commands, expected);
-        // The node in the writers' site is the third by name of the sites, and the second of the nodes.
+        // The writers' site is the third site by name, and its node is the second node.
         assert!(
             changes[0]
                 .copies
@@ -290,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_of_another_mode_is_else_like_the_one_that_was_watched() {
+    fn a_namespace_in_another_mode_keeps_the_other_settings() {
         let mut observed = observed();
         observed.policy.sites = vec!["eu".to_string(), "us east".to_string()];
         observed.policy.min_in_sync = 4;
@@ -304,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_word_for_the_shell() {
+    fn names_are_quoted_for_the_shell() {
         assert_eq!(quoted("shop"), "shop");
         assert_eq!(quoted("my shop"), "'my shop'");
         assert_eq!(quoted("it's"), "'it'\\''s'");

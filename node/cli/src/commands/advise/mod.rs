@@ -1,7 +1,8 @@
-//! `understudy advise`: watches a namespace for a while, forecasts it as it is and as it could be, and names the commands that
-//! would make it faster.
+//! `understudy advise`: observes a namespace for a while, forecasts (simulates) it with the current and with
+//! alternative settings, and prints the commands that would make it faster.
 //!
-//! It changes nothing itself. Where the forecast does not even describe the present, it says so and advises nothing.
+//! The command changes nothing. If the forecast for the current settings disagrees with the measurements, it reports
+//! that and gives no advice.
 
 mod changes;
 mod model;
@@ -11,8 +12,8 @@ use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::forecast::compute;
 use super::output::{Rows, note};
-use changes::{Change, possible, present};
-use model::{Copies, scenario};
+use changes::{Change, alternatives, current_layout};
+use model::{Layout, scenario};
 use observed::{Observed, observe};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -20,17 +21,18 @@ use std::time::Duration;
 use understudy_forecast::result::{Response, number};
 use understudy_forecast::scenario::Costs;
 use understudy_forecast::{Forecast, Scenario};
-use understudy_ports::machine::Machine;
+use understudy_runtime::machine::Machine;
 
-/// Fewer requests tell nothing.
-const REQUESTS_LEAST: u64 = 50;
-/// So far off may the forecast of the present be, as a part of what was measured; but such lengths are no difference to anybody.
-const OFF_MAX: f64 = 0.25;
-const OFF_LEAST_MS: f64 = 0.5;
-/// A forecast is not taken for more exact than this.
-const EXACT: f64 = 0.1;
-/// With less to do the processors make nobody wait.
-const BUSY: f64 = 0.2;
+/// The minimum number of observed requests for any advice.
+const REQUESTS_MIN: u64 = 50;
+/// The tolerated error of the forecast for the current settings, as a fraction of the measured latency. An error of up
+/// to `ERROR_TOLERATED_MS` is always accepted.
+const ERROR_MAX: f64 = 0.25;
+const ERROR_TOLERATED_MS: f64 = 0.5;
+/// The minimum relative uncertainty that is assumed for a forecast.
+const UNCERTAINTY_MIN: f64 = 0.1;
+/// The CPU utilisation below which requests do not queue for a processor.
+const BUSY_MIN: f64 = 0.2;
 
 /// Watch a namespace at work, and say which settings would make it faster.
 ///
@@ -54,14 +56,14 @@ pub async fn run(args: Args) -> CommandResult {
     let costs = read_costs(args.costs.as_deref())?;
     let context = args.client.connect().await?;
     let observed = observe(&context, Duration::from_secs(args.seconds)).await?;
-    let asked = observed.asked_from(None);
-    let requests = asked.reads + asked.updates;
-    if requests < REQUESTS_LEAST {
+    let usage = observed.usage_from(None);
+    let requests = usage.reads + usage.updates;
+    if requests < REQUESTS_MIN {
         let why = format!("{requests} requests came in {:.0} s", observed.seconds);
         let todo = "watch it for longer with --for, or while it is used";
         return Err(CommandError::new(
             Exit::Failed,
-            "too little happens to advise anything",
+            "too little load for advice",
             why,
             todo,
         ));
@@ -81,8 +83,8 @@ pub async fn run(args: Args) -> CommandResult {
             CommandError::new(Exit::Failed, what, error.to_string(), "")
         })?;
     }
-    if let Some(off) = advice.off() {
-        return Err(off);
+    if let Some(mismatch) = advice.mismatch() {
+        return Err(mismatch);
     }
     context.output.print(&advice.json(), || advice.rows())?;
     for option in &advice.options {
@@ -96,7 +98,7 @@ pub async fn run(args: Args) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// Of a scenario that says nothing else.
+/// Reads the costs file, by parsing it as an otherwise empty scenario.
 fn read_costs(path: Option<&Path>) -> Result<Costs, CommandError> {
     let (name, text) = match path {
         None => ("built in".to_string(), String::new()),
@@ -107,40 +109,41 @@ fn read_costs(path: Option<&Path>) -> Result<Costs, CommandError> {
             (name, text)
         }
     };
-    // Behind the file, so that lines are told as they are counted there.
+    // The dummy site goes after the file's text, so that errors have the right line numbers.
     let scenarios = Scenario::read(&name, &format!("{text}\n[site.a]\n"));
-    let scenarios = scenarios.map_err(|mistakes| CommandError::usage(mistakes.to_string(), ""))?;
+    let scenarios = scenarios.map_err(|errors| CommandError::usage(errors.to_string(), ""))?;
     Ok(scenarios[0].costs)
 }
 
 struct Advice {
     namespace: String,
     seconds: f64,
-    /// Updates, as their callers saw them.
+    /// The mean update latency as seen by clients.
     measured_ms: Option<f64>,
-    copies: Copies,
-    now: Forecast,
-    /// Those that are better, the best first.
+    copies: Layout,
+    /// The forecast for the current settings.
+    current: Forecast,
+    /// The changes that are improvements, best first.
     options: Vec<Choice>,
     scenario: String,
 }
 
 struct Choice {
     change: Change,
-    then: Forecast,
-    /// Of the mean over all requests, and how exact that is.
+    forecast: Forecast,
+    /// The gain in mean latency over all requests. `within_ms` is its uncertainty.
     gain_ms: f64,
     within_ms: f64,
 }
 
-fn advise(observed: Observed, costs: Costs, exact: bool) -> Result<Advice, CommandError> {
-    let copies = present(&observed);
+fn advise(observed: Observed, costs: Costs, measured_costs: bool) -> Result<Advice, CommandError> {
+    let copies = current_layout(&observed);
     let mut costs = Costs {
         sync_ms: sync_ms(&observed).unwrap_or(costs.sync_ms),
         ..costs
     };
-    let mut now = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
-    if !exact && let Some(factor) = slower(&observed, &now) {
+    let mut current = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
+    if !measured_costs && let Some(factor) = cpu_factor(&observed, &current) {
         for cost in [
             &mut costs.turn_us,
             &mut costs.message_us,
@@ -150,7 +153,7 @@ fn advise(observed: Observed, costs: Costs, exact: bool) -> Result<Advice, Comma
         ] {
             *cost *= factor;
         }
-        now = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
+        current = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
     }
     let measured_ms = observed.update_ms();
     let mut advice = Advice {
@@ -160,48 +163,49 @@ fn advise(observed: Observed, costs: Costs, exact: bool) -> Result<Advice, Comma
         scenario: scenario(&observed, &costs, &copies),
         options: Vec::new(),
         copies,
-        now,
+        current,
     };
-    if advice.off().is_some() {
+    if advice.mismatch().is_some() {
         return Ok(advice);
     }
-    let changes = possible(&observed);
+    let changes = alternatives(&observed);
     let texts = changes
         .iter()
         .map(|change| scenario(&observed, &costs, &change.copies));
     let forecasts = forecast(&texts.collect::<Vec<_>>())?;
     let all = changes.into_iter().zip(forecasts);
-    let better = all.filter_map(|(change, then)| advice.compare(change, then));
+    let better = all.filter_map(|(change, forecast)| advice.compare(change, forecast));
     let mut options: Vec<Choice> = better.collect();
     options.sort_by(|a, b| b.gain_ms.total_cmp(&a.gain_ms));
     advice.options = options;
     Ok(advice)
 }
 
-/// Of the nodes' disks while they were watched.
+/// Returns the mean sync time of the nodes' disks during the observation.
 fn sync_ms(observed: &Observed) -> Option<f64> {
     let syncs: u64 = observed.nodes.iter().map(|node| node.syncs).sum();
     let us: u64 = observed.nodes.iter().map(|node| node.sync_us).sum();
     (syncs >= 10).then(|| us as f64 / 1e3 / syncs as f64)
 }
 
-/// By how much the nodes' processors take longer than in the forecast. `None`: they hardly work.
-fn slower(observed: &Observed, now: &Forecast) -> Option<f64> {
+/// Returns the factor by which the nodes' CPU time per request exceeds the forecast, or `None` if the CPUs are nearly
+/// idle.
+fn cpu_factor(observed: &Observed, current: &Forecast) -> Option<f64> {
     let used: f64 = observed.nodes.iter().map(|node| node.cpu_us).sum();
     let cores: u32 = observed.nodes.iter().map(|node| node.cores).sum();
     let requests: u64 = observed.nodes.iter().map(|node| node.requests).sum();
     let busy = used / 1e6 / observed.seconds / f64::from(cores.max(1));
-    let forecast: f64 = now.cpu_us.values().sum();
+    let forecast: f64 = current.cpu_us.values().sum();
     let factor = used / requests.max(1) as f64 / forecast.max(1.0);
-    (busy >= BUSY).then(|| factor.clamp(0.1, 20.0))
+    (busy >= BUSY_MIN).then(|| factor.clamp(0.1, 20.0))
 }
 
 fn forecast(texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
     let mut scenarios = Vec::new();
     for text in texts {
-        let read = Scenario::read("the namespace", text).map_err(|mistakes| {
+        let read = Scenario::read("the namespace", text).map_err(|errors| {
             let what = "this set-up cannot be forecast";
-            CommandError::new(Exit::Failed, what, mistakes.to_string(), "")
+            CommandError::new(Exit::Failed, what, errors.to_string(), "")
         })?;
         scenarios.extend(read);
     }
@@ -209,14 +213,17 @@ fn forecast(texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
     Ok(compute(&scenarios, cores))
 }
 
-/// Over reads and updates, with how exact it is.
+/// Returns the mean latency over reads and updates, and its uncertainty.
 fn mean_ms(forecast: &Forecast) -> (f64, f64) {
-    let both = [&forecast.reads, &forecast.updates].into_iter().flatten();
+    let responses = [&forecast.reads, &forecast.updates].into_iter().flatten();
     let (mut sum, mut within, mut count) = (0.0, 0.0, 0.0);
-    for response in both {
+    for response in responses {
         let weight = response.count as f64;
         sum += weight * response.mean_ms;
-        within += weight * response.within_ms.unwrap_or(response.mean_ms * EXACT);
+        within += weight
+            * response
+                .within_ms
+                .unwrap_or(response.mean_ms * UNCERTAINTY_MIN);
         count += weight;
     }
     (sum / f64::max(count, 1.0), within / f64::max(count, 1.0))
@@ -224,19 +231,19 @@ fn mean_ms(forecast: &Forecast) -> (f64, f64) {
 
 impl Advice {
     fn update_ms(&self) -> Option<f64> {
-        Some(self.now.updates.as_ref()?.mean_ms)
+        Some(self.current.updates.as_ref()?.mean_ms)
     }
 
-    /// Why the forecast does not describe what is there.
-    fn off(&self) -> Option<CommandError> {
-        let why = match (&self.now.overloaded, self.measured_ms, self.update_ms()) {
+    /// Returns an error if the forecast for the current settings disagrees with the measurements.
+    fn mismatch(&self) -> Option<CommandError> {
+        let why = match (&self.current.overloaded, self.measured_ms, self.update_ms()) {
             (Some(overload), ..) => format!(
                 "by the forecast {} cannot carry this load",
                 overload.resource
             ),
             (None, Some(measured), Some(forecast)) => {
-                let off = (measured - forecast).abs();
-                if off <= (OFF_MAX * measured).max(OFF_LEAST_MS) {
+                let error_ms = (measured - forecast).abs();
+                if error_ms <= (ERROR_MAX * measured).max(ERROR_TOLERATED_MS) {
                     return None;
                 }
                 let (measured, forecast) = (number(measured), number(forecast));
@@ -249,26 +256,29 @@ impl Advice {
         Some(CommandError::new(Exit::Failed, what, why, todo))
     }
 
-    /// `None`: it is not clearly better.
-    fn compare(&self, change: Change, then: Forecast) -> Option<Choice> {
-        if then.overloaded.is_some() {
+    /// Returns `None` unless the change is a clear improvement.
+    fn compare(&self, change: Change, changed: Forecast) -> Option<Choice> {
+        if changed.overloaded.is_some() {
             return None;
         }
-        let ((now_ms, now_within), (then_ms, then_within)) = (mean_ms(&self.now), mean_ms(&then));
-        let off = match (self.measured_ms, self.update_ms()) {
+        let ((now_ms, now_within), (new_ms, new_within)) =
+            (mean_ms(&self.current), mean_ms(&changed));
+        let error = match (self.measured_ms, self.update_ms()) {
             (Some(measured), Some(forecast)) => (measured - forecast).abs() / measured,
-            _ => EXACT,
+            _ => UNCERTAINTY_MIN,
         };
-        let gain_ms = now_ms - then_ms;
-        let within_ms = off.max(EXACT) * (gain_ms.abs() + then_ms) + now_within + then_within;
+        let gain_ms = now_ms - new_ms;
+        let within_ms =
+            error.max(UNCERTAINTY_MIN) * (gain_ms.abs() + new_ms) + now_within + new_within;
         let bytes = |forecast: &Forecast| forecast.traffic.between_servers.bytes_per_s;
-        // What is sent can be less without anybody waiting for it.
-        let other_form = change.copies.forward != self.copies.forward;
-        let saves = other_form && bytes(&then) < (1.0 - EXACT) * bytes(&self.now);
-        let better = gain_ms > within_ms || (saves && gain_ms > -EXACT * now_ms);
+        // Another replication format can save traffic without changing the latency.
+        let other_format = change.copies.forward != self.copies.forward;
+        let saves_traffic =
+            other_format && bytes(&changed) < (1.0 - UNCERTAINTY_MIN) * bytes(&self.current);
+        let better = gain_ms > within_ms || (saves_traffic && gain_ms > -UNCERTAINTY_MIN * now_ms);
         better.then_some(Choice {
             change,
-            then,
+            forecast: changed,
             gain_ms,
             within_ms,
         })
@@ -276,7 +286,7 @@ impl Advice {
 
     fn json(&self) -> Value {
         let options = self.options.iter().map(|option| {
-            let mut document = set_up(&option.then);
+            let mut document = summary_json(&option.forecast);
             document["change"] = json!(option.change.what);
             document["command"] = json!(option.change.command);
             document["note"] = json!(option.change.note);
@@ -284,7 +294,7 @@ impl Advice {
             document["within_ms"] = json!(option.within_ms);
             document
         });
-        let mut present = set_up(&self.now);
+        let mut present = summary_json(&self.current);
         present["measured_update_ms"] = json!(self.measured_ms);
         json!({
             "namespace": self.namespace,
@@ -313,18 +323,18 @@ impl Advice {
             })
         };
         let bytes = |forecast: &Forecast| number(forecast.traffic.between_servers.bytes_per_s);
-        let [reads, updates] = times(&self.now);
+        let [reads, updates] = times(&self.current);
         let now = "none: as it is".to_string();
-        rows.row([now, reads, updates, none(), bytes(&self.now), none()]);
+        rows.row([now, reads, updates, none(), bytes(&self.current), none()]);
         for option in &self.options {
-            let [reads, updates] = times(&option.then);
+            let [reads, updates] = times(&option.forecast);
             let gain = format!("{} ± {}", number(option.gain_ms), number(option.within_ms));
             rows.row([
                 option.change.what.clone(),
                 reads,
                 updates,
                 gain,
-                bytes(&option.then),
+                bytes(&option.forecast),
                 option.change.command.clone(),
             ]);
         }
@@ -332,7 +342,7 @@ impl Advice {
     }
 }
 
-fn set_up(forecast: &Forecast) -> Value {
+fn summary_json(forecast: &Forecast) -> Value {
     let mean = |times: &Option<Response>| times.as_ref().map(|times| times.mean_ms);
     json!({
         "read_ms": mean(&forecast.reads),
@@ -347,17 +357,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn primaries_far_from_those_who_write_are_to_follow_them() {
+    fn primaries_far_from_the_writers_are_advised_to_follow_them() {
         let costs = read_costs(None).unwrap();
         let advice = advise(observed(), costs, false).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(advice.off(), None);
+        assert_eq!(advice.mismatch(), None);
         let best = &advice.options[0];
         assert!(
             best.change
                 .command
                 .ends_with("alter shop --primary-near-writers")
         );
-        // Half a way there and half a way back is saved.
+        // The gain is one round trip between the sites.
         let (least, most) = (best.gain_ms - best.within_ms, best.gain_ms + best.within_ms);
         assert!(
             least < 40.0 && 40.0 < most && least > 20.0,
@@ -368,12 +378,12 @@ mod tests {
     }
 
     #[test]
-    fn a_forecast_that_is_off_advises_nothing() {
+    fn an_inaccurate_forecast_gives_no_advice() {
         let mut observed = observed();
         observed.nodes[0].update_us *= 20;
         let costs = read_costs(None).unwrap();
         let advice = advise(observed, costs, false).unwrap_or_else(|error| panic!("{error}"));
-        let off = advice.off().expect("it is off").to_string();
+        let off = advice.mismatch().expect("it is off").to_string();
         assert!(off.contains("updates take 74.2 ms on average"), "{off}");
         assert!(advice.options.is_empty());
     }

@@ -1,28 +1,29 @@
-//! A namespace as it was watched, written as a scenario: its sites, ways, load and copies.
+//! Writes an observed namespace as a forecast scenario: its sites, links, load and replicas.
 
 use super::observed::Observed;
 use std::fmt::Write;
 use understudy_forecast::scenario::Costs;
 
-/// How copies are kept and where: what may be changed.
+/// The replication settings and replica placement, which the advice may change.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Copies {
+pub struct Layout {
     pub in_sync: bool,
+    /// The name of the replication format.
     pub forward: &'static str,
-    /// As in [`Observed::shards`].
+    /// For each shard, the indexes of the nodes that hold its replicas, primary first.
     pub shards: Vec<Vec<usize>>,
 }
 
-/// The load is that of so many clients, divided among the sites by what came from there.
+/// The number of simulated clients. They are divided among the sites in proportion to the observed requests.
 const CLIENTS: f64 = 100.0;
-/// With more shards some of them stand for all.
+/// A namespace with more shards is represented by a sample of this size.
 const SHARDS_MAX: usize = 64;
-/// Of simulated time, as far as the number of transactions allows.
+/// The simulated duration, as far as the limits on the number of transactions allow.
 const SECONDS: f64 = 120.0;
-/// With fewer requests a second nobody waits for anybody, and a long time would be computed for nothing.
-const PER_SECOND_LEAST: f64 = 5.0;
+/// The minimum simulated request rate. At lower rates no request queues, so simulating a longer time would add nothing.
+const PER_SECOND_MIN: f64 = 5.0;
 
-pub fn scenario(observed: &Observed, costs: &Costs, copies: &Copies) -> String {
+pub fn scenario(observed: &Observed, costs: &Costs, copies: &Layout) -> String {
     let mut text = String::new();
     // Writing into a string does not fail.
     let _ = write_scenario(&mut text, observed, costs, copies);
@@ -33,44 +34,51 @@ fn write_scenario(
     text: &mut String,
     observed: &Observed,
     costs: &Costs,
-    copies: &Copies,
+    copies: &Layout,
 ) -> std::fmt::Result {
-    let all = observed.asked_from(None);
+    let all = observed.usage_from(None);
     let requests = (all.reads + all.updates).max(1) as f64;
     let mut clients = 0;
     for (site, name) in observed.sites.iter().enumerate() {
-        let from = observed.asked_from(Some(site));
-        let share = (from.reads + from.updates) as f64 / requests;
-        let here = (share * CLIENTS).ceil() as usize;
-        clients += here;
+        let usage = observed.usage_from(Some(site));
+        let share = (usage.reads + usage.updates) as f64 / requests;
+        let site_clients = (share * CLIENTS).ceil() as usize;
+        clients += site_clients;
         let servers = observed
             .nodes
             .iter()
             .filter(|node| node.site == site)
             .count();
-        let each = (0..servers).map(|server| (here + server) / servers);
-        let each: Vec<String> = each.map(|count| count.to_string()).collect();
+        let per_server = (0..servers).map(|server| (site_clients + server) / servers);
+        let per_server: Vec<String> = per_server.map(|count| count.to_string()).collect();
         writeln!(text, "[site.s{site}] # {}", printable(name))?;
-        writeln!(text, "servers = {servers}\nclients = [{}]", each.join(", "))?;
+        writeln!(
+            text,
+            "servers = {servers}\nclients = [{}]",
+            per_server.join(", ")
+        )?;
     }
     let sites = observed.sites.len();
-    let near = (0..sites).map(|site| observed.round_trip(site, site));
-    let near = near.fold(f64::INFINITY, f64::min) / 2.0;
-    writeln!(text, "[link.lan]\nlatency_ms = {near:.3}")?;
+    let lan_ms = (0..sites).map(|site| observed.round_trip(site, site));
+    let lan_ms = lan_ms.fold(f64::INFINITY, f64::min) / 2.0;
+    writeln!(text, "[link.lan]\nlatency_ms = {lan_ms:.3}")?;
     for a in 0..sites {
         for b in a + 1..sites {
-            let way = observed.round_trip(a, b) / 2.0;
-            writeln!(text, "[link.s{a}-s{b}]\nlatency_ms = {way:.3}\nmbit = 1000")?;
+            let latency = observed.round_trip(a, b) / 2.0;
+            writeln!(
+                text,
+                "[link.s{a}-s{b}]\nlatency_ms = {latency:.3}\nmbit = 1000"
+            )?;
         }
     }
     let cores = observed.nodes.iter().map(|node| node.cores).min();
     writeln!(text, "[server]\ncores = {}", cores.unwrap_or(2).min(1_024))?;
     write!(text, "{costs}")?;
 
-    let per_second = (requests / observed.seconds).max(PER_SECOND_LEAST);
+    let per_second = (requests / observed.seconds).max(PER_SECOND_MIN);
     let operations = ((all.keys + all.operations) as f64 / requests).round();
     let operations = operations.clamp(1.0, 1_000.0);
-    // A transaction only reads when each of its operations does.
+    // A transaction is read-only only if all of its operations are reads.
     let reads = (all.reads as f64 / requests).powf(1.0 / operations);
     let value = (all.written_bytes / all.writes.max(1)).clamp(1, 1 << 20);
     let value = value.min((4 << 20) / operations as u64);
@@ -107,16 +115,16 @@ fn sample(shards: &[Vec<usize>]) -> Vec<&Vec<usize>> {
         .collect()
 }
 
-/// As the scenario calls a node.
+/// Returns the node's name in the scenario.
 fn server(observed: &Observed, node: usize) -> String {
     let site = observed.nodes[node].site;
-    let before = observed.nodes[..node]
+    let earlier = observed.nodes[..node]
         .iter()
         .filter(|other| other.site == site);
-    format!("s{site}-{}", before.count() + 1)
+    format!("s{site}-{}", earlier.count() + 1)
 }
 
-/// In a comment, which ends with its line.
+/// Removes control characters, so that the name fits into a one-line comment.
 fn printable(name: &str) -> String {
     name.chars().filter(|c| !c.is_control()).collect()
 }

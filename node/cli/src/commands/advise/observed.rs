@@ -1,4 +1,5 @@
-//! What the nodes say of a namespace at the beginning and at the end of a while, and the difference.
+//! Measures a namespace's load: reads the nodes' usage counters at the start and end of an interval, and takes the
+//! difference.
 
 use crate::commands::client::{Context, public_address};
 use crate::commands::exit::{CommandError, Exit};
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
 use understudy_client::v1::{GetUsageResponse, NamespacePolicy, NodeInfo, ShardInfo, SiteUsage};
 
-/// A namespace at work.
+/// The measured load and the layout of a namespace.
 #[derive(Clone, Debug)]
 pub struct Observed {
     pub namespace: String,
@@ -19,30 +20,31 @@ pub struct Observed {
     /// Names of the nodes' sites.
     pub sites: Vec<String>,
     pub nodes: Vec<Node>,
-    /// For each shard the places of its copies in `nodes`, the primary first.
+    /// For each shard, the indexes of its replicas in `nodes`, primary first.
     pub shards: Vec<Vec<usize>>,
-    /// Between two sites and back, or between two nodes of one, in ms.
+    /// The round-trip times in ms between two sites, or between two nodes of the same site.
     pub round_trips: BTreeMap<(usize, usize), f64>,
-    /// Requests whose callers name no site that has a node. They count as if they came from where they were answered.
+    /// The number of requests whose clients name no site that has a node. They are attributed to the site that served
+    /// them.
     pub without_site: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct Node {
     pub site: usize,
-    /// What it was asked for, by the callers' site.
-    pub asked: BTreeMap<usize, SiteUsage>,
+    /// The requests that the node served, by the clients' site.
+    pub usage: BTreeMap<usize, SiteUsage>,
     pub cpu_us: f64,
     pub cores: u32,
     pub syncs: u64,
     pub sync_us: u64,
-    /// In all namespaces.
+    /// The number of requests in all namespaces.
     pub requests: u64,
     pub timed_updates: u64,
     pub update_us: u64,
 }
 
-/// Who is there, and where the copies are.
+/// The nodes, the replica placement and the policy at one point in time.
 #[derive(Clone, PartialEq, Debug)]
 struct Setup {
     nodes: Vec<NodeInfo>,
@@ -52,17 +54,17 @@ struct Setup {
 
 pub async fn observe(context: &Context, length: Duration) -> Result<Observed, CommandError> {
     let before = setup(context).await?;
-    let first = ask_all(context, &before.nodes, false).await?;
+    let first = fetch_usage(context, &before.nodes, false).await?;
     let began = Instant::now();
     let mut progress = Progress::new();
-    while let Some(left) = length
+    while let Some(remaining) = length
         .checked_sub(began.elapsed())
         .filter(|left| !left.is_zero())
     {
-        progress.tell(|| format!("watching for {} s more", left.as_secs() + 1));
-        sleep(left.min(Duration::from_millis(200))).await;
+        progress.update(|| format!("watching for {} s more", remaining.as_secs() + 1));
+        sleep(remaining.min(Duration::from_millis(200))).await;
     }
-    let last = ask_all(context, &before.nodes, true).await?;
+    let last = fetch_usage(context, &before.nodes, true).await?;
     drop(progress);
     let after = setup(context).await?;
     let restarted = first.iter().zip(&last);
@@ -70,12 +72,14 @@ pub async fn observe(context: &Context, length: Duration) -> Result<Observed, Co
     let moved = |one: &ShardInfo, other: &ShardInfo| one.revision != other.revision;
     let mut shards = before.shards.iter().zip(&after.shards);
     if restarted.count() > 0 || shards.any(|(one, other)| moved(one, other)) {
-        return Err(unsettled("nodes or copies changed while it was watched"));
+        return Err(unstable_error(
+            "nodes or copies changed while it was watched",
+        ));
     }
     Observed::new(context.namespace_name(), before, &first, &last)
 }
 
-fn unsettled(why: &str) -> CommandError {
+fn unstable_error(why: &str) -> CommandError {
     let todo =
         "wait until `understudy cluster status` says that nothing is missing, and run this again";
     CommandError::new(Exit::Failed, "nothing can be advised now", why, todo)
@@ -83,29 +87,32 @@ fn unsettled(why: &str) -> CommandError {
 
 async fn setup(context: &Context) -> Result<Setup, CommandError> {
     let (cluster, name) = (context.client.cluster(), context.namespace_name());
-    let of = |error| CommandError::of("looking at the namespace", &error);
-    let namespaces = cluster.namespaces().await.map_err(of)?.namespaces;
-    let namespace = namespaces.into_iter().find(|found| found.name == name);
-    let policy = namespace.and_then(|found| found.policy).ok_or_else(|| {
+    let failed = |error| CommandError::of("looking at the namespace", &error);
+    let namespaces = cluster.namespaces().await.map_err(failed)?.namespaces;
+    let namespace = namespaces.into_iter().find(|entry| entry.name == name);
+    let policy = namespace.and_then(|entry| entry.policy).ok_or_else(|| {
         let what = format!("there is no namespace '{name}'");
         CommandError::new(Exit::NotFound, what, "", "name another with --namespace")
     })?;
-    let mut nodes = cluster.nodes().await.map_err(of)?.nodes;
+    let mut nodes = cluster.nodes().await.map_err(failed)?.nodes;
     nodes.retain(|node| node.state != "removed");
     if let Some(node) = nodes.iter().find(|node| node.state != "up") {
-        return Err(unsettled(&format!("node {} is {}", node.node, node.state)));
+        return Err(unstable_error(&format!(
+            "node {} is {}",
+            node.node, node.state
+        )));
     }
-    let shards = cluster.shards(Some(name)).await.map_err(of)?.shards;
-    let whole = |shard: &ShardInfo| {
+    let shards = cluster.shards(Some(name)).await.map_err(failed)?.shards;
+    let healthy = |shard: &ShardInfo| {
         let copies = 1 + shard.secondaries.len();
         shard.primary != 0 && shard.joining.is_empty() && copies == policy.copies as usize
     };
-    if let Some(shard) = shards.iter().find(|shard| !whole(shard)) {
+    if let Some(shard) = shards.iter().find(|shard| !healthy(shard)) {
         let why = format!(
-            "shard {} has not all its copies, or another number of them",
+            "shard {} does not have the configured number of complete copies",
             shard.index
         );
-        return Err(unsettled(&why));
+        return Err(unstable_error(&why));
     }
     Ok(Setup {
         nodes,
@@ -114,22 +121,22 @@ async fn setup(context: &Context) -> Result<Setup, CommandError> {
     })
 }
 
-async fn ask_all(
+async fn fetch_usage(
     context: &Context,
     nodes: &[NodeInfo],
     round_trips: bool,
 ) -> Result<Vec<GetUsageResponse>, CommandError> {
     let name = context.namespace_name();
-    let asking = nodes.iter().map(|node| async move {
+    let requests = nodes.iter().map(|node| async move {
         let address = public_address(node, &context.client.settings().site);
         let cluster = context.client.cluster();
         let answer = cluster.usage(address, name, round_trips).await;
         answer.map_err(|error| {
-            let old = error
+            let is_too_old = error
                 .failure()
                 .is_some_and(|f| f.reason == Reason::Unimplemented);
             let (id, name) = (node.node, &node.name);
-            match old {
+            match is_too_old {
                 true => CommandError::new(
                     Exit::Failed,
                     "nothing can be advised",
@@ -142,7 +149,7 @@ async fn ask_all(
             }
         })
     });
-    try_join_all(asking).await
+    try_join_all(requests).await
 }
 
 impl Observed {
@@ -162,11 +169,11 @@ impl Observed {
         sites.dedup();
         let site = |name: &str| sites.iter().position(|site| site == name);
         let site_of: Vec<usize> = infos.iter().filter_map(|node| site(&node.site)).collect();
-        let place = |id: u64| infos.iter().position(|node| node.node == id);
+        let index_of = |id: u64| infos.iter().position(|node| node.node == id);
         let mut without_site = 0;
         let nodes = site_of.iter().zip(first.iter().zip(last));
         let nodes = nodes.map(|(own, (first, last))| {
-            let mut asked: BTreeMap<usize, SiteUsage> = BTreeMap::new();
+            let mut usage: BTreeMap<usize, SiteUsage> = BTreeMap::new();
             for now in &last.sites {
                 let before = first.sites.iter().find(|before| before.site == now.site);
                 let new = difference(now, &before.cloned().unwrap_or_default());
@@ -174,12 +181,12 @@ impl Observed {
                 if from.is_none() {
                     without_site += new.reads + new.updates;
                 }
-                let sum = asked.entry(from.unwrap_or(*own)).or_default();
+                let sum = usage.entry(from.unwrap_or(*own)).or_default();
                 *sum = total(sum, &new);
             }
             Node {
                 site: *own,
-                asked,
+                usage,
                 cpu_us: last.cpu_us.saturating_sub(first.cpu_us) as f64,
                 cores: last.cores.max(1),
                 syncs: last.syncs.saturating_sub(first.syncs),
@@ -191,28 +198,29 @@ impl Observed {
         });
         let nodes = nodes.collect();
         let mut round_trips: BTreeMap<(usize, usize), f64> = BTreeMap::new();
-        for (from, told) in site_of.iter().zip(last) {
-            for way in &told.round_trips {
-                let Some(to) = place(way.node).map(|place| site_of[place]) else {
+        for (from, response) in site_of.iter().zip(last) {
+            for trip in &response.round_trips {
+                let Some(to) = index_of(trip.node).map(|index| site_of[index]) else {
                     continue;
                 };
-                let ms = way.shortest_us as f64 / 1e3;
-                let known = round_trips.entry((*from.min(&to), *from.max(&to)));
-                let known = known.or_insert(ms);
-                *known = known.min(ms);
+                let ms = trip.shortest_us as f64 / 1e3;
+                let shortest = round_trips.entry((*from.min(&to), *from.max(&to)));
+                let shortest = shortest.or_insert(ms);
+                *shortest = shortest.min(ms);
             }
         }
-        let far = (0..sites.len()).flat_map(|a| (a + 1..sites.len()).map(move |b| (a, b)));
-        for (a, b) in far {
+        let site_pairs = (0..sites.len()).flat_map(|a| (a + 1..sites.len()).map(move |b| (a, b)));
+        for (a, b) in site_pairs {
             if !round_trips.contains_key(&(a, b)) {
                 let (a, b) = (&sites[a], &sites[b]);
-                let why = format!("no node of '{a}' reached one of '{b}' to measure the way");
-                return Err(unsettled(&why));
+                let why =
+                    format!("no node of '{a}' reached one of '{b}' to measure the round trip");
+                return Err(unstable_error(&why));
             }
         }
         let copies = |shard: &ShardInfo| -> Vec<usize> {
             let ids = std::iter::once(shard.primary).chain(shard.secondaries.iter().copied());
-            ids.filter_map(place).collect()
+            ids.filter_map(index_of).collect()
         };
         let took = first
             .iter()
@@ -230,34 +238,35 @@ impl Observed {
         })
     }
 
-    /// All that was asked, from one site or from all.
-    pub fn asked_from(&self, site: Option<usize>) -> SiteUsage {
-        let all = self.nodes.iter().flat_map(|node| &node.asked);
-        let wanted = all.filter(|(from, _)| site.is_none_or(|site| site == **from));
-        wanted.fold(SiteUsage::default(), |sum, (_, asked)| total(&sum, asked))
+    /// Returns the total usage from one site, or from all sites.
+    pub fn usage_from(&self, site: Option<usize>) -> SiteUsage {
+        let all = self.nodes.iter().flat_map(|node| &node.usage);
+        let selected = all.filter(|(from, _)| site.is_none_or(|site| site == **from));
+        selected.fold(SiteUsage::default(), |sum, (_, usage)| total(&sum, usage))
     }
 
-    /// There and back, in ms.
+    /// Returns the round-trip time in ms.
     pub fn round_trip(&self, a: usize, b: usize) -> f64 {
         let known = self.round_trips.get(&(a.min(b), a.max(b)));
-        // One node alone has no way to measure.
+        // A site with a single node has no measurement.
         known.copied().unwrap_or(0.2)
     }
 
-    /// How long updates took on average as their callers saw it: at the node, and on the way. `None`: there were none.
+    /// Returns the mean update latency as seen by clients: the time at the node plus the network time. Returns `None`
+    /// if there were no updates.
     pub fn update_ms(&self) -> Option<f64> {
         let (mut sum, mut count) = (0.0, 0.0);
         for node in &self.nodes {
             let at_node = node.update_us as f64 / 1e3 / node.timed_updates.max(1) as f64;
-            for (from, asked) in &node.asked {
-                let near = self.round_trip(*from, *from);
-                let far = if *from == node.site {
+            for (from, usage) in &node.usage {
+                let local_ms = self.round_trip(*from, *from);
+                let remote_ms = if *from == node.site {
                     0.0
                 } else {
                     self.round_trip(*from, node.site)
                 };
-                sum += asked.updates as f64 * (at_node + near + far);
-                count += asked.updates as f64;
+                sum += usage.updates as f64 * (at_node + local_ms + remote_ms);
+                count += usage.updates as f64;
             }
         }
         (count > 0.0).then(|| sum / count)
@@ -290,8 +299,8 @@ pub mod tests {
     use super::*;
     use understudy_client::v1::RoundTrip;
 
-    /// Three sites of one node each, the second one 40 ms from the others; all updates come from there, and the primaries are in
-    /// the first.
+    /// Three sites with one node each, the second site 40 ms from the others. All updates come from the second site,
+    /// and the primaries are in the first.
     pub fn observed() -> Observed {
         let node = |id: u64, site: &str| NodeInfo {
             node: id,
@@ -349,13 +358,13 @@ pub mod tests {
     }
 
     #[test]
-    fn what_callers_see_is_the_time_at_the_node_and_on_the_way() {
+    fn client_latency_is_node_time_plus_network_time() {
         let observed = observed();
         assert_eq!(observed.sites, ["eu", "eu-2", "us"]);
         assert_eq!(observed.round_trip(0, 2), 40.0);
-        assert_eq!(observed.asked_from(Some(2)).updates, 3_000);
+        assert_eq!(observed.usage_from(Some(2)).updates, 3_000);
         assert_eq!(
-            (observed.asked_from(None).reads, observed.without_site),
+            (observed.usage_from(None).reads, observed.without_site),
             (3_000, 0)
         );
         let seen = observed.update_ms().unwrap();

@@ -1,7 +1,7 @@
-//! `understudy backup create`: what the cluster has is listed here, and read by `reading.rs`.
+//! `understudy backup create`: lists the cluster's contents and finishes the backup. `reading.rs` reads the data.
 
-use super::reading::{Making, cannot_write, is_too_old, too_old};
-use super::{check_admin, document, facts};
+use super::reading::{BackupJob, cannot_write, is_too_old, too_old_error};
+use super::{check_admin, document, to_rows};
 use crate::backup::{Chain, Manifest, NewBackup, SavedNamespace, time_text};
 use crate::commands::client::ClientFlags;
 use crate::commands::exit::{CommandError, CommandResult, Exit};
@@ -10,11 +10,11 @@ use crate::version;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use understudy_client::{Client, Error, v1};
-use understudy_ports::clock;
+use understudy_runtime::clock;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder to write to. It must be new or empty
+    /// The directory to write to. It must be new or empty
     dir: PathBuf,
     /// Write only what is new since this backup. A restore then needs both
     #[arg(long, value_name = "DIR")]
@@ -26,39 +26,40 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// Servers let go of a reader that takes longer than a minute for a piece, and an object may have 16 MiB.
-const SLOWEST: u64 = 1024 * 1024;
+/// The minimum rate in bytes per second. Servers drop a reader that takes over a minute for one part, and an object can
+/// have 16 MiB.
+const RATE_MIN: u64 = 1024 * 1024;
 
 fn rate(text: &str) -> Result<u64, String> {
     let rate = text.parse().ok();
-    let rate = rate.filter(|rate| *rate == 0 || *rate >= SLOWEST);
-    rate.ok_or_else(|| format!("has to be 0, or a number from {SLOWEST} on"))
+    let rate = rate.filter(|rate| *rate == 0 || *rate >= RATE_MIN);
+    rate.ok_or_else(|| format!("has to be 0, or at least {RATE_MIN}"))
 }
 
 pub async fn run(args: Args) -> CommandResult {
     let since = args.since.as_deref().map(Chain::open).transpose()?;
     if let Some(since) = &since {
-        // What goes on from a backup that lacks something can never be restored.
-        since.is_all_there()?;
+        // An incremental backup on top of an incomplete one could never be restored.
+        since.check_sizes()?;
     }
     let context = args.client.connect().await?;
-    let listed = Listed::ask(&context.client).await?;
-    let mut manifest = listed.manifest();
+    let inventory = Inventory::fetch(&context.client).await?;
+    let mut manifest = inventory.manifest();
     if let Some(since) = &since {
         check_cluster(since, &manifest)?;
-        manifest.since = Some(since.since()?);
+        manifest.since = Some(since.as_predecessor()?);
     }
-    let folder = NewBackup::begin(&args.dir)?;
-    let making = Making::new(&context.client, folder, args.bytes_per_second, manifest);
-    let (folder, mut manifest) = making.read(&listed, since.as_ref()).await?;
-    // Rounded up, so that nothing in it was written later.
+    let dir = NewBackup::begin(&args.dir)?;
+    let job = BackupJob::new(&context.client, dir, args.bytes_per_second, manifest);
+    let (dir, mut manifest) = job.read(&inventory, since.as_ref()).await?;
+    // Round up, so that nothing in the backup is newer than this time.
     manifest.ended = time_text(clock::unix_ms() + 999);
-    let manifest = folder.finish(manifest).map_err(cannot_write)?;
+    let manifest = dir.finish(manifest).map_err(cannot_write)?;
     let from = since.as_ref().map(Chain::first_time);
     context
         .output
         .print_done(&document(&args.dir, &manifest, from), || {
-            facts(&args.dir, &manifest, from)
+            to_rows(&args.dir, &manifest, from)
         });
     for lacking in &manifest.lacks {
         note!("{lacking}");
@@ -66,33 +67,36 @@ pub async fn run(args: Args) -> CommandResult {
     Ok(Exit::Done)
 }
 
-fn check_cluster(since: &Chain, here: &Manifest) -> Result<(), CommandError> {
-    let before = since.newest();
-    if before.manifest.cluster_id == here.cluster_id {
+fn check_cluster(since: &Chain, manifest: &Manifest) -> Result<(), CommandError> {
+    let previous = since.newest();
+    if previous.manifest.cluster_id == manifest.cluster_id {
         return Ok(());
     }
-    let what = format!("{} is a backup of another cluster", before.path().display());
+    let what = format!(
+        "{} is a backup of another cluster",
+        previous.path().display()
+    );
     Err(CommandError::usage(what, "make a backup without --since"))
 }
 
-/// What the cluster has when the backup begins.
-pub(super) struct Listed {
+/// The cluster's nodes, namespaces and shards at the start of the backup.
+pub(super) struct Inventory {
     status: v1::StatusResponse,
     pub nodes: Vec<v1::NodeInfo>,
     pub namespaces: Vec<v1::NamespaceInfo>,
     pub shards: Vec<v1::ShardInfo>,
 }
 
-impl Listed {
-    async fn ask(client: &Client) -> Result<Listed, CommandError> {
+impl Inventory {
+    async fn fetch(client: &Client) -> Result<Inventory, CommandError> {
         let failed = |error: Error| match is_too_old(&error) {
-            true => too_old(),
+            true => too_old_error(),
             false => CommandError::of("the backup", &error),
         };
         let cluster = client.cluster();
         check_admin(&cluster).await.map_err(failed)?;
-        // The shards come last: each is then of a namespace that is known, or was made since.
-        Ok(Listed {
+        // List the shards last, so that each belongs to a listed namespace or to one that was created since.
+        Ok(Inventory {
             status: cluster.status().await.map_err(failed)?,
             nodes: cluster.nodes().await.map_err(failed)?.nodes,
             namespaces: cluster.namespaces().await.map_err(failed)?.namespaces,
@@ -123,7 +127,8 @@ impl Listed {
         }
     }
 
-    /// Stores that may have writes that a failover cut off, and that nobody can ask.
+    /// Returns a warning for each shard with an open cut: a failover after which some store may still hold unreplicated
+    /// writes.
     fn open_cuts(&self) -> Vec<String> {
         let open = self
             .shards

@@ -1,4 +1,4 @@
-//! `understudy backup`: makes and checks the folders that `restore` reads.
+//! `understudy backup`: creates and verifies the backups that `restore` reads.
 
 mod create;
 mod reading;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use understudy_client::{Cluster, Error};
 
-/// Write all that the cluster holds into a folder, and check such folders.
+/// Write all that the cluster holds into a directory, and check such directories.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -21,7 +21,7 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Write everything in the cluster into a new folder, or only what is new since another backup
+    /// Write everything in the cluster into a new directory, or only what is new since another backup
     Create(Box<create::Args>),
     /// Check that a backup is complete and undamaged. This needs no cluster
     Verify(verify::Args),
@@ -34,7 +34,8 @@ pub async fn run(args: Args) -> CommandResult {
     }
 }
 
-/// Refused here, whoever is no admin hears it before half of the work is done, and which right he needs for all of it.
+/// Fails unless the caller has the admin right. With this early check, the error comes before any work is done, and
+/// names the right that the entire backup needs.
 pub async fn check_admin(cluster: &Cluster) -> Result<(), Error> {
     let mut parts = cluster.read_tables(Vec::new()).await?;
     while parts.next().await?.is_some() {}
@@ -48,14 +49,14 @@ impl From<BadBackup> for CommandError {
         } else {
             Exit::Usage
         };
-        CommandError::new(exit, bad.what, "", bad.todo)
+        CommandError::new(exit, bad.problem, "", bad.remedy)
     }
 }
 
-/// What a backup has, for programs. `from`: the earliest time as of which a restore can be, where it can choose one.
-fn document(folder: &Path, manifest: &Manifest, from: Option<&str>) -> Value {
+/// Describes a backup as JSON. `from` is the earliest time for a point-in-time restore, if one is possible.
+fn document(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Value {
     json!({
-        "folder": folder.display().to_string(),
+        "folder": dir.display().to_string(),
         "cluster_id": manifest.cluster_id,
         "began": manifest.began,
         "ended": manifest.ended,
@@ -66,15 +67,15 @@ fn document(folder: &Path, manifest: &Manifest, from: Option<&str>) -> Value {
         "lacks": manifest.lacks,
         "since": manifest.since.as_ref().map(|since| &since.folder),
         "until_from": from,
-        "whole_shards": whole_shards(manifest),
+        "whole_shards": full_shards(manifest),
         "records": records(manifest),
     })
 }
 
-/// The same for people.
-fn facts(folder: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
+/// Describes a backup as a table.
+fn to_rows(dir: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
     let mut facts = vec![
-        ("backup", folder.display().to_string()),
+        ("backup", dir.display().to_string()),
         ("of cluster", manifest.cluster_id.clone()),
         ("made", format!("{} to {}", manifest.began, manifest.ended)),
         ("namespaces", manifest.namespaces.len().to_string()),
@@ -83,7 +84,7 @@ fn facts(folder: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
     if let (Some(since), Some(from)) = (&manifest.since, from) {
         let until = format!("any time from {from} to {}", manifest.began);
         facts.extend([
-            ("taken whole", whole_shards(manifest).to_string()),
+            ("taken whole", full_shards(manifest).to_string()),
             ("goes on from", since.folder.clone()),
             ("records since", records(manifest).to_string()),
             ("restores to", until),
@@ -95,12 +96,12 @@ fn facts(folder: &Path, manifest: &Manifest, from: Option<&str>) -> Rows {
     Rows::facts(facts)
 }
 
-fn whole_shards(manifest: &Manifest) -> usize {
+fn full_shards(manifest: &Manifest) -> usize {
     let shards = manifest.shards.iter();
     shards.filter(|shard| !shard.continues).count()
 }
 
-/// That came after the backup before.
+/// Returns the number of records since the previous backup.
 fn records(manifest: &Manifest) -> u64 {
     let shards = manifest.shards.iter().filter(|shard| shard.continues);
     shards.map(|shard| shard.records).sum()

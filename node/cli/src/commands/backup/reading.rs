@@ -1,9 +1,11 @@
-//! How a backup is read: all shards one after the other, each as its primary has it at one log position, then the tables.
+//! Reads the data for a backup: the orphans, then each shard from its primary at one log position, then the managers'
+//! tables.
 //!
-//! What failovers cut off is read first: what is given back meanwhile is then in its shard, too, and known again there. The tables
-//! come last, so that no client that ended may still write in what is restored.
+//! Orphans are writes that a failover left unreplicated on the old primary. They are read first, so an orphan that is
+//! resubmitted meanwhile is also in its shard, where it is recognised as a duplicate. The tables are read last, so that
+//! no client that has ended can still write to the restored cluster.
 
-use super::create::Listed;
+use super::create::Inventory;
 use crate::backup::{Chain, Manifest, NewBackup, PartWriter, SavedShard};
 use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
@@ -16,108 +18,110 @@ use tokio::time::{Instant, sleep, sleep_until};
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Client, Error, Parts, v1};
 
-/// A shard whose primary changes while it is read is read again, so often.
+/// The maximum number of attempts to read a shard. A change of primary restarts the read.
 const ATTEMPTS: u32 = 10;
-/// A node that does not answer may be gone. Each attempt takes as long as `--deadline-ms` says.
+/// Fewer attempts, because an unresponsive node may be gone. Each attempt takes up to `--deadline-ms`.
 const ORPHANS_ATTEMPTS: u32 = 3;
-/// Longer than a failover takes.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The delay between attempts, which is longer than a failover takes.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What somebody has of a shard already: a record, and the running checksum there.
+/// A shard's last log position in a backup, and the running checksum at that position.
 type SavedPosition = (v1::Pair, u64);
 
-/// A backup under way.
-pub(super) struct Making<'a> {
+/// A backup in progress.
+pub(super) struct BackupJob<'a> {
     client: &'a Client,
-    folder: NewBackup,
-    pace: Pace,
+    dir: NewBackup,
+    limiter: RateLimiter,
     progress: Progress,
     manifest: Manifest,
-    /// Of the shards of the backup that this one goes on from, by their ids.
-    known: HashMap<u64, SavedPosition>,
+    /// The shards' positions in the previous backup, by shard id.
+    previous: HashMap<u64, SavedPosition>,
 }
 
-/// Why something was not read.
-enum Stopped {
+/// The reason why a read failed.
+enum ReadError {
     Cluster(Error),
-    /// The server sent no end.
-    BrokeOff,
+    /// The stream ended without an end marker.
+    Truncated,
     Disk(io::Error),
 }
 
-impl From<Error> for Stopped {
-    fn from(error: Error) -> Stopped {
-        Stopped::Cluster(error)
+impl From<Error> for ReadError {
+    fn from(error: Error) -> ReadError {
+        ReadError::Cluster(error)
     }
 }
 
-impl From<io::Error> for Stopped {
-    fn from(error: io::Error) -> Stopped {
-        Stopped::Disk(error)
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> ReadError {
+        ReadError::Disk(error)
     }
 }
 
-impl<'a> Making<'a> {
+impl<'a> BackupJob<'a> {
     pub fn new(
         client: &'a Client,
-        folder: NewBackup,
+        dir: NewBackup,
         bytes_per_second: u64,
         manifest: Manifest,
-    ) -> Making<'a> {
-        Making {
+    ) -> BackupJob<'a> {
+        BackupJob {
             client,
-            folder,
-            pace: Pace::new(bytes_per_second),
+            dir,
+            limiter: RateLimiter::new(bytes_per_second),
             progress: Progress::new(),
             manifest,
-            known: HashMap::new(),
+            previous: HashMap::new(),
         }
     }
 
-    /// Gives what is to be finished. `since`: the backups that this one goes on from.
+    /// Reads everything, and returns the backup and manifest for the caller to finish. `since` is the chain that this
+    /// backup builds on.
     pub async fn read(
         mut self,
-        listed: &Listed,
+        inventory: &Inventory,
         since: Option<&Chain>,
     ) -> Result<(NewBackup, Manifest), CommandError> {
         let shards = since.map_or(&[][..], |since| &since.newest().manifest.shards);
-        let known = shards.iter().map(|shard| {
+        let previous = shards.iter().map(|shard| {
             let last = v1::Pair {
                 epoch: shard.epoch,
                 version: shard.version,
             };
             (shard.shard_id, (last, shard.checksum))
         });
-        self.known = known.collect();
-        self.read_all(listed).await?;
-        Ok((self.folder, self.manifest))
+        self.previous = previous.collect();
+        self.read_all(inventory).await?;
+        Ok((self.dir, self.manifest))
     }
 
-    async fn read_all(&mut self, listed: &Listed) -> Result<(), CommandError> {
-        for node in &listed.nodes {
-            self.orphans(node).await?;
+    async fn read_all(&mut self, inventory: &Inventory) -> Result<(), CommandError> {
+        for node in &inventory.nodes {
+            self.save_orphans(node).await?;
         }
-        let known: BTreeSet<&str> = listed
+        let listed: BTreeSet<&str> = inventory
             .namespaces
             .iter()
             .map(|it| it.name.as_str())
             .collect();
-        let count = listed.shards.len();
-        for (number, shard) in listed.shards.iter().enumerate() {
-            // Made since: it is of the next backup.
-            if known.contains(shard.namespace.as_str()) {
+        let count = inventory.shards.len();
+        for (number, shard) in inventory.shards.iter().enumerate() {
+            // A namespace that was created after the listing is left to the next backup.
+            if listed.contains(shard.namespace.as_str()) {
                 self.progress
-                    .tell(|| format!("shard {} of {count}", number + 1));
-                self.shard(shard).await?;
+                    .update(|| format!("shard {} of {count}", number + 1));
+                self.save_shard(shard).await?;
                 self.note_open_cut(shard);
                 self.note_failover(shard);
             }
         }
-        self.tables().await?;
-        self.check_whole()
+        self.save_tables().await?;
+        self.check_complete()
     }
 
-    /// A node gives what was cut off only when it has taken that out of its log, though it answers before.
+    /// Adds a warning if the shard has an open cut. The node may then have responded without all orphans, because it
+    /// returns them only after it has moved them out of its log.
     fn note_open_cut(&mut self, listed: &v1::ShardInfo) {
         if !listed.open_cuts.is_empty() {
             self.manifest.lacks.push(format!(
@@ -127,7 +131,8 @@ impl<'a> Making<'a> {
         }
     }
 
-    /// What it cut off was not there yet when that was read, and is not in the shard any more.
+    /// Adds a warning if the shard failed over during the backup. The orphans of that failover did not exist when
+    /// orphans were read, and are no longer in the shard.
     fn note_failover(&mut self, listed: &v1::ShardInfo) {
         let saved = self.manifest.shards.last();
         let saved = saved.filter(|saved| saved.shard_id == listed.shard);
@@ -139,12 +144,12 @@ impl<'a> Making<'a> {
         }
     }
 
-    /// A server that was behind may not have known a namespace.
-    fn check_whole(&self) -> Result<(), CommandError> {
+    /// Fails if shards are missing. A lagging server may not have known a namespace.
+    fn check_complete(&self) -> Result<(), CommandError> {
         let shards = &self.manifest.shards;
-        let has = |name: &String| shards.iter().filter(|it| it.namespace == *name).count();
+        let saved_count = |name: &String| shards.iter().filter(|it| it.namespace == *name).count();
         let mut namespaces = self.manifest.namespaces.iter();
-        match namespaces.find(|it| has(&it.name) != it.shards as usize) {
+        match namespaces.find(|it| saved_count(&it.name) != it.shards as usize) {
             None => Ok(()),
             Some(lacking) => Err(CommandError::new(
                 Exit::Unavailable,
@@ -155,13 +160,13 @@ impl<'a> Making<'a> {
         }
     }
 
-    async fn orphans(&mut self, node: &v1::NodeInfo) -> Result<(), CommandError> {
+    async fn save_orphans(&mut self, node: &v1::NodeInfo) -> Result<(), CommandError> {
         if node.state == "removed" {
             return Ok(());
         }
         let name = format!("orphans-{}", node.node);
         let address = public_address(node, &self.client.settings().site);
-        // One that is down is not waited for.
+        // Do not wait for a node that is down.
         let attempts = if node.state == "down" {
             0
         } else {
@@ -169,13 +174,13 @@ impl<'a> Making<'a> {
         };
         for attempt in 0..attempts {
             if attempt > 0 {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             match self.try_orphans(address, &name).await {
                 Ok(()) => return Ok(()),
-                Err(Stopped::Disk(error)) => return Err(cannot_write(error)),
-                Err(Stopped::Cluster(error)) if is_too_old(&error) => return Err(too_old()),
-                Err(_) => self.folder.drop_file(&name).map_err(cannot_write)?,
+                Err(ReadError::Disk(error)) => return Err(cannot_write(error)),
+                Err(ReadError::Cluster(error)) if is_too_old(&error) => return Err(too_old_error()),
+                Err(_) => self.dir.drop_file(&name).map_err(cannot_write)?,
             }
         }
         self.manifest.lacks.push(format!(
@@ -185,77 +190,77 @@ impl<'a> Making<'a> {
         Ok(())
     }
 
-    async fn try_orphans(&mut self, address: &str, name: &str) -> Result<(), Stopped> {
+    async fn try_orphans(&mut self, address: &str, name: &str) -> Result<(), ReadError> {
         let parts = self.client.cluster().read_orphans(address).await?;
-        let mut file = self.folder.write(name)?;
-        let found = self.write(None, parts, &mut file).await?;
-        match found.orphans {
-            0 => self.folder.drop_file(name)?,
-            _ => self.folder.keep(file.finish()?),
+        let mut file = self.dir.write(name)?;
+        let counts = self.write(None, parts, &mut file).await?;
+        match counts.orphans {
+            0 => self.dir.drop_file(name)?,
+            _ => self.dir.add_file(file.finish()?),
         }
         Ok(())
     }
 
-    async fn shard(&mut self, info: &v1::ShardInfo) -> Result<(), CommandError> {
+    async fn save_shard(&mut self, info: &v1::ShardInfo) -> Result<(), CommandError> {
         let what = format!("the backup of shard {} of {}", info.index, info.namespace);
         let mut attempts = 0;
         loop {
             attempts += 1;
             let read = self.try_shard(info).await;
             if read.is_err() {
-                self.forget(info).map_err(cannot_write)?;
+                self.discard_shard(info).map_err(cannot_write)?;
             }
             let error = match read {
                 Ok(()) => return Ok(()),
-                Err(Stopped::Disk(error)) => return Err(cannot_write(error)),
-                Err(Stopped::Cluster(error)) if is_too_old(&error) => return Err(too_old()),
-                // Its namespace was deleted. The tables say so, too.
-                Err(Stopped::Cluster(error)) if error.class() == Class::NotFound => return Ok(()),
-                Err(Stopped::Cluster(error)) => Some(error),
-                Err(Stopped::BrokeOff) => None,
+                Err(ReadError::Disk(error)) => return Err(cannot_write(error)),
+                Err(ReadError::Cluster(error)) if is_too_old(&error) => return Err(too_old_error()),
+                // The namespace was deleted, and the tables will show that too.
+                Err(ReadError::Cluster(error)) if error.class() == Class::NotFound => return Ok(()),
+                Err(ReadError::Cluster(error)) => Some(error),
+                Err(ReadError::Truncated) => None,
             };
-            // A primary whose store fails or is damaged hands over.
-            let passes = error
+            // A storage error is transient: a primary whose store fails or is corrupt hands over.
+            let transient = error
                 .as_ref()
                 .is_none_or(|e| matches!(e.class(), Class::Unavailable | Class::Storage));
-            if !passes || attempts == ATTEMPTS {
+            if !transient || attempts == ATTEMPTS {
                 return Err(match error {
                     Some(error) => CommandError::of(what, &error),
                     None => CommandError::new(
                         Exit::Unavailable,
                         format!("{what} broke off"),
-                        "its primary stopped sending, again and again",
+                        "its primary stopped sending, in every attempt",
                         "look at `understudy cluster status`, and run the same command again",
                     ),
                 });
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// What was written of it, which may have been the whole or the records.
-    fn forget(&mut self, info: &v1::ShardInfo) -> io::Result<()> {
+    /// Deletes the shard's partly written file, whether full or incremental.
+    fn discard_shard(&mut self, info: &v1::ShardInfo) -> io::Result<()> {
         for continues in [false, true] {
             let saved = SavedShard {
                 shard_id: info.shard,
                 continues,
                 ..SavedShard::default()
             };
-            self.folder.drop_file(&saved.file())?;
+            self.dir.drop_file(&saved.file())?;
         }
         Ok(())
     }
 
-    async fn try_shard(&mut self, info: &v1::ShardInfo) -> Result<(), Stopped> {
+    async fn try_shard(&mut self, info: &v1::ShardInfo) -> Result<(), ReadError> {
         let namespace = self.client.namespace(&info.namespace);
-        let known = self.known.get(&info.shard).copied();
-        let mut parts = namespace.read_shard(info.index, known).await?;
-        let first = parts.next().await?.ok_or(Stopped::BrokeOff)?;
+        let previous = self.previous.get(&info.shard).copied();
+        let mut parts = namespace.read_shard(info.index, previous).await?;
+        let first = parts.next().await?.ok_or(ReadError::Truncated)?;
         if first.shard != info.shard {
-            // One of the same name was made in its place.
+            // The namespace was deleted and recreated with the same name.
             return Ok(());
         }
-        let head = first.head.clone().ok_or(Stopped::BrokeOff)?;
+        let head = first.head.clone().ok_or(ReadError::Truncated)?;
         let last = head.position.unwrap_or_default();
         let mut saved = SavedShard {
             namespace: info.namespace.clone(),
@@ -268,39 +273,39 @@ impl<'a> Making<'a> {
             continues: head.continues,
             ..SavedShard::default()
         };
-        let mut file = self.folder.write(&saved.file())?;
-        let found = self.write(Some(first), parts, &mut file).await?;
-        (saved.objects, saved.requests) = (found.objects, found.requests);
-        saved.records = found.records;
-        self.folder.keep(file.finish()?);
+        let mut file = self.dir.write(&saved.file())?;
+        let counts = self.write(Some(first), parts, &mut file).await?;
+        (saved.objects, saved.requests) = (counts.objects, counts.requests);
+        saved.records = counts.records;
+        self.dir.add_file(file.finish()?);
         self.manifest.shards.push(saved);
         Ok(())
     }
 
-    /// Writes the parts as they come, up to their end.
+    /// Writes the parts to `file` as they arrive, up to the end marker.
     async fn write(
         &mut self,
         mut first: Option<v1::ShardPart>,
         mut parts: Parts<v1::ShardPart>,
         file: &mut PartWriter,
-    ) -> Result<PartCounts, Stopped> {
-        let mut found = PartCounts::default();
+    ) -> Result<PartCounts, ReadError> {
+        let mut counts = PartCounts::default();
         loop {
             let part = match first.take() {
                 Some(first) => first,
-                None => parts.next().await?.ok_or(Stopped::BrokeOff)?,
+                None => parts.next().await?.ok_or(ReadError::Truncated)?,
             };
-            found.count(&part);
+            counts.count(&part);
             let bytes = part.encode_to_vec();
             file.add(&bytes)?;
             if part.end {
-                return Ok(found);
+                return Ok(counts);
             }
-            self.pace.wait(bytes.len()).await;
+            self.limiter.wait(bytes.len()).await;
         }
     }
 
-    async fn tables(&mut self) -> Result<(), CommandError> {
+    async fn save_tables(&mut self) -> Result<(), CommandError> {
         match self.try_tables().await {
             Ok(None) => Ok(()),
             Ok(Some(why)) => Err(CommandError::new(
@@ -309,12 +314,12 @@ impl<'a> Making<'a> {
                 why,
                 "delete namespaces that nobody uses, and run the same command again",
             )),
-            Err(Stopped::Disk(error)) => Err(cannot_write(error)),
-            Err(Stopped::Cluster(error)) if is_too_old(&error) => Err(too_old()),
-            Err(Stopped::Cluster(error)) => {
+            Err(ReadError::Disk(error)) => Err(cannot_write(error)),
+            Err(ReadError::Cluster(error)) if is_too_old(&error) => Err(too_old_error()),
+            Err(ReadError::Cluster(error)) => {
                 Err(CommandError::of("the backup of the tables", &error))
             }
-            Err(Stopped::BrokeOff) => Err(CommandError::new(
+            Err(ReadError::Truncated) => Err(CommandError::new(
                 Exit::Unavailable,
                 "the backup of the tables broke off",
                 "the manager sent nothing",
@@ -323,41 +328,42 @@ impl<'a> Making<'a> {
         }
     }
 
-    /// Why no restore would take them, if that is so.
-    async fn try_tables(&mut self) -> Result<Option<String>, Stopped> {
-        let wanted = self.manifest.namespaces.iter().map(|it| it.id).collect();
-        let mut parts = self.client.cluster().read_tables(wanted).await?;
-        let mut file = self.folder.write("tables")?;
-        let mut there = None;
+    /// Saves the tables. Returns `Some(reason)` if they are too large to be restored.
+    async fn try_tables(&mut self) -> Result<Option<String>, ReadError> {
+        let ids = self.manifest.namespaces.iter().map(|it| it.id).collect();
+        let mut parts = self.client.cluster().read_tables(ids).await?;
+        let mut file = self.dir.write("tables")?;
+        let mut existing = None;
         while let Some(part) = parts.next().await? {
             file.add(&part.encode_to_vec())?;
             if !part.too_large.is_empty() {
                 return Ok(Some(part.too_large));
             }
-            there.get_or_insert(part.namespaces);
+            existing.get_or_insert(part.namespaces);
         }
-        let there = there.ok_or(Stopped::BrokeOff)?;
-        self.folder.keep(file.finish()?);
-        self.leave_out_deleted(&there)?;
+        let existing = existing.ok_or(ReadError::Truncated)?;
+        self.dir.add_file(file.finish()?);
+        self.leave_out_deleted(&existing)?;
         Ok(None)
     }
 
-    /// Namespaces that were deleted while the shards were read. `there`: the ids of the others.
-    fn leave_out_deleted(&mut self, there: &[u64]) -> io::Result<()> {
+    /// Removes the namespaces that were deleted while the shards were read. `existing` has the ids of the remaining
+    /// ones.
+    fn leave_out_deleted(&mut self, existing: &[u64]) -> io::Result<()> {
         let manifest = &mut self.manifest;
-        manifest.namespaces.retain(|it| there.contains(&it.id));
+        manifest.namespaces.retain(|it| existing.contains(&it.id));
         let names: BTreeSet<&String> = manifest.namespaces.iter().map(|it| &it.name).collect();
-        let gone = manifest
+        let deleted = manifest
             .shards
             .extract_if(.., |it| !names.contains(&it.namespace));
-        for shard in gone {
-            self.folder.drop_file(&shard.file())?;
+        for shard in deleted {
+            self.dir.drop_file(&shard.file())?;
         }
         Ok(())
     }
 }
 
-/// What was in the parts of a file.
+/// The number of items in the parts of a file.
 #[derive(Default)]
 struct PartCounts {
     objects: u64,
@@ -375,15 +381,15 @@ impl PartCounts {
     }
 }
 
-/// Keeps what is read below a rate. The servers read no faster than they are read from.
-struct Pace {
+/// Limits the read rate. Backpressure makes the servers read no faster.
+struct RateLimiter {
     bytes_per_second: u64,
     next: Instant,
 }
 
-impl Pace {
-    fn new(bytes_per_second: u64) -> Pace {
-        Pace {
+impl RateLimiter {
+    fn new(bytes_per_second: u64) -> RateLimiter {
+        RateLimiter {
             bytes_per_second,
             next: Instant::now(),
         }
@@ -394,7 +400,7 @@ impl Pace {
             return;
         }
         let time = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-        // Time that the cluster took is not made up for.
+        // Time spent waiting for the cluster does not allow a burst afterwards.
         self.next = self.next.max(Instant::now()) + time;
         sleep_until(self.next).await;
     }
@@ -405,14 +411,14 @@ pub(super) fn is_too_old(error: &Error) -> bool {
     failure.is_some_and(|failure| failure.reason == Reason::Unimplemented)
 }
 
-pub(super) fn too_old() -> CommandError {
-    let what = "a server of the cluster is of a version that makes no backups";
+pub(super) fn too_old_error() -> CommandError {
+    let what = "a server of the cluster runs a version that does not support backups";
     let todo = "install this version on all managers and nodes";
     CommandError::new(Exit::Failed, format!("{what}; {todo}"), "", "")
 }
 
 pub(super) fn cannot_write(error: io::Error) -> CommandError {
-    let todo = "make room, and run the same command again";
+    let todo = "free some disk space, and run the same command again";
     CommandError::new(
         Exit::Failed,
         "the backup cannot be written",

@@ -1,6 +1,7 @@
-//! `understudy backup verify`: reads every file of a backup, and of those that it goes on from, and compares it with the manifests.
+//! `understudy backup verify`: checks every file of a backup, and of the backups that it builds on, against the
+//! manifests.
 
-use super::{document, facts};
+use super::{document, to_rows};
 use crate::backup::Chain;
 use crate::commands::exit::{CommandResult, Exit};
 use crate::commands::output::{Output, Progress, note};
@@ -8,7 +9,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder of the backup
+    /// The directory of the backup
     dir: PathBuf,
     /// How to print
     #[arg(long, short = 'o', value_name = "HOW")]
@@ -18,15 +19,15 @@ pub struct Args {
 pub fn run(args: &Args) -> CommandResult {
     let chain = Chain::open(&args.dir)?;
     let mut progress = Progress::new();
-    chain.verify(|folder, file| {
-        progress.tell(|| format!("{}/{}", folder.path().display(), file.name));
+    chain.verify(|dir, file| {
+        progress.update(|| format!("{}/{}", dir.path().display(), file.name));
     })?;
     drop(progress);
     let manifest = &chain.newest().manifest;
-    let from = chain.times().map(|(from, _)| from);
+    let from = chain.time_range().map(|(from, _)| from);
     let output = args.output.unwrap_or(Output::Table);
     output.print(&document(&args.dir, manifest, from), || {
-        facts(&args.dir, manifest, from)
+        to_rows(&args.dir, manifest, from)
     })?;
     for lacking in &manifest.lacks {
         note!("{lacking}");

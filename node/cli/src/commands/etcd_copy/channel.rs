@@ -1,4 +1,4 @@
-//! A channel to either end of a copy, on which the progress of a call can be followed.
+//! A gRPC channel to the source or the target that monitors the progress of its calls.
 
 use std::task::{Context, Poll};
 use tonic::body::Body;
@@ -6,7 +6,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport;
 use understudy_client::progress::Monitor;
-use understudy_ports::identity;
+use understudy_runtime::identity;
 
 #[derive(Clone)]
 pub struct Channel {

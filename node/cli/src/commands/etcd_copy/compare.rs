@@ -1,13 +1,14 @@
-//! Makes the keys here those that the source had at one revision. Only what differs is written, so a copy that begins again loses no work.
+//! Makes the target's keys equal to the source's keys at one revision. Only differences are written, so a restarted
+//! copy loses no work.
 
-use super::Copying;
+use super::CopyJob;
 use super::pages::{Page, Pages, is_compacted};
 use super::target::{Changes, Target};
 use crate::commands::exit::CommandError;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct Counts {
@@ -16,31 +17,32 @@ struct Counts {
     deleted: u64,
 }
 
-/// The revision. `None`: the source compacted it before all was read.
+/// Copies the source's latest revision and returns it. Returns `None` if the source compacted it before everything was
+/// read.
 pub async fn make_equal(
-    copying: &Copying<'_>,
+    job: &CopyJob<'_>,
     target: &mut Target<'_>,
 ) -> Result<Option<i64>, CommandError> {
-    // What was lost until now is written again below.
-    copying.leases.take_lost();
-    let source = &copying.source.servers;
-    let revision = copying.source.newest(&copying.span).await?;
-    let mut pages = Pages::new(source, &copying.span, revision);
-    let (mut counts, mut told) = (Counts::default(), Instant::now());
+    // Keys of leases that were lost until now are rewritten below.
+    job.leases.take_lost();
+    let source = &job.source.servers;
+    let revision = job.source.latest_revision(&job.span).await?;
+    let mut pages = Pages::new(source, &job.span, revision);
+    let (mut counts, mut reported_at) = (Counts::default(), Instant::now());
     loop {
         let page = match pages.next().await {
             Ok(Some(page)) => page,
             Ok(None) => break,
             Err(status) if is_compacted(&status) => return Ok(None),
-            Err(status) => return Err(source.refused("a list of its keys", &status)),
+            Err(status) => return Err(source.to_error("a list of its keys", &status)),
         };
-        counts.keys += page.found.len() as u64;
-        let (keys, all) = (counts.keys, counts.keys + page.left);
-        make_page_equal(copying, target, page, &mut counts).await?;
-        if told.elapsed() >= TELL_EVERY {
-            told = Instant::now();
-            let facts = json!({ "revision": revision, "keys": keys, "of": all });
-            copying.tell("copying", facts, || format!("{keys} of {all} keys"));
+        counts.keys += page.kvs.len() as u64;
+        let (keys, total) = (counts.keys, counts.keys + page.remaining);
+        make_page_equal(job, target, page, &mut counts).await?;
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = Instant::now();
+            let facts = json!({ "revision": revision, "keys": keys, "of": total });
+            job.report("copying", facts, || format!("{keys} of {total} keys"));
         }
     }
     let Counts {
@@ -48,35 +50,38 @@ pub async fn make_equal(
         written,
         deleted,
     } = counts;
-    let leases = copying.leases.count();
+    let leases = job.leases.count();
     let facts = json!({ "revision": revision, "keys": keys, "written": written, "deleted": deleted, "leases": leases });
-    copying.tell("copied", facts, || {
+    job.report("copied", facts, || {
         format!("copied revision {revision}: {keys} keys and {leases} leases; {written} keys written, {deleted} deleted")
     });
     Ok(Some(revision))
 }
 
 async fn make_page_equal(
-    copying: &Copying<'_>,
+    job: &CopyJob<'_>,
     target: &mut Target<'_>,
     page: Page,
     counts: &mut Counts,
 ) -> Result<(), CommandError> {
-    // First: a lease of an earlier run must not end unnoticed after its keys were found to be there.
-    let leases = page.found.iter().map(|found| found.lease);
-    copying.leases.bring_over(leases).await?;
-    let wanted = page.found.into_iter();
-    let mut missing: Changes = wanted.map(|it| (it.key.clone(), Some(it))).collect();
-    let here = target.servers;
-    let mut pages = Pages::new(here, &page.span, 0);
-    let refused = |status| here.refused("a list of its keys", &status);
+    // Take over the leases first. Otherwise a lease from an earlier run could expire unnoticed after its keys were
+    // found to exist.
+    let leases = page.kvs.iter().map(|found| found.lease);
+    job.leases.mirror(leases).await?;
+    let expected = page.kvs.into_iter();
+    let mut missing: Changes = expected.map(|it| (it.key.clone(), Some(it))).collect();
+    let servers = target.servers;
+    let mut pages = Pages::new(servers, &page.span, 0);
+    let refused = |status| servers.to_error("a list of its keys", &status);
     while let Some(page) = pages.next().await.map_err(refused)? {
         let mut surplus = Changes::new();
-        for found in page.found {
-            match missing.get(&found.key).and_then(Option::as_ref) {
-                None => drop(surplus.insert(found.key, None)),
-                Some(wanted) if wanted.value == found.value && wanted.lease == found.lease => {
-                    missing.remove(&found.key);
+        for actual in page.kvs {
+            match missing.get(&actual.key).and_then(Option::as_ref) {
+                None => drop(surplus.insert(actual.key, None)),
+                Some(expected)
+                    if expected.value == actual.value && expected.lease == actual.lease =>
+                {
+                    missing.remove(&actual.key);
                 }
                 Some(_) => {}
             }

@@ -1,11 +1,12 @@
-//! Writes what a watch of the source tells, and says whether the copy is in step: whether it has what the source had a moment ago.
+//! Applies the changes from a watch on the source, and reports whether the copy is *in step*: whether it has everything
+//! that the source had a moment ago.
 //!
-//! A watch that breaks is opened again behind the last revision whose changes are all written. What the source says of a watch's progress
-//! is never gone by for that: some versions of etcd say it before the changes.
+//! A broken watch is reopened after the last revision whose changes are all written. Progress notifications are never
+//! used for this, because some etcd versions send them ahead of the changes.
 
-use super::Copying;
-use super::pages::is_mark;
-use super::servers::{ANSWER_BYTES_MAX, why};
+use super::CopyJob;
+use super::pages::is_marker;
+use super::servers::{ANSWER_BYTES_MAX, status_text};
 use super::target::{Changes, Target};
 use crate::commands::exit::CommandError;
 use futures::{FutureExt, StreamExt, stream};
@@ -23,85 +24,88 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::messages::mvccpb::event::EventType;
 
-/// How often the source is asked how far it is. etcd feeds a watch that lags every 100 ms.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const TELL_EVERY: Duration = Duration::from_secs(1);
-/// A copy that needs longer for a revision is behind.
+/// How often the source's revision is polled. etcd updates a lagging watch every 100 ms.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The copy is reported as behind if it takes longer than this to reach a revision.
 const BEHIND_AFTER: Duration = Duration::from_secs(3);
-/// Of answers that have come already, and are written together.
-const GATHERED_BYTES_MAX: usize = 1024 * 1024;
+/// The maximum size of already received responses that are written as one batch.
+const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-pub enum Followed {
-    /// The copy was to end, and has everything up to this revision.
-    ToTheEnd(i64),
-    /// Why the watch cannot make the two equal any more.
+pub enum FollowEnd {
+    /// The copy was told to finish, and has everything up to this revision.
+    Finished(i64),
+    /// The watch can no longer keep both sides equal, for this reason.
     Lost(&'static str),
 }
 
 struct Follower<'a> {
-    copying: &'a Copying<'a>,
+    job: &'a CopyJob<'a>,
     /// All changes up to this revision are written.
     written: i64,
-    /// At least `written`: there were no more changes of our keys up to this one.
+    /// The revision up to which the copy is complete. At least `written`: no copied key changed in between.
     reached: i64,
-    /// The source's newest revision when it was last asked, until it is reached.
-    wanted: Option<Wanted>,
-    /// Whether it was in step, at which revision, and when that was told.
-    told: Option<(bool, i64, Instant)>,
+    /// The source revision that the copy is catching up to, until it is reached.
+    goal: Option<Goal>,
+    /// The last report: whether the copy was in step, its revision, and the time.
+    last_report: Option<(bool, i64, Instant)>,
 }
 
 #[derive(Clone, Copy)]
-struct Wanted {
+struct Goal {
     revision: i64,
     since: Instant,
-    /// It was asked for after the copy was told to end.
+    /// The goal was set after the request to finish, so reaching it ends the copy.
     is_last: bool,
 }
 
 struct Watch {
     answers: Streaming<WatchResponse>,
-    asks: mpsc::Sender<RequestUnion>,
-    /// Of the source's servers, when it was opened.
-    turn: usize,
-    /// What the source said last of its progress, if no change came since.
+    sender: mpsc::Sender<RequestUnion>,
+    /// The number of server switches at the source when the watch was opened. A later switch reopens the watch.
+    generation: usize,
+    /// The revision of the last progress notification, if no change has arrived since.
     progress: Option<i64>,
 }
 
-/// What comes of a watch's answers.
+/// The next step of the follow loop.
 enum Next {
-    GoOn,
-    Open(String),
-    End(Followed),
+    Continue,
+    Reopen(String),
+    End(FollowEnd),
 }
 
 pub async fn follow(
-    copying: &Copying<'_>,
+    job: &CopyJob<'_>,
     target: &mut Target<'_>,
     revision: i64,
-) -> Result<Followed, CommandError> {
+) -> Result<FollowEnd, CommandError> {
     let mut follower = Follower {
-        copying,
+        job,
         written: revision,
         reached: revision,
-        wanted: None,
-        told: None,
+        goal: None,
+        last_report: None,
     };
     let mut watch = follower.open().await?;
-    let mut look_at = Instant::now();
+    let mut poll_at = Instant::now();
     loop {
         let next = tokio::select! {
             answer = watch.answers.message() => follower.on_answers(answer, &mut watch, target).await?,
-            () = sleep_until(look_at) => {
-                let next = follower.look(&watch).await?;
-                look_at = Instant::now() + LOOK_EVERY;
+            () = sleep_until(poll_at) => {
+                let next = follower.poll_source(&watch).await?;
+                poll_at = Instant::now() + POLL_INTERVAL;
                 next
             }
         };
         match next {
-            Next::GoOn => {}
+            Next::Continue => {}
             Next::End(followed) => return Ok(followed),
-            Next::Open(why) => {
-                copying.source.servers.leave(watch.turn, &why).await;
+            Next::Reopen(why) => {
+                job.source
+                    .servers
+                    .switch_server(watch.generation, &why)
+                    .await;
                 watch = follower.open().await?;
             }
         }
@@ -110,21 +114,21 @@ pub async fn follow(
 
 impl Follower<'_> {
     async fn open(&self) -> Result<Watch, CommandError> {
-        let source = &self.copying.source.servers;
+        let source = &self.job.source.servers;
         let create = &RequestUnion::CreateRequest(WatchCreateRequest {
-            key: self.copying.span.from.clone(),
-            range_end: self.copying.span.end.clone(),
+            key: self.job.span.from.clone(),
+            range_end: self.job.span.end.clone(),
             start_revision: self.written + 1,
             fragment: true,
             ..WatchCreateRequest::default()
         });
-        let opened = source.ask(|connection| async move {
-            let turn = source.turn();
-            let (asks, mut asked) = mpsc::channel(1);
-            let later = stream::poll_fn(move |context| asked.poll_recv(context));
+        let opened = source.call_with_retry(|connection| async move {
+            let generation = source.generation();
+            let (sender, mut receiver) = mpsc::channel(1);
+            let later = stream::poll_fn(move |context| receiver.poll_recv(context));
             let requests = stream::iter([create.clone()]).chain(later);
-            let requests = requests.map(|asked| WatchRequest {
-                request_union: Some(asked),
+            let requests = requests.map(|request| WatchRequest {
+                request_union: Some(request),
             });
             let client = WatchClient::new(connection);
             let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
@@ -132,35 +136,35 @@ impl Follower<'_> {
             check_created(answers.message().await?)?;
             Ok(Response::new(Watch {
                 answers,
-                asks,
-                turn,
+                sender,
+                generation,
                 progress: None,
             }))
         });
         let opened = opened.await;
-        opened.map_err(|status| source.refused("a watch", &status))
+        opened.map_err(|status| source.to_error("a watch", &status))
     }
 
-    /// Writes this answer's changes, and those of the answers that wait behind it.
+    /// Writes the changes of this response, and of any further responses that have already arrived.
     async fn on_answers(
         &mut self,
         first: Result<Option<WatchResponse>, Status>,
         watch: &mut Watch,
         target: &mut Target<'_>,
     ) -> Result<Next, CommandError> {
-        let (mut changes, mut bytes, mut waiting) = (Changes::new(), 0, Some(first));
+        let (mut changes, mut bytes, mut received) = (Changes::new(), 0, Some(first));
         let (mut written, mut reached) = (self.written, self.reached);
         let next = loop {
-            let answer = match waiting {
-                None => break Next::GoOn,
-                Some(Err(status)) => break Next::Open(why(&status)),
-                Some(Ok(None)) => break Next::Open("it ended the watch".to_string()),
+            let answer = match received {
+                None => break Next::Continue,
+                Some(Err(status)) => break Next::Reopen(status_text(&status)),
+                Some(Ok(None)) => break Next::Reopen("it ended the watch".to_string()),
                 Some(Ok(Some(answer))) if answer.compact_revision > 0 => {
                     let why = "the source compacted changes that were not copied yet";
-                    break Next::End(Followed::Lost(why));
+                    break Next::End(FollowEnd::Lost(why));
                 }
                 Some(Ok(Some(answer))) if answer.canceled => {
-                    break Next::Open(format!("it ended the watch: {:?}", answer.cancel_reason));
+                    break Next::Reopen(format!("it ended the watch: {:?}", answer.cancel_reason));
                 }
                 Some(Ok(Some(answer))) => answer,
             };
@@ -171,15 +175,15 @@ impl Follower<'_> {
                     // The rest of a revision may be in the next fragment.
                     written = written.max(last.mod_revision - i64::from(answer.fragment));
                 }
-                // It is believed when it is said a second time, and no change came in between.
+                // A progress notification is trusted only once a second one follows with no change in between.
                 None => {
-                    let said = answer.header.map_or(0, |header| header.revision);
-                    reached = reached.max(watch.progress.replace(said).unwrap_or(0));
+                    let notified = answer.header.map_or(0, |header| header.revision);
+                    reached = reached.max(watch.progress.replace(notified).unwrap_or(0));
                 }
             }
-            gather(answer, &mut changes);
-            let has_room = bytes < GATHERED_BYTES_MAX;
-            waiting = has_room
+            collect_changes(answer, &mut changes);
+            let has_capacity = bytes < BATCH_BYTES_MAX;
+            received = has_capacity
                 .then(|| watch.answers.message().now_or_never())
                 .flatten();
         };
@@ -188,70 +192,70 @@ impl Follower<'_> {
         Ok(next)
     }
 
-    async fn look(&mut self, watch: &Watch) -> Result<Next, CommandError> {
-        let Copying { source, leases, .. } = self.copying;
-        let is_ending = self.copying.is_ending.load(Ordering::Relaxed);
-        let newest = source.newest(&self.copying.span).await?;
+    async fn poll_source(&mut self, watch: &Watch) -> Result<Next, CommandError> {
+        let CopyJob { source, leases, .. } = self.job;
+        let is_ending = self.job.is_ending.load(Ordering::Relaxed);
+        let newest = source.latest_revision(&self.job.span).await?;
         if newest < self.written {
             let why = "the source went back to an older revision";
-            return Ok(Next::End(Followed::Lost(why)));
+            return Ok(Next::End(FollowEnd::Lost(why)));
         }
-        let wanted = self.wanted.filter(|wanted| wanted.is_last == is_ending);
-        let wanted = wanted.unwrap_or(Wanted {
+        let goal = self.goal.filter(|goal| goal.is_last == is_ending);
+        let goal = goal.unwrap_or(Goal {
             revision: newest,
             since: Instant::now(),
             is_last: is_ending,
         });
-        let is_reached = self.reached >= wanted.revision;
-        if is_reached && wanted.is_last {
-            // Whoever moves over now has each lease's whole time for it.
+        let is_reached = self.reached >= goal.revision;
+        if is_reached && goal.is_last {
+            // Give clients that now switch over the full TTL of each lease.
             leases.renew_all().await?;
         }
         if leases.take_lost() {
-            let why = "a lease ended here by itself";
-            return Ok(Next::End(Followed::Lost(why)));
+            let why = "a lease expired on the target";
+            return Ok(Next::End(FollowEnd::Lost(why)));
         }
-        if is_reached && wanted.is_last {
-            return Ok(Next::End(Followed::ToTheEnd(self.reached)));
+        if is_reached && goal.is_last {
+            return Ok(Next::End(FollowEnd::Finished(self.reached)));
         }
-        self.wanted = (!is_reached).then_some(wanted);
-        if is_reached != (wanted.since.elapsed() >= BEHIND_AFTER) {
-            self.tell(is_reached, newest);
+        self.goal = (!is_reached).then_some(goal);
+        if is_reached != (goal.since.elapsed() >= BEHIND_AFTER) {
+            self.report(is_reached, newest);
         }
-        if source.servers.turn() != watch.turn {
-            return Ok(Next::Open("its server was left".to_string()));
+        if source.servers.generation() != watch.generation {
+            return Ok(Next::Reopen("switched to another server".to_string()));
         }
         if !is_reached {
-            // Revisions that changed none of our keys are only told so. One question that waits is enough.
-            let asked = RequestUnion::ProgressRequest(WatchProgressRequest {});
-            let _ = watch.asks.try_send(asked);
+            // Only a progress notification reveals revisions that changed no copied key. One pending request is enough.
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            let _ = watch.sender.try_send(request);
         }
-        Ok(Next::GoOn)
+        Ok(Next::Continue)
     }
 
-    /// If it is news, and not more often than a person reads.
-    fn tell(&mut self, is_in_step: bool, newest: i64) {
+    /// Reports the state if it has changed, at most once per `REPORT_INTERVAL`.
+    fn report(&mut self, is_in_step: bool, newest: i64) {
         let revision = self.reached;
-        let is_due = self.told.is_none_or(|(was_in_step, told, at)| {
-            (was_in_step, told) != (is_in_step, revision) && at.elapsed() >= TELL_EVERY
+        let is_due = self.last_report.is_none_or(|(was_in_step, reported, at)| {
+            (was_in_step, reported) != (is_in_step, revision) && at.elapsed() >= REPORT_INTERVAL
         });
         if !is_due {
             return;
         }
-        self.told = Some((is_in_step, revision, Instant::now()));
+        self.last_report = Some((is_in_step, revision, Instant::now()));
         let facts = json!({ "revision": revision, "source_revision": newest.max(revision) });
         match is_in_step {
-            true => self.copying.tell("in_step", facts, || {
+            true => self.job.report("in_step", facts, || {
                 format!("in step at revision {revision}")
             }),
-            false => self.copying.tell("behind", facts, || {
+            false => self.job.report("behind", facts, || {
                 format!("behind: at revision {revision} of {newest}")
             }),
         }
     }
 }
 
-/// etcd refuses a watch in its first answer, and has the code only in the text.
+/// Checks the first response of a watch. etcd refuses a watch there, with the error code only in the text.
 fn check_created(first: Option<WatchResponse>) -> Result<(), Status> {
     match first {
         Some(first) if first.created && !first.canceled => Ok(()),
@@ -263,11 +267,11 @@ fn check_created(first: Option<WatchResponse>) -> Result<(), Status> {
     }
 }
 
-/// Of several changes of a key the last one counts.
-fn gather(answer: WatchResponse, changes: &mut Changes) {
+/// Adds the response's events to `changes`. The last change of a key wins.
+fn collect_changes(answer: WatchResponse, changes: &mut Changes) {
     for event in answer.events {
         let is_put = event.r#type() == EventType::Put;
-        if let Some(changed) = event.kv.filter(|changed| !is_mark(&changed.key)) {
+        if let Some(changed) = event.kv.filter(|changed| !is_marker(&changed.key)) {
             changes.insert(changed.key.clone(), is_put.then_some(changed));
         }
     }

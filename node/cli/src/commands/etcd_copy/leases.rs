@@ -1,7 +1,9 @@
-//! The leases of copied keys: each is granted here under its id and with its whole time, and lives as long as the source has it.
+//! The leases of copied keys. Each is granted on the target with the same id and its full TTL, and is kept alive as
+//! long as the source has it.
 //!
-//! Their holders renew them at the source only, so the copy renews them here: also while the source does not answer, for keys that ended
-//! here by mistake would not come back by a watch. If one ends all the same, that is noted, and all keys are compared again.
+//! Lease holders renew only at the source, so the copy renews on the target. It does so even while the source is
+//! unreachable, because the watch would not bring back keys that expired by mistake. If a lease expires anyway, all
+//! keys are compared again.
 
 use super::servers::{ANSWER_BYTES_MAX, Servers};
 use crate::commands::exit::CommandError;
@@ -19,49 +21,54 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::refusal;
 
-/// Well below a third of the shortest lease.
-const RENEW_EVERY: Duration = Duration::from_millis(200);
-/// How often the source is asked for its leases. Their keys do not wait for that: the watch tells of them.
-const LIST_EVERY: Duration = Duration::from_secs(2);
-const ASKED_AT_ONCE: usize = 32;
-/// In one call.
-const RENEWED_AT_ONCE: usize = 1_000;
+/// The interval between checks for due renewals. It is well below a third of the shortest TTL.
+const RENEW_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the source's leases are listed. Deleting their keys does not wait for this, because the watch reports
+/// those deletions.
+const LIST_INTERVAL: Duration = Duration::from_secs(2);
+const CONCURRENT_CALLS: usize = 32;
+/// The maximum number of leases renewed in one call.
+const RENEW_BATCH_MAX: usize = 1_000;
 
 pub struct Leases<'a> {
     source: &'a Servers,
-    here: &'a Servers,
-    /// When each is to be renewed. The source had all of them, and they were granted here.
+    target: &'a Servers,
+    /// The next renewal time of each lease that was found on the source and granted on the target.
     due: Mutex<BTreeMap<i64, Instant>>,
+    /// True if a lease has expired on the target although the source still has it.
     is_lost: AtomicBool,
 }
 
 impl<'a> Leases<'a> {
-    pub fn new(source: &'a Servers, here: &'a Servers) -> Leases<'a> {
+    pub fn new(source: &'a Servers, target: &'a Servers) -> Leases<'a> {
         Leases {
             source,
-            here,
+            target,
             due: Mutex::default(),
             is_lost: AtomicBool::new(false),
         }
     }
 
-    /// For as long as nothing is refused.
-    pub async fn keep(&self) -> CommandError {
+    /// Renews and revokes leases until a call is refused.
+    pub async fn maintain(&self) -> CommandError {
         tokio::select! {
             error = self.keep_renewing() => error,
             error = self.keep_revoking() => error,
         }
     }
 
-    /// Afterwards `has` those that the source still has. 0 stands for no lease.
-    pub async fn bring_over(&self, ids: impl Iterator<Item = i64>) -> Result<(), CommandError> {
-        let new: BTreeSet<i64> = ids.filter(|id| !self.has(*id)).collect();
+    /// Grants on the target those of the leases that the source still has. Id 0 means no lease.
+    pub async fn mirror(&self, ids: impl Iterator<Item = i64>) -> Result<(), CommandError> {
+        let new: BTreeSet<i64> = ids.filter(|id| !self.is_usable(*id)).collect();
         let granted = stream::iter(new).map(|id| self.grant(id));
-        granted.buffer_unordered(ASKED_AT_ONCE).try_collect().await
+        granted
+            .buffer_unordered(CONCURRENT_CALLS)
+            .try_collect()
+            .await
     }
 
-    /// Whether a key can be written with it.
-    pub fn has(&self, id: i64) -> bool {
+    /// Returns whether a key can be written with this lease.
+    pub fn is_usable(&self, id: i64) -> bool {
         id == 0 || self.due.lock().contains_key(&id)
     }
 
@@ -69,7 +76,7 @@ impl<'a> Leases<'a> {
         self.due.lock().len()
     }
 
-    /// Whether one ended here by itself since this was last asked.
+    /// Returns whether a lease has expired on the target since the last call.
     pub fn take_lost(&self) -> bool {
         self.is_lost.swap(false, Ordering::Relaxed)
     }
@@ -78,11 +85,11 @@ impl<'a> Leases<'a> {
         self.renew(&self.ids()).await
     }
 
-    /// Those that turn out to have ended here are forgotten.
+    /// Renews the leases on the target, and forgets those that have expired there.
     pub async fn renew(&self, ids: &[i64]) -> Result<(), CommandError> {
-        for ids in ids.chunks(RENEWED_AT_ONCE) {
-            let asked = Instant::now();
-            let renewed = self.here.ask(|connection| async move {
+        for ids in ids.chunks(RENEW_BATCH_MAX) {
+            let sent_at = Instant::now();
+            let renewed = self.target.call_with_retry(|connection| async move {
                 let requests: Vec<_> = ids.iter().map(|&id| LeaseKeepAliveRequest { id }).collect();
                 let mut client = LeaseClient::new(connection);
                 let answers = client.lease_keep_alive(stream::iter(requests)).await?;
@@ -93,17 +100,18 @@ impl<'a> Leases<'a> {
                 }
             });
             let renewed = renewed.await;
-            for answer in renewed.map_err(|status| self.here.refused("a renewal", &status))? {
-                self.on_renewed(answer.id, answer.ttl, asked);
+            for answer in renewed.map_err(|status| self.target.to_error("a renewal", &status))? {
+                self.on_renewed(answer.id, answer.ttl, sent_at);
             }
         }
         Ok(())
     }
 
-    fn on_renewed(&self, id: i64, ttl: i64, asked: Instant) {
+    fn on_renewed(&self, id: i64, ttl: i64, sent_at: Instant) {
         let mut due = self.due.lock();
         if ttl > 0 {
-            due.entry(id).and_modify(|due| *due = asked + third(ttl));
+            due.entry(id)
+                .and_modify(|due| *due = sent_at + renew_delay(ttl));
         } else if due.remove(&id).is_some() {
             self.is_lost.store(true, Ordering::Relaxed);
         }
@@ -117,35 +125,37 @@ impl<'a> Leases<'a> {
         let Some(ttl) = self.granted_at_source(id).await? else {
             return Ok(());
         };
-        let asked = Instant::now();
-        let granted = self.here.ask(|connection| async move {
+        let sent_at = Instant::now();
+        let granted = self.target.call_with_retry(|connection| async move {
             let mut client = LeaseClient::new(connection);
             client.lease_grant(LeaseGrantRequest { id, ttl }).await
         });
         let due = match granted.await {
-            Ok(_) => asked + third(ttl),
-            // By an earlier run, and nobody knows how much of its time is left.
-            Err(status) if status.message() == refusal::LEASE_EXISTS.text => asked,
-            Err(status) => return Err(self.here.refused(&format!("lease {id:x}"), &status)),
+            Ok(_) => sent_at + renew_delay(ttl),
+            // An earlier run granted the lease. Its remaining time is unknown, so renew it at once.
+            Err(status) if status.message() == refusal::LEASE_EXISTS.text => sent_at,
+            Err(status) => return Err(self.target.to_error(&format!("lease {id:x}"), &status)),
         };
         self.due.lock().insert(id, due);
         Ok(())
     }
 
-    /// Its whole time in seconds. `None`: it has ended.
+    /// Returns the lease's full TTL in seconds, or `None` if the lease has ended on the source.
     async fn granted_at_source(&self, id: i64) -> Result<Option<i64>, CommandError> {
-        let answer = self.source.ask(|connection| async move {
-            let asked = LeaseTimeToLiveRequest { id, keys: false };
-            LeaseClient::new(connection).lease_time_to_live(asked).await
+        let answer = self.source.call_with_retry(|connection| async move {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            LeaseClient::new(connection)
+                .lease_time_to_live(request)
+                .await
         });
-        let refused = |status| self.source.refused("the time of a lease", &status);
+        let refused = |status| self.source.to_error("the time of a lease", &status);
         let granted = answer.await.map_err(refused)?.granted_ttl;
         Ok((granted > 0).then_some(granted))
     }
 
     async fn keep_renewing(&self) -> CommandError {
         loop {
-            sleep(RENEW_EVERY).await;
+            sleep(RENEW_INTERVAL).await;
             let now = Instant::now();
             let is_due = |(id, due): (&i64, &Instant)| (*due <= now).then_some(*id);
             let ids: Vec<i64> = self.due.lock().iter().filter_map(is_due).collect();
@@ -157,7 +167,7 @@ impl<'a> Leases<'a> {
 
     async fn keep_revoking(&self) -> CommandError {
         loop {
-            sleep(LIST_EVERY).await;
+            sleep(LIST_INTERVAL).await;
             if let Err(error) = self.revoke_ended().await {
                 return error;
             }
@@ -169,38 +179,42 @@ impl<'a> Leases<'a> {
         if unlisted.is_empty() {
             return Ok(());
         }
-        let listed = self.source.ask(|connection| async move {
+        let listed = self.source.call_with_retry(|connection| async move {
             let client = LeaseClient::new(connection);
             let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
             client.lease_leases(LeaseLeasesRequest {}).await
         });
-        // The list only saves questions: whoever may not have it asks for each lease.
+        // The list only saves calls. If listing is not permitted, each lease is checked separately.
         for lease in listed.await.unwrap_or_default().leases {
             unlisted.remove(&lease.id);
         }
         let revoked = stream::iter(unlisted).map(|id| self.revoke_if_ended(id));
-        revoked.buffer_unordered(ASKED_AT_ONCE).try_collect().await
+        revoked
+            .buffer_unordered(CONCURRENT_CALLS)
+            .try_collect()
+            .await
     }
 
-    /// A member that lags lists too few, so the leader is asked.
+    /// Revokes the lease if it has ended on the source. A lagging member lists too few leases, so this call checks with
+    /// the leader.
     async fn revoke_if_ended(&self, id: i64) -> Result<(), CommandError> {
         if self.granted_at_source(id).await?.is_some() {
             return Ok(());
         }
         self.due.lock().remove(&id);
-        let revoked = self.here.ask(|connection| async move {
+        let revoked = self.target.call_with_retry(|connection| async move {
             let mut client = LeaseClient::new(connection);
             client.lease_revoke(LeaseRevokeRequest { id }).await
         });
         match revoked.await {
             Err(status) if status.message() != refusal::LEASE_NOT_FOUND.text => {
-                Err(self.here.refused("the end of a lease", &status))
+                Err(self.target.to_error("the end of a lease", &status))
             }
             _ => Ok(()),
         }
     }
 }
 
-fn third(ttl: i64) -> Duration {
+fn renew_delay(ttl: i64) -> Duration {
     Duration::from_secs(ttl.unsigned_abs()) / 3
 }

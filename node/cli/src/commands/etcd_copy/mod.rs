@@ -1,9 +1,14 @@
-//! `understudy etcd copy`: makes the namespace of etcd's clients equal to an etcd, and keeps it so until it is stopped.
+//! `understudy etcd copy`: mirrors an etcd (the source) into the `etcd` namespace (the target) until it is stopped. In
+//! these files a *copy* is one such run, not a replica.
 //!
-//! `compare` reads both in pages, the source at one revision, and writes what differs. `follow` goes on from there by a watch. Whenever
-//! it cannot (the source compacted what it needs, a lease was lost here), and at each start, both are compared again: so nothing has to
-//! be remembered between two runs. `leases` keeps leases alive here while the source has them. `target` writes, and makes sure that
-//! nobody else's keys are taken for ours. Both ends are asked in etcd's protocol (`servers`); the source is never written to.
+//! - `compare` reads both sides in pages, the source at one revision, and writes the differences.
+//! - `follow` continues from that revision with a watch.
+//! - `leases` keeps leases alive on the target while the source has them.
+//! - `target` writes the changes, and makes sure that keys of other writers are not mistaken for copied ones.
+//! - `servers` calls either side in etcd's protocol. The source is never written to.
+//!
+//! The comparison runs at each start, and whenever the watch cannot continue (the source compacted needed revisions, or
+//! a lease was lost on the target). So no state is kept between runs.
 
 mod channel;
 mod compare;
@@ -15,12 +20,12 @@ mod source;
 mod source_tls;
 mod target;
 
-use super::client::{ClientFlags, Context, of_client, public_address};
+use super::client::{ClientFlags, Context, client_settings, public_address};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Output, note};
 use super::signals::StopSignals;
 use channel::Channel;
-use follow::Followed;
+use follow::FollowEnd;
 use leases::Leases;
 use pages::Span;
 use serde_json::{Value, json};
@@ -31,10 +36,11 @@ use std::time::Duration;
 use target::Target;
 use tokio::time::sleep;
 use understudy_client::progress::{Congestion, Connector};
-use understudy_ports::identity::{self, ServerId};
 use understudy_proto::address::Endpoint;
+use understudy_runtime::identity::{self, ServerId};
 
-/// The key that marks a copy ends in its prefix, and has to fit.
+/// The limit exists because the copy's marker key (see `target`) ends with the prefix, and must fit the limit on key
+/// size.
 const PREFIX_BYTES_MAX: usize = 1_000;
 
 #[derive(Debug, clap::Args)]
@@ -54,13 +60,13 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// What all parts of a copy share.
-struct Copying<'a> {
+/// The state that all parts of a copy share.
+struct CopyJob<'a> {
     source: &'a Source,
     leases: &'a Leases<'a>,
     span: Span,
     output: Output,
-    /// It is to end when it has what the source has by now.
+    /// Set when the copy is to finish as soon as it has caught up with the source.
     is_ending: AtomicBool,
 }
 
@@ -73,20 +79,20 @@ pub async fn run(args: Args) -> CommandResult {
     }
     let span = Span::of_prefix(&prefix);
     let context = args.client.connect().await?;
-    let from = args
+    let upstream = args
         .source
         .servers(Timeouts::of(context.client.settings()))?;
     let deadline = context.client.settings().deadline;
-    let here = nodes(&args.client, &context).await?;
-    let source = Source::reach(from, &span, deadline).await?;
-    if here.reach(&span, deadline).await?.cluster_id == source.cluster_id {
+    let local = target_servers(&args.client, &context).await?;
+    let source = Source::connect(upstream, &span, deadline).await?;
+    if local.connect(&span, deadline).await?.cluster_id == source.cluster_id {
         let what = "--from names the cluster that is copied to";
         return Err(CommandError::usage(what, "name the etcd's members"));
     }
-    let leases = Leases::new(&source.servers, &here);
-    let target = Target::claim(&here, &leases, &prefix, source.cluster_id, args.replace).await?;
+    let leases = Leases::new(&source.servers, &local);
+    let target = Target::claim(&local, &leases, &prefix, source.cluster_id, args.replace).await?;
     let mut stop = StopSignals::new()?;
-    let copying = Copying {
+    let job = CopyJob {
         source: &source,
         leases: &leases,
         span,
@@ -94,24 +100,25 @@ pub async fn run(args: Args) -> CommandResult {
         is_ending: AtomicBool::new(args.once),
     };
     tokio::select! {
-        copied = copying.until_in_step(target) => copied,
-        error = leases.keep() => Err(error),
-        error = copying.until_given_up(&mut stop, deadline) => Err(error),
+        copied = job.run(target) => copied,
+        error = leases.maintain() => Err(error),
+        error = job.wait_for_abort(&mut stop, deadline) => Err(error),
     }
 }
 
-/// The nodes, and behind them the endpoints that were given: through a tunnel only these are reached.
-async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, CommandError> {
+/// Returns the target's servers: the nodes, followed by the configured endpoints. Behind a proxy or port forwarding,
+/// only the endpoints are reachable.
+async fn target_servers(flags: &ClientFlags, context: &Context) -> Result<Servers, CommandError> {
     let config = flags.settings()?;
-    let settings = of_client(&config)?;
+    let settings = client_settings(&config)?;
     let nodes = context.client.cluster().nodes().await;
     let nodes = nodes.map_err(|error| CommandError::of("listing the nodes", &error))?;
-    let there = nodes.nodes.iter().filter(|node| node.state != "removed");
-    let there = there.map(|node| public_address(node, &config.site));
+    let addresses = nodes.nodes.iter().filter(|node| node.state != "removed");
+    let addresses = addresses.map(|node| public_address(node, &config.site));
     let (timeouts, congestion) = (Timeouts::of(&settings), Congestion::default());
     let expected = ServerId::any_member(context.client.cluster_id());
     let mut channels = Vec::new();
-    for address in there.chain(config.endpoints.iter().map(String::as_str)) {
+    for address in addresses.chain(config.endpoints.iter().map(String::as_str)) {
         let address = Endpoint::parse(address).map_or("", |endpoint| endpoint.address);
         let Some(endpoint) = servers::endpoint(address) else {
             continue;
@@ -128,35 +135,36 @@ async fn nodes(flags: &ClientFlags, context: &Context) -> Result<Servers, Comman
     }
     let login = match settings.token {
         Some(token) => Login::Token(format!("Bearer {}", token.text())),
-        None => Login::Nobody,
+        None => Login::Anonymous,
     };
     Servers::new("Understudy", channels, login, timeouts)
 }
 
-impl Copying<'_> {
-    async fn until_in_step(&self, mut target: Target<'_>) -> CommandResult {
+impl CopyJob<'_> {
+    async fn run(&self, mut target: Target<'_>) -> CommandResult {
         loop {
             let followed = match compare::make_equal(self, &mut target).await? {
                 Some(revision) => follow::follow(self, &mut target, revision).await?,
-                None => Followed::Lost("the source compacted the revision that was being copied"),
+                None => FollowEnd::Lost("the source compacted the revision that was being copied"),
             };
             match followed {
-                Followed::ToTheEnd(revision) => {
-                    self.tell("done", json!({ "revision": revision }), || {
+                FollowEnd::Finished(revision) => {
+                    self.report("done", json!({ "revision": revision }), || {
                         format!("done: everything up to revision {revision} is copied")
                     });
                     return Ok(Exit::Done);
                 }
-                Followed::Lost(why) => self.tell("again", json!({ "why": why }), || {
+                FollowEnd::Lost(why) => self.report("again", json!({ "why": why }), || {
                     format!("{why}; comparing all keys again")
                 }),
             }
-            target.check_others().await?;
+            target.check_no_writers().await?;
         }
     }
 
-    /// The first signal lets the copy catch up, so that it says whether all is there. The second one ends it at once.
-    async fn until_given_up(&self, stop: &mut StopSignals, deadline: Duration) -> CommandError {
+    /// Handles stop signals. The first lets the copy catch up, so that it can report whether it is complete. A second
+    /// signal, or the deadline, aborts the copy.
+    async fn wait_for_abort(&self, stop: &mut StopSignals, deadline: Duration) -> CommandError {
         stop.wait().await;
         self.is_ending.store(true, Ordering::Relaxed);
         note!("stopping as soon as the copy is in step");
@@ -169,8 +177,8 @@ impl Copying<'_> {
         CommandError::new(Exit::Failed, "the copy may lack changes", why, todo)
     }
 
-    /// The copy goes on also when nobody reads this.
-    fn tell(&self, event: &str, mut facts: Value, text: impl FnOnce() -> String) {
+    /// Prints an event. The copy continues even if the output is closed.
+    fn report(&self, event: &str, mut facts: Value, text: impl FnOnce() -> String) {
         facts["event"] = event.into();
         let _ = self.output.line(&facts, text);
     }

@@ -1,4 +1,5 @@
-//! The keys of a range, a page at a time. The keys that mark copies are left out: they belong to neither end.
+//! Reads the keys of a range page by page. The marker keys of copies (see `target`) are skipped, because they are not
+//! data of either side.
 
 use super::servers::Servers;
 use bytes::Bytes;
@@ -7,12 +8,12 @@ use understudy_etcd::messages::etcdserverpb::RangeRequest;
 use understudy_etcd::messages::mvccpb::KeyValue;
 use understudy_etcd::refusal;
 
-/// Before the prefix, in the key that marks a copy.
-pub const MARK: &str = "understudy-etcd-copy/";
-/// etcd counts the whole rest of the range for each page, so they are not small.
+/// The start of a copy's marker key. The copied prefix follows.
+pub const MARKER: &str = "understudy-etcd-copy/";
+/// Pages are large because etcd counts the entire rest of the range for each page.
 const PAGE_KEYS: i64 = 1_000;
 
-/// Keys from the first one on and before the second, as etcd's requests say it: an end of one zero byte is none.
+/// A half-open key range, as in etcd's requests. An `end` of one zero byte means no upper bound.
 #[derive(Clone, Debug)]
 pub struct Span {
     pub from: Bytes,
@@ -30,14 +31,14 @@ impl Span {
         };
         Span {
             from: prefix.to_string().into(),
-            // No text has the greatest byte.
+            // UTF-8 never contains the byte 0xff, so this cannot overflow.
             end: [first, &[last + 1]].concat().into(),
         }
     }
 }
 
-pub fn is_mark(key: &[u8]) -> bool {
-    key.starts_with(MARK.as_bytes())
+pub fn is_marker(key: &[u8]) -> bool {
+    key.starts_with(MARKER.as_bytes())
 }
 
 pub fn is_compacted(status: &Status) -> bool {
@@ -46,22 +47,22 @@ pub fn is_compacted(status: &Status) -> bool {
 
 pub struct Pages<'a> {
     servers: &'a Servers,
-    /// For the next page; `None`: there is none.
-    asked: Option<RangeRequest>,
+    /// The request for the next page, or `None` after the last page.
+    request: Option<RangeRequest>,
 }
 
 pub struct Page {
-    pub found: Vec<KeyValue>,
-    /// In which there are no others. Those of all pages together are the whole range.
+    pub kvs: Vec<KeyValue>,
+    /// The range that this page covers completely. The spans of all pages add up to the entire range.
     pub span: Span,
-    /// Keys that later pages have.
-    pub left: u64,
+    /// The number of keys in later pages.
+    pub remaining: u64,
 }
 
 impl Pages<'_> {
-    /// Revision 0: each page as it is when it is read.
+    /// With revision 0, each page is read at the latest revision.
     pub fn new<'a>(servers: &'a Servers, span: &Span, revision: i64) -> Pages<'a> {
-        let asked = RangeRequest {
+        let request = RangeRequest {
             key: span.from.clone(),
             range_end: span.end.clone(),
             limit: PAGE_KEYS,
@@ -70,49 +71,49 @@ impl Pages<'_> {
         };
         Pages {
             servers,
-            asked: Some(asked),
+            request: Some(request),
         }
     }
 
     pub fn without_values(mut self) -> Self {
-        self.asked.iter_mut().for_each(|it| it.keys_only = true);
+        self.request.iter_mut().for_each(|it| it.keys_only = true);
         self
     }
 
     pub async fn next(&mut self) -> Result<Option<Page>, Status> {
-        let Some(mut asked) = self.asked.take() else {
+        let Some(mut request) = self.request.take() else {
             return Ok(None);
         };
         let mut answer = loop {
-            match self.servers.range(asked.clone()).await {
-                Err(status) if is_too_large(&status) && asked.limit > 1 => asked.limit /= 2,
+            match self.servers.range(request.clone()).await {
+                Err(status) if is_too_large(&status) && request.limit > 1 => request.limit /= 2,
                 answer => break answer?,
             }
         };
         let mut span = Span {
-            from: asked.key.clone(),
-            end: asked.range_end.clone(),
+            from: request.key.clone(),
+            end: request.range_end.clone(),
         };
         if let (true, Some(last)) = (answer.more, answer.kvs.last()) {
             span.end = [&last.key[..], &[0]].concat().into();
-            self.asked = Some(RangeRequest {
+            self.request = Some(RangeRequest {
                 key: span.end.clone(),
-                // Large values are mostly near each other.
-                limit: PAGE_KEYS.min(asked.limit + asked.limit / 4 + 1),
-                ..asked
+                // Raise the limit slowly, because large values tend to be adjacent.
+                limit: PAGE_KEYS.min(request.limit + request.limit / 4 + 1),
+                ..request
             });
         }
         let left = (answer.count.max(0) as u64).saturating_sub(answer.kvs.len() as u64);
-        answer.kvs.retain(|found| !is_mark(&found.key));
+        answer.kvs.retain(|kv| !is_marker(&kv.key));
         Ok(Some(Page {
-            found: answer.kvs,
+            kvs: answer.kvs,
             span,
-            left,
+            remaining: left,
         }))
     }
 }
 
-/// As a server says it, and as tonic does.
+/// Returns whether the server or tonic rejected a response as too large.
 fn is_too_large(status: &Status) -> bool {
     match status.code() {
         Code::ResourceExhausted => true,

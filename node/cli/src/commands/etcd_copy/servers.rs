@@ -1,6 +1,7 @@
-//! Servers that speak etcd's protocol, of either end of a copy: a call goes to one of them, and to the next one until it is answered.
+//! A client for the servers of one *side*, the source or the destination, of the command that copies keys from etcd.
+//! Calls use etcd's protocol. A failed call is retried on the next server until one responds.
 //!
-//! So whatever is asked here may run twice. Trouble is told once, and so is its end.
+//! So every call may run twice. An outage is reported once when it starts and once when it ends.
 
 use super::channel::Channel;
 use super::pages::Span;
@@ -23,18 +24,19 @@ use understudy_etcd::messages::etcdserverpb::kv_client::KvClient;
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use understudy_etcd::refusal;
 
-/// Of one answer; a page that is larger is asked for in halves.
+/// The maximum size of a response. A larger page is requested again with half as many keys.
 pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// How long an attempt may go without progress: longer than the servers themselves try.
+/// How long an attempt may make no progress. This is longer than the servers' own timeouts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A copy has no deadline, so this only has to exceed every transfer.
+/// The limit for an attempt that keeps making progress. The command has no deadline, so the value only has to be longer
+/// than any single request or response can take.
 const ATTEMPT_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// etcd closes a connection that pings more often than every 5 s.
 const PING_EVERY: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The timeouts of a copy. The client's settings can only make them longer.
+/// The timeouts of the command's calls. The client's settings can only make them longer.
 #[derive(Clone, Copy)]
 pub struct Timeouts {
     attempt: Duration,
@@ -46,17 +48,17 @@ impl Timeouts {
     pub fn of(settings: &Settings) -> Timeouts {
         Timeouts {
             attempt: settings.attempt_timeout.max(ATTEMPT_TIMEOUT),
-            connect: settings.connect_timeout.max(CONNECT_LIMIT),
+            connect: settings.connect_timeout.max(CONNECT_TIMEOUT),
             keep_alive: KeepAlive {
                 interval: settings.keepalive_interval.max(PING_EVERY),
-                timeout: settings.keepalive_timeout.max(CONNECT_LIMIT),
+                timeout: settings.keepalive_timeout.max(CONNECT_TIMEOUT),
             },
         }
     }
 }
 
 pub struct Servers {
-    /// For people: which end this is.
+    /// The name of this side in messages.
     name: &'static str,
     channels: Vec<(String, Channel)>,
     login: Login,
@@ -65,22 +67,22 @@ pub struct Servers {
 }
 
 pub enum Login {
-    Nobody,
-    /// As it stands in the header.
+    Anonymous,
+    /// The value of the `authorization` header.
     Token(String),
-    /// Exchanged for a token at each server anew.
+    /// Credentials, which are exchanged for a new token at each server.
     Password(Credentials),
 }
 
 #[derive(Default)]
 struct State {
-    /// Rises when a server is left for the next one.
-    turn: usize,
-    /// With which this turn's calls are made, once somebody logged in.
+    /// The number of switches to the next server. It also selects the current server.
+    generation: usize,
+    /// The headers for calls in this generation, set after logging in.
     headers: Option<Headers>,
-    /// Why the last attempt failed; `None`: it was answered.
-    trouble: Option<String>,
-    /// Before the first answer nothing is told: whoever gives up then says why.
+    /// The error of the last attempt, or `None` if the server responded.
+    last_error: Option<String>,
+    /// Errors before the first response are not printed, because `connect` reports them on timeout.
     was_reached: bool,
 }
 
@@ -106,7 +108,7 @@ struct Authenticated {
     token: String,
 }
 
-/// The endpoint of `host:port`. TLS is added by the connector, so the scheme is always that of plain text.
+/// Returns the endpoint of `host:port`. The scheme is `http` even with TLS, because the connector adds TLS itself.
 pub fn endpoint(address: &str) -> Option<Endpoint> {
     Endpoint::from_shared(format!("http://{address}")).ok()
 }
@@ -131,59 +133,63 @@ impl Servers {
         })
     }
 
-    /// The first call, and the only one that is given up.
-    pub async fn reach(
+    /// Makes the first call, which is the only one with a timeout. `span` is the range of keys to copy.
+    pub async fn connect(
         &self,
         span: &Span,
         limit: Duration,
     ) -> Result<ResponseHeader, CommandError> {
-        timeout(limit, self.newest(span)).await.unwrap_or_else(|_| {
-            let why = self.state.lock().trouble.take();
-            Err(CommandError::new(
-                Exit::Unavailable,
-                format!("{} does not answer", self.name),
-                why.unwrap_or_else(|| "nothing came before the deadline".to_string()),
-                "check its addresses, and whether it expects TLS or a certificate",
-            ))
-        })
+        timeout(limit, self.latest_header(span))
+            .await
+            .unwrap_or_else(|_| {
+                let why = self.state.lock().last_error.take();
+                Err(CommandError::new(
+                    Exit::Unavailable,
+                    format!("{} does not answer", self.name),
+                    why.unwrap_or_else(|| "nothing came before the deadline".to_string()),
+                    "check its addresses, and whether it expects TLS or a certificate",
+                ))
+            })
     }
 
-    /// What a linearizable read is answered with.
-    pub async fn newest(&self, span: &Span) -> Result<ResponseHeader, CommandError> {
-        let asked = RangeRequest {
+    /// Returns the response header of a linearizable read.
+    pub async fn latest_header(&self, span: &Span) -> Result<ResponseHeader, CommandError> {
+        let request = RangeRequest {
             key: span.from.clone(),
             count_only: true,
             ..RangeRequest::default()
         };
-        let answer = self.range(asked).await;
-        let answer = answer.map_err(|status| self.refused("a read", &status))?;
+        let answer = self.range(request).await;
+        let answer = answer.map_err(|status| self.to_error("a read", &status))?;
         Ok(answer.header.unwrap_or_default())
     }
 
-    pub async fn range(&self, asked: RangeRequest) -> Result<RangeResponse, Status> {
-        let asked = &asked;
-        self.ask(|connection| async move {
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let request = &request;
+        self.call_with_retry(|connection| async move {
             let mut kv = KvClient::new(connection).max_decoding_message_size(ANSWER_BYTES_MAX);
-            kv.range(asked.clone()).await
+            kv.range(request.clone()).await
         })
         .await
     }
 
-    /// Until a server answers, or refuses what another one would refuse too.
-    pub async fn ask<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Status>
+    /// Retries the call on one server after another, until one responds or returns a permanent error.
+    pub async fn call_with_retry<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         loop {
-            let turn = self.turn();
-            let mut channel = self.channels[turn % self.channels.len()].1.clone();
+            let generation = self.generation();
+            let mut channel = self.channels[generation % self.channels.len()].1.clone();
             let transfer = channel.monitor.track();
             let attempt = async { call(self.connection(channel).await?).await };
-            let silent = || Err(Status::deadline_exceeded("no answer in time"));
+            let timed_out = || Err(Status::deadline_exceeded("no answer in time"));
             let now = Instant::now();
             let limit = AttemptLimit::new(now, self.attempt_timeout, now + ATTEMPT_DURATION_MAX);
-            match transfer.run(limit, attempt).await.unwrap_or_else(silent) {
-                Err(status) if self.may_pass(&status) => self.leave(turn, &why(&status)).await,
+            match transfer.run(limit, attempt).await.unwrap_or_else(timed_out) {
+                Err(status) if self.is_retryable(&status) => {
+                    self.switch_server(generation, &status_text(&status)).await
+                }
                 answer => {
                     self.on_answer();
                     return answer.map(Response::into_inner);
@@ -192,28 +198,33 @@ impl Servers {
         }
     }
 
-    /// Another one than before: the server of then was left.
-    pub fn turn(&self) -> usize {
-        self.state.lock().turn
+    /// Returns the current generation, which changes with each switch to another server.
+    pub fn generation(&self) -> usize {
+        self.state.lock().generation
     }
 
-    /// Goes on to the next server, unless somebody did since that turn.
-    pub async fn leave(&self, turn: usize, why: &str) {
+    /// Switches to the next server, unless another task has done so since `generation`. Then waits for the retry delay.
+    pub async fn switch_server(&self, generation: usize, why: &str) {
         {
             let mut state = self.state.lock();
-            if state.turn == turn {
-                let trouble = format!("{}: {why}", self.channels[turn % self.channels.len()].0);
-                if state.was_reached && state.trouble.is_none() {
-                    note!("{} is asked again: {trouble}", self.name);
+            if state.generation == generation {
+                let error = format!(
+                    "{}: {why}",
+                    self.channels[generation % self.channels.len()].0
+                );
+                if state.was_reached && state.last_error.is_none() {
+                    note!("{} failed, retrying: {error}", self.name);
                 }
-                (state.turn, state.headers, state.trouble) = (turn + 1, None, Some(trouble));
+                (state.generation, state.headers, state.last_error) =
+                    (generation + 1, None, Some(error));
             }
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 
-    /// For what `ask` came back with.
-    pub fn refused(&self, what: &str, status: &Status) -> CommandError {
+    /// Converts an error from `call_with_retry` into a command error. After a login error, the advice covers both
+    /// sides: `--from-user` for the source, and a certificate or token for the destination ("here").
+    pub fn to_error(&self, what: &str, status: &Status) -> CommandError {
         let about_login = [
             "user name is empty",
             "authentication failed",
@@ -227,20 +238,20 @@ impl Servers {
             false => "",
         };
         let what = format!("{} refuses {what}", self.name);
-        CommandError::new(Exit::Failed, what, why(status), todo)
+        CommandError::new(Exit::Failed, what, status_text(status), todo)
     }
 
     fn on_answer(&self) {
         let mut state = self.state.lock();
-        if state.trouble.take().is_some() && state.was_reached {
+        if state.last_error.take().is_some() && state.was_reached {
             note!("{} answers again", self.name);
         }
         state.was_reached = true;
     }
 
     async fn connection(&self, channel: Channel) -> Result<Connection, Status> {
-        let known = self.state.lock().headers.clone();
-        let headers = match known {
+        let cached = self.state.lock().headers.clone();
+        let headers = match cached {
             Some(headers) => headers,
             None => {
                 let headers = self.log_in(&channel).await?;
@@ -253,19 +264,20 @@ impl Servers {
 
     async fn log_in(&self, channel: &Channel) -> Result<Headers, Status> {
         let token = match &self.login {
-            Login::Nobody => None,
+            Login::Anonymous => None,
             Login::Token(token) => Some(token.clone()),
             Login::Password(credentials) => authenticate(channel, credentials).await?,
         };
         let token = token.map(MetadataValue::try_from).transpose();
-        let token = token.map_err(|_| Status::invalid_argument("the token is no text"))?;
+        let token = token.map_err(|_| Status::invalid_argument("the token is not valid text"))?;
         Ok(Headers { token })
     }
 
-    /// Whether another attempt can help. A manager answers `Unimplemented`, and a token that was got for a password ends.
-    fn may_pass(&self, status: &Status) -> bool {
+    /// Returns whether a retry can help. A manager responds with `Unimplemented`, and a token obtained with a password
+    /// can expire.
+    fn is_retryable(&self, status: &Status) -> bool {
         match status.code() {
-            // No answer, but tonic's word for a connection that broke.
+            // This status is not from a server: it is how tonic reports a broken connection.
             _ if std::error::Error::source(status).is_some() => true,
             Code::Unavailable
             | Code::DeadlineExceeded
@@ -283,22 +295,28 @@ impl Servers {
     }
 }
 
-/// `None`: the server asks for no password.
-async fn authenticate(channel: &Channel, who: &Credentials) -> Result<Option<String>, Status> {
+/// Exchanges the credentials for a token. Returns `None` if the server has authentication disabled.
+async fn authenticate(
+    channel: &Channel,
+    credentials: &Credentials,
+) -> Result<Option<String>, Status> {
     let mut grpc = Grpc::new(channel.clone());
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::from_error(error.into()))?;
     let path = PathAndQuery::from_static("/etcdserverpb.Auth/Authenticate");
     let codec: ProstCodec<Credentials, Authenticated> = ProstCodec::default();
-    match grpc.unary(Request::new(who.clone()), path, codec).await {
+    match grpc
+        .unary(Request::new(credentials.clone()), path, codec)
+        .await
+    {
         Ok(answer) => Ok(Some(answer.into_inner().token)),
         Err(status) if status.message() == refusal::AUTH_NOT_ENABLED.text => Ok(None),
         Err(status) => Err(status),
     }
 }
 
-/// Its message, and the last cause: that is the one that says what is wrong with a connection.
-pub fn why(status: &Status) -> String {
+/// Returns the status message with its root cause, which explains connection errors.
+pub fn status_text(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     let cause = causes.last().map(ToString::to_string);
     one_line(&match (cause, status.message()) {
@@ -311,7 +329,7 @@ pub fn why(status: &Status) -> String {
 impl Interceptor for Headers {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let headers = request.metadata_mut();
-        // A member that has lost its leader then ends a watch, instead of keeping silent.
+        // With this header, a member that loses its leader cancels the watch instead of going silent.
         headers.insert("hasleader", MetadataValue::from_static("true"));
         if let Some(token) = &self.token {
             headers.insert("authorization", token.clone());

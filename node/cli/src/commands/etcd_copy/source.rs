@@ -1,4 +1,4 @@
-//! The etcd that is copied: what the command line says of it, and how far it is.
+//! The source etcd of a copy: its command-line flags and its latest revision.
 
 use super::channel::Channel;
 use super::pages::Span;
@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::transport::Endpoint;
 use understudy_client::progress::Monitor;
-use understudy_ports::identity;
 use understudy_proto::address;
+use understudy_runtime::identity;
 
-/// Of a file with a password, a key or certificates.
+/// The maximum size of a password, key or certificate file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
@@ -44,13 +44,13 @@ pub struct Source {
 }
 
 impl SourceFlags {
-    /// Nobody is asked yet.
+    /// Sets up the source's channels, without connecting yet.
     pub fn servers(&self, timeouts: Timeouts) -> Result<Servers, CommandError> {
         let members = self.from.iter().map(|member| self.member(member));
         let members: Vec<_> = members.collect::<Result<_, _>>()?;
-        let own = self.from_cert.as_deref().zip(self.from_key.as_deref());
+        let client_cert = self.from_cert.as_deref().zip(self.from_key.as_deref());
         let ca = self.from_ca.as_deref();
-        let tls = ca.map(|ca| Connector::load(ca, own)).transpose()?;
+        let tls = ca.map(|ca| Connector::load(ca, client_cert)).transpose()?;
         let channel = |(address, endpoint): (String, Endpoint)| {
             let endpoint = endpoint
                 .connect_timeout(timeouts.connect)
@@ -70,24 +70,24 @@ impl SourceFlags {
     }
 
     fn member(&self, text: &str) -> Result<(String, Endpoint), CommandError> {
-        // What stands before an `@` may be a password.
-        let shown = text.rsplit('@').next().unwrap_or_default();
-        let wrong = |todo: &str| CommandError::usage(format!("--from names {shown:?}"), todo);
+        // The text before an `@` may be a password, so errors omit it.
+        let redacted = text.rsplit('@').next().unwrap_or_default();
+        let invalid = |todo: &str| CommandError::usage(format!("--from names {redacted:?}"), todo);
         let form = "write HOST:PORT, http://HOST:PORT or https://HOST:PORT, without a user";
         let address::Endpoint { address, is_https } = address::Endpoint::parse(text)
             .map_err(|why| CommandError::usage(format!("--from names {why}"), form))?;
         match (is_https, self.from_ca.is_some()) {
-            (Some(false), true) => return Err(wrong("write https, or leave --from-ca out")),
-            (Some(true), false) => return Err(wrong("name its CA with --from-ca")),
+            (Some(false), true) => return Err(invalid("write https, or leave --from-ca out")),
+            (Some(true), false) => return Err(invalid("name its CA with --from-ca")),
             _ => {}
         }
-        let endpoint = endpoint(address).ok_or_else(|| wrong(form))?;
+        let endpoint = endpoint(address).ok_or_else(|| invalid(form))?;
         Ok((address.to_string(), endpoint))
     }
 
     fn login(&self) -> Result<Login, CommandError> {
         let (Some(name), Some(file)) = (&self.from_user, &self.from_password_file) else {
-            return Ok(Login::Nobody);
+            return Ok(Login::Anonymous);
         };
         let text = String::from_utf8(read("--from-password-file", file)?).unwrap_or_default();
         match text.lines().next() {
@@ -104,26 +104,26 @@ impl SourceFlags {
 }
 
 impl Source {
-    pub async fn reach(
+    pub async fn connect(
         servers: Servers,
         span: &Span,
         limit: Duration,
     ) -> Result<Source, CommandError> {
-        let cluster_id = servers.reach(span, limit).await?.cluster_id;
+        let cluster_id = servers.connect(span, limit).await?.cluster_id;
         Ok(Source {
             servers,
             cluster_id,
         })
     }
 
-    /// No change that was acknowledged before this call has a higher revision.
-    pub async fn newest(&self, span: &Span) -> Result<i64, CommandError> {
-        let header = self.servers.newest(span).await?;
+    /// Returns the latest revision. No change that was acknowledged before this call has a higher one.
+    pub async fn latest_revision(&self, span: &Span) -> Result<i64, CommandError> {
+        let header = self.servers.latest_header(span).await?;
         if header.cluster_id != self.cluster_id {
             let (first, now) = (self.cluster_id, header.cluster_id);
             return Err(CommandError::new(
                 Exit::Failed,
-                "the source is another etcd than before",
+                "the source is a different etcd cluster than before",
                 format!("its cluster id was {first:x}, and is {now:x}"),
                 "name members of one cluster with --from",
             ));
@@ -132,14 +132,15 @@ impl Source {
     }
 }
 
-/// The file that a flag names.
+/// Reads the file that a flag names.
 pub fn read(flag: &str, path: &Path) -> Result<Vec<u8>, CommandError> {
-    let wrong = |why: String| CommandError::usage(format!("{flag} {}: {why}", path.display()), "");
+    let invalid =
+        |why: String| CommandError::usage(format!("{flag} {}: {why}", path.display()), "");
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
     let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    match read.map_err(|error| wrong(error.to_string()))? as u64 > FILE_BYTES_MAX {
-        true => Err(wrong(format!("it has more than {FILE_BYTES_MAX} bytes"))),
+    match read.map_err(|error| invalid(error.to_string()))? as u64 > FILE_BYTES_MAX {
+        true => Err(invalid(format!("it has more than {FILE_BYTES_MAX} bytes"))),
         false => Ok(bytes),
     }
 }

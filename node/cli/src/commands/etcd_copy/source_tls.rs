@@ -1,4 +1,5 @@
-//! TLS with an etcd. Its certificates are not of our CA and say nothing of roles, so they are checked as a browser would.
+//! TLS for the source etcd. Its certificates are not from this cluster's CA and carry no roles, so they are verified as
+//! a browser would verify them.
 
 use super::source::read;
 use crate::commands::exit::CommandError;
@@ -22,14 +23,14 @@ use understudy_client::tls::parse_private_key;
 pub struct Connector(TlsConnector);
 
 impl Connector {
-    /// `own`: the certificate that is shown, and its key.
-    // The provider is the one of all our handshakes.
+    /// Loads the TLS configuration. `own` is the client certificate and its key.
+    // All handshakes of this program use this provider.
     #[allow(deprecated)]
     pub fn load(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Connector, CommandError> {
         let mut roots = RootCertStore::empty();
         for certificate in certificates("--from-ca", ca)? {
             let added = roots.add(certificate);
-            added.map_err(|error| wrong("--from-ca", ca, &format!("is no CA: {error}")))?;
+            added.map_err(|error| invalid("--from-ca", ca, &format!("is not a CA: {error}")))?;
         }
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -40,10 +41,10 @@ impl Connector {
             Some((certificate, file)) => {
                 let chain = certificates("--from-cert", certificate)?;
                 let key = parse_private_key(&read("--from-key", file)?);
-                let key = key.map_err(|why| wrong("--from-key", file, &why))?;
+                let key = key.map_err(|why| invalid("--from-key", file, &why))?;
                 config.with_client_auth_cert(chain, key).map_err(|error| {
                     let why = format!("does not fit --from-cert: {error}");
-                    wrong("--from-key", file, &why)
+                    invalid("--from-key", file, &why)
                 })?
             }
         };
@@ -73,13 +74,13 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// At least one.
+/// Reads a PEM file that must have at least one certificate.
 fn certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, CommandError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(flag, path)?).collect();
-    let found = found.ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| wrong(flag, path, "has no certificate in PEM"))
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(flag, path)?).collect();
+    let parsed = parsed.ok().filter(|parsed| !parsed.is_empty());
+    parsed.ok_or_else(|| invalid(flag, path, "has no certificate in PEM"))
 }
 
-fn wrong(flag: &str, path: &Path, why: &str) -> CommandError {
+fn invalid(flag: &str, path: &Path, why: &str) -> CommandError {
     CommandError::usage(format!("{flag} {} {why}", path.display()), "")
 }

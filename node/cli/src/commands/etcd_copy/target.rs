@@ -1,11 +1,13 @@
-//! Writes a copy's changes here, in transactions that also write one key of the copy's own: its *mark*.
+//! Writes a copy's changes to the target. Each transaction also writes the copy's marker key, the *mark*.
 //!
-//! Each transaction runs only if the mark is as the last one left it. So one that is repeated or late cannot undo newer ones, and of two
-//! copies only the later one goes on. And no key that a copy wrote is newer than the mark: if one is, clients write here already, and
-//! making the keys equal would destroy their work.
+//! A transaction runs only if the mark is as the previous transaction left it. So a repeated or late transaction cannot
+//! undo newer ones, and of two concurrent copies only the later one continues.
+//!
+//! No copied key is newer than the mark. A newer key means that clients already write to the target, and mirroring
+//! would destroy their writes.
 
 use super::leases::Leases;
-use super::pages::{MARK, Pages, Span};
+use super::pages::{MARKER, Pages, Span};
 use super::servers::Servers;
 use crate::commands::exit::{CommandError, Exit};
 use bytes::Bytes;
@@ -24,14 +26,14 @@ use understudy_etcd::messages::mvccpb::KeyValue;
 use understudy_etcd::refusal;
 
 /// A transaction has up to 128 operations, and one is for the mark.
-const CHANGES_AT_ONCE: usize = 127;
-const BYTES_AT_ONCE: usize = 1024 * 1024;
-/// Until a lease that is ending here can be granted again.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Of a key in an error.
+const TXN_CHANGES_MAX: usize = 127;
+const TXN_BYTES_MAX: usize = 1024 * 1024;
+/// The delay before retrying, so that a lease that is ending on the target can be granted again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The maximum number of bytes of a key in an error message.
 const SHOWN_BYTES: usize = 100;
 
-/// What keys are to be. `None`: deleted.
+/// The new state of each changed key. `None` means deleted.
 pub type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 type Change = (Bytes, Option<KeyValue>);
 
@@ -40,15 +42,15 @@ pub struct Target<'a> {
     leases: &'a Leases<'a>,
     span: Span,
     mark: Bytes,
-    /// What this run's marks begin with: the source's cluster id, and a number by chance.
+    /// The start of this run's mark values: the source's cluster id and a random number.
     signature: String,
     transactions: u64,
-    /// The revision of the mark as this run wrote it last.
-    marked: Option<i64>,
+    /// The revision at which this run last wrote the mark.
+    mark_revision: Option<i64>,
 }
 
 impl<'a> Target<'a> {
-    /// Takes over from whichever copy wrote these keys before.
+    /// Writes the mark, and so takes over from any earlier copy of these keys.
     pub async fn claim(
         servers: &'a Servers,
         leases: &'a Leases<'a>,
@@ -60,22 +62,22 @@ impl<'a> Target<'a> {
             servers,
             leases,
             span: Span::of_prefix(prefix),
-            mark: format!("{MARK}{prefix}").into(),
+            mark: format!("{MARKER}{prefix}").into(),
             signature: format!("{source:x} {:x}", rand::random::<u64>()),
             transactions: 0,
-            marked: None,
+            mark_revision: None,
         };
         if !replace {
-            target.check_others().await?;
+            target.check_no_writers().await?;
         }
         let marked = target.transact(Vec::new()).await;
-        marked.map_err(|status| servers.refused("a write", &status))?;
+        marked.map_err(|status| servers.to_error("a write", &status))?;
         Ok(target)
     }
 
-    /// Refuses if there is a key that was written after the last copy of this source wrote.
-    pub async fn check_others(&self) -> Result<(), CommandError> {
-        let refused = |status| self.servers.refused("a list of its keys", &status);
+    /// Fails if any key was written after the last write by a copy of this source.
+    pub async fn check_no_writers(&self) -> Result<(), CommandError> {
+        let refused = |status| self.servers.to_error("a list of its keys", &status);
         let read = self
             .servers
             .range(self.read_mark())
@@ -87,15 +89,15 @@ impl<'a> Target<'a> {
             mark.value.starts_with(source.as_bytes())
         };
         let mark = read.kvs.first().filter(is_of_source);
-        let marked = mark.map_or(0, |mark| mark.mod_revision);
+        let mark_revision = mark.map_or(0, |mark| mark.mod_revision);
         let revision = read.header.map_or(0, |header| header.revision);
         let mut pages = Pages::new(self.servers, &self.span, revision).without_values();
         while let Some(page) = pages.next().await.map_err(refused)? {
-            if let Some(other) = page.found.iter().find(|it| it.mod_revision > marked) {
+            if let Some(other) = page.kvs.iter().find(|it| it.mod_revision > mark_revision) {
                 return Err(CommandError::new(
                     Exit::Failed,
                     "the namespace has keys that no copy of this etcd wrote",
-                    format!("one is {}", shown(&other.key)),
+                    format!("one is {}", quote_key(&other.key)),
                     "if clients have moved here, do not copy again; --replace overwrites and deletes such keys, --prefix copies only a part",
                 ));
             }
@@ -107,42 +109,44 @@ impl<'a> Target<'a> {
         let changes: Vec<Change> = changes.into_iter().collect();
         let mut left = &changes[..];
         while !left.is_empty() {
-            let written = self.write_first(&left[..fitting(left)]).await?;
+            let written = self.write_first(&left[..batch_len(left)]).await?;
             left = &left[written..];
         }
         Ok(())
     }
 
-    /// Tells how many: fewer if all are too much, as with large values that are overwritten.
+    /// Writes as many of the first changes as fit into one transaction, and returns their number. Overwriting large
+    /// values can make it fewer than all.
     async fn write_first(&mut self, mut changes: &[Change]) -> Result<usize, CommandError> {
         loop {
             let puts = changes.iter().filter_map(|(_, put)| put.as_ref());
             let leases: Vec<i64> = puts.map(|put| put.lease).filter(|id| *id != 0).collect();
-            self.leases.bring_over(leases.iter().copied()).await?;
+            self.leases.mirror(leases.iter().copied()).await?;
             let ops = changes.iter().map(|change| self.op(change)).collect();
             let status = match self.transact(ops).await {
                 Ok(true) => return Ok(changes.len()),
-                Ok(false) => return Err(self.taken_over()),
+                Ok(false) => return Err(self.takeover_error()),
                 Err(status) => status,
             };
             if status.message() == refusal::LEASE_NOT_FOUND.text {
                 self.leases.renew(&leases).await?;
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             } else if status.code() == Code::InvalidArgument && changes.len() > 1 {
                 changes = &changes[..changes.len() / 2];
             } else if let [(key, _)] = changes {
-                let what = format!("the key {}", shown(key));
-                return Err(self.servers.refused(&what, &status));
+                let what = format!("the key {}", quote_key(key));
+                return Err(self.servers.to_error(&what, &status));
             } else {
-                return Err(self.servers.refused("a write", &status));
+                return Err(self.servers.to_error("a write", &status));
             }
         }
     }
 
-    /// A key whose lease the source has no more was deleted or written again since, and the watch will tell that.
+    /// Converts a change into an operation. If the source no longer has a key's lease, the key has since been deleted
+    /// or rewritten, and the watch will report that.
     fn op(&self, (key, put): &Change) -> RequestOp {
         op(match put {
-            Some(put) if self.leases.has(put.lease) => Request::RequestPut(PutRequest {
+            Some(put) if self.leases.is_usable(put.lease) => Request::RequestPut(PutRequest {
                 key: key.clone(),
                 value: put.value.clone(),
                 lease: put.lease,
@@ -155,7 +159,8 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// False: somebody else wrote the mark, and nothing was done.
+    /// Runs the operations and updates the mark. Returns false, with nothing written, if another writer changed the
+    /// mark.
     async fn transact(&mut self, mut ops: Vec<RequestOp>) -> Result<bool, Status> {
         self.transactions += 1;
         let value = Bytes::from(format!("{} {}", self.signature, self.transactions));
@@ -164,22 +169,22 @@ impl<'a> Target<'a> {
             value: value.clone(),
             ..PutRequest::default()
         })));
-        let unchanged = self.marked.map(|revision| Compare {
+        let unchanged = self.mark_revision.map(|revision| Compare {
             target: CompareTarget::Mod.into(),
             key: self.mark.clone(),
             target_union: Some(TargetUnion::ModRevision(revision)),
             ..Compare::default()
         });
-        let asked = &TxnRequest {
+        let request = &TxnRequest {
             compare: unchanged.into_iter().collect(),
             success: ops,
             failure: vec![op(Request::RequestRange(self.read_mark()))],
         };
-        let answer = self
-            .servers
-            .ask(|connection| async move { KvClient::new(connection).txn(asked.clone()).await });
+        let answer = self.servers.call_with_retry(|connection| async move {
+            KvClient::new(connection).txn(request.clone()).await
+        });
         let marked = marked_at(answer.await?, &value);
-        self.marked = marked.or(self.marked);
+        self.mark_revision = marked.or(self.mark_revision);
         Ok(marked.is_some())
     }
 
@@ -190,17 +195,17 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn taken_over(&self) -> CommandError {
+    fn takeover_error(&self) -> CommandError {
         CommandError::new(
             Exit::Failed,
             "another copy has taken over",
-            format!("somebody else changed the key {}", shown(&self.mark)),
+            format!("another writer changed the key {}", quote_key(&self.mark)),
             "let only one copy run",
         )
     }
 }
 
-/// The revision at which the mark got this value: now, or by an attempt whose answer was lost.
+/// Returns the revision at which the mark got this value, in this attempt or in an earlier one whose response was lost.
 fn marked_at(answer: TxnResponse, value: &Bytes) -> Option<i64> {
     if answer.succeeded {
         return answer.header.map(|header| header.revision);
@@ -212,14 +217,14 @@ fn marked_at(answer: TxnResponse, value: &Bytes) -> Option<i64> {
     Some(mark.mod_revision)
 }
 
-/// How many of the first changes go into a transaction: at least one.
-fn fitting(changes: &[Change]) -> usize {
+/// Returns how many of the first changes fit into one transaction, at least one.
+fn batch_len(changes: &[Change]) -> usize {
     let mut bytes = 0;
     let fits = |(key, put): &&Change| {
         bytes += key.len() + put.as_ref().map_or(0, |put| put.value.len());
-        bytes <= BYTES_AT_ONCE
+        bytes <= TXN_BYTES_MAX
     };
-    let first = changes.iter().take(CHANGES_AT_ONCE);
+    let first = changes.iter().take(TXN_CHANGES_MAX);
     first.take_while(fits).count().max(1)
 }
 
@@ -229,7 +234,7 @@ fn op(request: Request) -> RequestOp {
     }
 }
 
-fn shown(key: &[u8]) -> String {
+fn quote_key(key: &[u8]) -> String {
     let rest = if key.len() > SHOWN_BYTES { "…" } else { "" };
     format!(
         "'{}{rest}'",
@@ -243,7 +248,7 @@ mod tests {
     use understudy_etcd::messages::etcdserverpb::{RangeResponse, ResponseOp};
 
     #[test]
-    fn a_transaction_whose_answer_was_lost_is_known_by_its_mark() {
+    fn the_mark_identifies_a_transaction_whose_response_was_lost() {
         let found = |value: &'static str| {
             let mark = KeyValue {
                 value: value.into(),

@@ -1,8 +1,8 @@
-//! One JSON array: its elements, one after the other, without holding the array.
+//! Streams the elements of one JSON array, without holding the array in memory.
 //!
-//! Elements are told apart by brackets and quotes alone, so that a wrong one costs only itself.
+//! Elements are split by brackets and quotes alone, so an invalid element does not affect the others.
 
-use super::entries::{ENTRY_BYTES_MAX, Entry, ReadError, ops, text, too_long};
+use super::entries::{ENTRY_BYTES_MAX, Entry, ReadError, parse_ops, text, too_long};
 use std::io::{self, BufRead};
 
 pub struct Array<R> {
@@ -14,25 +14,25 @@ enum Next {
     Element {
         line: u64,
         text: Vec<u8>,
-        long: bool,
+        too_large: bool,
     },
-    /// Nothing stood before the comma.
-    Nothing {
+    /// An empty element before a comma.
+    Empty {
         line: u64,
     },
     End,
 }
 
-/// Where in an element the reading is.
+/// The scanner's state within an element.
 #[derive(Default)]
 struct ArrayScanner {
     depth: u32,
-    in_text: bool,
+    in_string: bool,
     after_backslash: bool,
 }
 
 impl<R: BufRead> Array<R> {
-    /// The input stands before the opening bracket, which is in that line.
+    /// `input` must be at the opening bracket, which is on line `line`.
     pub fn new(input: R, line: u64) -> Array<R> {
         Array { input, line }
     }
@@ -40,41 +40,44 @@ impl<R: BufRead> Array<R> {
     pub fn read(
         mut self,
         key: Option<&str>,
-        give: &mut dyn FnMut(Entry) -> bool,
+        emit: &mut dyn FnMut(Entry) -> bool,
     ) -> Result<(), ReadError> {
-        let begins = self.line;
+        let start_line = self.line;
         self.input.consume(1);
         for number in 1.. {
             let next = self.element().map_err(|error| (self.line, error))?;
             let (line, ops) = match next {
                 None => {
                     let why = format!(
-                        "the array that begins in line {begins} has no end: the file is cut off"
+                        "the array that begins in line {start_line} has no end: the file is truncated"
                     );
                     return Err((self.line, io::Error::other(why)));
                 }
                 Some(Next::End) => break,
-                Some(Next::Nothing { line }) => {
-                    (line, Err("nothing stands before a comma".to_string()))
-                }
+                Some(Next::Empty { line }) => (
+                    line,
+                    Err("an element is missing before a comma".to_string()),
+                ),
                 Some(Next::Element {
-                    line, long: true, ..
+                    line,
+                    too_large: true,
+                    ..
                 }) => (line, Err(too_long())),
                 Some(Next::Element {
                     line, text: bytes, ..
-                }) => (line, text(bytes).and_then(|text| ops(&text, key))),
+                }) => (line, text(bytes).and_then(|text| parse_ops(&text, key))),
             };
-            if !give(Entry { number, line, ops }) {
+            if !emit(Entry { number, line, ops }) {
                 return Ok(());
             }
         }
-        self.nothing_more()
+        self.expect_end()
     }
 
-    /// `None`: the file ended.
+    /// Reads the next element. Returns `None` at the end of the file.
     fn element(&mut self) -> io::Result<Option<Next>> {
         let mut scanner = ArrayScanner::default();
-        let (mut text, mut long, mut begins) = (Vec::new(), false, None);
+        let (mut text, mut too_large, mut start) = (Vec::new(), false, None);
         loop {
             let bytes = self.input.fill_buf()?;
             if bytes.is_empty() {
@@ -85,21 +88,25 @@ impl<R: BufRead> Array<R> {
                 if end {
                     let last = *byte == b']';
                     self.input
-                        .consume(at + usize::from(!last || begins.is_none()));
-                    return Ok(Some(match begins {
-                        // The bracket is seen again, and is the end then.
-                        Some(line) => Next::Element { line, text, long },
+                        .consume(at + usize::from(!last || start.is_none()));
+                    return Ok(Some(match start {
+                        // A closing bracket is not consumed here, so the next call sees it and returns `End`.
+                        Some(line) => Next::Element {
+                            line,
+                            text,
+                            too_large,
+                        },
                         None if last => Next::End,
-                        None => Next::Nothing { line: self.line },
+                        None => Next::Empty { line: self.line },
                     }));
                 }
                 self.line += u64::from(*byte == b'\n');
-                if begins.is_none() && byte.is_ascii_whitespace() {
+                if start.is_none() && byte.is_ascii_whitespace() {
                     continue;
                 }
-                begins.get_or_insert(self.line);
-                long |= text.len() >= ENTRY_BYTES_MAX;
-                if !long {
+                start.get_or_insert(self.line);
+                too_large |= text.len() >= ENTRY_BYTES_MAX;
+                if !too_large {
                     text.push(*byte);
                 }
             }
@@ -108,7 +115,7 @@ impl<R: BufRead> Array<R> {
         }
     }
 
-    fn nothing_more(&mut self) -> Result<(), ReadError> {
+    fn expect_end(&mut self) -> Result<(), ReadError> {
         loop {
             let bytes = self.input.fill_buf().map_err(|error| (self.line, error))?;
             if bytes.is_empty() {
@@ -128,19 +135,19 @@ impl<R: BufRead> Array<R> {
 }
 
 impl ArrayScanner {
-    /// Whether the element ends before this byte.
+    /// Consumes a byte, and returns whether the element ends before it.
     fn step(&mut self, byte: u8) -> bool {
-        if self.in_text {
+        if self.in_string {
             match byte {
                 _ if self.after_backslash => self.after_backslash = false,
                 b'\\' => self.after_backslash = true,
-                b'"' => self.in_text = false,
+                b'"' => self.in_string = false,
                 _ => {}
             }
             return false;
         }
         match byte {
-            b'"' => self.in_text = true,
+            b'"' => self.in_string = true,
             b'{' | b'[' => self.depth += 1,
             b',' | b']' if self.depth == 0 => return true,
             b'}' | b']' => self.depth = self.depth.saturating_sub(1),

@@ -1,53 +1,58 @@
-//! The cells of a table's row: quotes, blanks, rows of several lines, and numbers with a decimal comma.
+//! Parses the cells of a table row: quotes, blanks, multi-line rows, and numbers with a decimal comma.
 //!
-//! (The crate `csv` tells neither which cells had quotes nor where a row began, and holds whatever an open quote takes in.)
+//! The `csv` crate is not used, because it reports neither which cells were quoted nor where a row began, and it
+//! buffers without limit after an unclosed quote.
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Number {
-    /// No number with a comma.
+    /// Not a number with a decimal comma.
     Other,
-    /// With a point, and without marks between thousands.
-    Read(String),
+    /// The number with a decimal point and without thousands separators.
+    Converted(String),
     Ambiguous,
 }
 
-/// `surely`: whoever saves with semicolons has decimal commas; elsewhere `1,234` may be thousands.
-pub fn decimal_comma(text: &str, surely: bool) -> Number {
-    let digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+/// Converts a number with a decimal comma. `comma_is_decimal` is set for semicolon-separated files, whose writers use
+/// decimal commas. In other files `1,234` may have a thousands separator.
+pub fn decimal_comma(text: &str, comma_is_decimal: bool) -> Number {
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let (sign, number) = match text.strip_prefix('-') {
         Some(number) => ("-", number),
         None => ("", text),
     };
-    let Some((whole, fraction)) = number.split_once(',') else {
+    let Some((integer, fraction)) = number.split_once(',') else {
         return Number::Other;
     };
-    let groups: Vec<&str> = whole.split(['.', ' ', '\u{a0}', '\u{202f}']).collect();
+    let groups: Vec<&str> = integer.split(['.', ' ', '\u{a0}', '\u{202f}']).collect();
     let grouped = groups.len() > 1;
     let first = groups[0];
     let in_threes = first.len() <= 3 && groups[1..].iter().all(|group| group.len() == 3);
-    if !digits(fraction) || !groups.iter().all(|group| digits(group)) || (grouped && !in_threes) {
+    if !is_digits(fraction)
+        || !groups.iter().all(|group| is_digits(group))
+        || (grouped && !in_threes)
+    {
         return Number::Other;
     }
-    if !surely && !grouped && fraction.len() == 3 && first.len() <= 3 && first != "0" {
+    if !comma_is_decimal && !grouped && fraction.len() == 3 && first.len() <= 3 && first != "0" {
         return Number::Ambiguous;
     }
-    Number::Read(format!("{sign}{}.{fraction}", groups.concat()))
+    Number::Converted(format!("{sign}{}.{fraction}", groups.concat()))
 }
 
-/// Whether the one point in it may stand between thousands, as in `1.234`.
+/// Returns whether the number's only point may be a thousands separator, as in `1.234`.
 pub fn may_be_thousands(text: &str) -> bool {
-    let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     let number = text.strip_prefix('-').unwrap_or(text);
-    number.split_once('.').is_some_and(|(whole, rest)| {
-        let in_threes = (1..=3).contains(&whole.len()) && rest.len() == 3;
-        in_threes && !whole.starts_with('0') && digits(whole) && digits(rest)
+    number.split_once('.').is_some_and(|(integer, rest)| {
+        let in_threes = (1..=3).contains(&integer.len()) && rest.len() == 3;
+        in_threes && !integer.starts_with('0') && is_digits(integer) && is_digits(rest)
     })
 }
 
 /// What a quote means in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Quotes {
-    /// Quotes stand around cells. A quote inside of such a cell is written twice
+    /// Quotes enclose cells. A quote inside of such a cell is written twice
     Around,
     /// Quotes are ordinary text. Each cell is taken as it is written
     Text,
@@ -56,7 +61,7 @@ pub enum Quotes {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Cell {
     pub text: String,
-    /// It is taken as it is written.
+    /// The text is used verbatim, without trimming or number conversion.
     pub exact: bool,
 }
 
@@ -65,7 +70,7 @@ impl Cell {
         self.text.trim().is_empty()
     }
 
-    pub fn taken(self) -> String {
+    pub fn into_text(self) -> String {
         match self.exact {
             true => self.text,
             false => self.text.trim().to_string(),
@@ -73,15 +78,15 @@ impl Cell {
     }
 }
 
-/// A row that is being read, which may go on over several lines.
+/// A row that is being parsed. It may span several lines.
 #[derive(Debug)]
 pub struct Row {
     separator: char,
     quotes: Quotes,
     pub cells: Vec<Cell>,
     cell: Cell,
-    at: CellState,
-    /// Text stands behind the end of a cell's quotes. It would not be certain what the cell has.
+    state: CellState,
+    /// Text follows a cell's closing quote, so the cell's content is ambiguous.
     pub misquoted: bool,
 }
 
@@ -90,11 +95,11 @@ enum CellState {
     Begin,
     Plain,
     InQuotes,
-    /// After a quote that is the end of the quotes, or the first half of one in the text.
+    /// After a quote that either closes the cell or is the first half of a doubled quote.
     AfterQuote,
-    /// Blanks between that end and the separator.
-    Behind,
-    /// The cell is misquoted. `closed`: the last letter was a quote, which may be its end.
+    /// In blanks between the closing quote and the separator.
+    Trailing,
+    /// In a misquoted cell. `closed` means that the last character was a quote, which may end the cell.
     Misquoted {
         closed: bool,
     },
@@ -107,30 +112,30 @@ impl Row {
             quotes,
             cells: Vec::new(),
             cell: Cell::default(),
-            at: CellState::Begin,
+            state: CellState::Begin,
             misquoted: false,
         }
     }
 
-    /// Whether the row ends with this line. `break_before`: what ended the line before it.
+    /// Parses one line, and returns whether it ends the row. `break_before` is the line break that preceded it.
     pub fn feed(&mut self, line: &str, break_before: &str) -> bool {
-        if self.at == CellState::InQuotes {
+        if self.state == CellState::InQuotes {
             self.cell.text.push_str(break_before);
         }
         for character in line.chars() {
-            self.at = match self.quotes {
-                Quotes::Around => self.next(character),
-                Quotes::Text => self.next_of_text(character),
+            self.state = match self.quotes {
+                Quotes::Around => self.step(character),
+                Quotes::Text => self.step_literal(character),
             };
         }
-        if self.at == CellState::InQuotes {
+        if self.state == CellState::InQuotes {
             return false;
         }
         self.end_cell();
         true
     }
 
-    fn next_of_text(&mut self, character: char) -> CellState {
+    fn step_literal(&mut self, character: char) -> CellState {
         if character == self.separator {
             return self.end_cell();
         }
@@ -138,9 +143,9 @@ impl Row {
         CellState::Plain
     }
 
-    fn next(&mut self, character: char) -> CellState {
+    fn step(&mut self, character: char) -> CellState {
         let separates = character == self.separator;
-        match (self.at, character) {
+        match (self.state, character) {
             (CellState::InQuotes, '"') => CellState::AfterQuote,
             (CellState::InQuotes, other) => {
                 self.cell.text.push(other);
@@ -150,13 +155,13 @@ impl Row {
                 self.cell.text.push('"');
                 CellState::InQuotes
             }
-            (CellState::Misquoted { closed: false }, _) if separates => self.at,
+            (CellState::Misquoted { closed: false }, _) if separates => self.state,
             (_, _) if separates => self.end_cell(),
             (CellState::Misquoted { closed }, other) => CellState::Misquoted {
                 closed: other == '"' || (closed && other == ' '),
             },
-            (CellState::AfterQuote | CellState::Behind, ' ') => CellState::Behind,
-            (CellState::AfterQuote | CellState::Behind, _) => {
+            (CellState::AfterQuote | CellState::Trailing, ' ') => CellState::Trailing,
+            (CellState::AfterQuote | CellState::Trailing, _) => {
                 self.misquoted = true;
                 CellState::Misquoted { closed: false }
             }
@@ -183,9 +188,10 @@ impl Row {
         CellState::Begin
     }
 
-    /// Of a misquoted row that ended: whether its last cell did, too. Else it may go on in the next lines.
+    /// For a finished misquoted row, returns whether its last cell was closed. If not, the row may continue on the next
+    /// lines.
     pub fn is_closed(&self) -> bool {
-        self.at != (CellState::Misquoted { closed: false })
+        self.state != (CellState::Misquoted { closed: false })
     }
 
     pub fn is_empty(&self) -> bool {

@@ -1,13 +1,14 @@
-//! What a file holds for `import`, entry by entry: JSON lines, the elements of one JSON array, or the rows of a table.
+//! Reads the input of `import` entry by entry: JSON lines, the elements of one JSON array, or the rows of a table. The
+//! module `foreign` recognises the export formats of other databases.
 //!
-//! Nothing here holds more than one entry, however large the file is, and those that are not yet answered have a bound. An
-//! entry that is wrong costs only itself, as long as it is certain where the next one begins.
+//! The reader holds one entry at a time, whatever the file's size, and a byte budget limits the unacknowledged entries.
+//! An invalid entry does not affect the others, as long as the start of the next entry is certain.
 
 use super::array::Array;
 use super::cells::Quotes;
 use super::fields::fields;
 use super::foreign;
-use super::table::{self, Format, VALUE, object};
+use super::table::{self, Format, VALUE, object_ops};
 use crate::commands::unfinished::is_unfinished;
 use bytes::Bytes;
 use prost::Message;
@@ -17,34 +18,35 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use understudy_client::v1;
-use understudy_ports::json::{Line, parse};
+use understudy_wire::json::{Line, parse};
 
-/// A longer entry fits no request, and is not even held.
+/// A longer entry cannot fit into a request, so it is not buffered.
 pub const ENTRY_BYTES_MAX: usize = 8 * understudy_proto::limits::REQUEST_BYTES_MAX;
 
 #[derive(Debug)]
 pub struct Entry {
-    /// From 1, and always the same for the same file: the request ids follow it.
+    /// The entry's number, from 1. It is deterministic for a given file, because request ids are derived from it.
     pub number: u64,
-    /// Where it begins.
+    /// The line on which the entry starts.
     pub line: u64,
-    /// Or what is wrong with it.
+    /// The entry's operations, or the reason why it is invalid.
     pub ops: Result<Vec<v1::Op>, String>,
 }
 
-/// What a person says about the file.
+/// The command-line options that say how to read the file.
 #[derive(Clone, Debug, Default)]
-pub struct Reading {
-    /// The column, or the field, that has the keys of what is no object of ours.
+pub struct ReadOptions {
+    /// The column or field with the keys, for input that is not in the format of `export`.
     pub key: Option<String>,
-    /// `None`: the table shows it.
+    /// `None` detects the meaning of quotes from the table.
     pub quotes: Option<Quotes>,
 }
 
-/// An entry, and the bytes of the budget that it takes until it is answered.
+/// An entry, with its share of the byte budget, which is held until the response arrives.
 pub type BudgetedEntry = (Entry, OwnedSemaphorePermit);
 
-/// For the bytes of entries that are read and not yet answered. One that is larger than all of it goes alone.
+/// Limits the total size of the entries that are read but not yet acknowledged. An entry that exceeds the entire budget
+/// is sent alone.
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
     free: Arc<Semaphore>,
@@ -53,7 +55,7 @@ pub struct ByteBudget {
 }
 
 impl ByteBudget {
-    /// Inside the runtime whose tasks answer.
+    /// Must be called inside the runtime whose tasks release the budget.
     pub fn new(bytes: u32) -> ByteBudget {
         ByteBudget {
             free: Arc::new(Semaphore::new(bytes as usize)),
@@ -62,52 +64,54 @@ impl ByteBudget {
         }
     }
 
-    /// Waits for it.
+    /// Blocks until the entry's size is available.
     fn take(&self, entry: &Entry) -> OwnedSemaphorePermit {
         let bytes: usize = entry.ops.iter().flatten().map(Message::encoded_len).sum();
         let bytes = u32::try_from(bytes).map_or(self.bytes, |bytes| bytes.min(self.bytes));
         let taking = self.free.clone().acquire_many_owned(bytes);
-        self.runtime.block_on(taking).expect("nobody closes it")
+        self.runtime
+            .block_on(taking)
+            .expect("the semaphore is never closed")
     }
 }
 
-/// Reads until the end, or until nobody wants entries any more.
+/// Reads entries until the input ends or the receiver is dropped.
 pub fn read(
     input: impl BufRead,
-    reading: &Reading,
+    options: &ReadOptions,
     budget: &ByteBudget,
     entries: &mpsc::Sender<BudgetedEntry>,
 ) {
-    read_each(input, reading, &mut |entry| {
+    read_each(input, options, &mut |entry| {
         let bytes = budget.take(&entry);
         entries.blocking_send((entry, bytes)).is_ok()
     });
 }
 
-/// `give` says whether there is to be another one.
-fn read_each(mut input: impl BufRead, reading: &Reading, give: &mut dyn FnMut(Entry) -> bool) {
-    let key = reading.key.as_deref();
-    let ended = match first_letter(&mut input) {
+/// Detects the format and calls `emit` for each entry, until `emit` returns false.
+fn read_each(mut input: impl BufRead, options: &ReadOptions, emit: &mut dyn FnMut(Entry) -> bool) {
+    let key = options.key.as_deref();
+    let result = match skip_whitespace(&mut input) {
         Ok(None) => Ok(()),
-        Ok(Some((b'{', line, _))) => read_lines(Lines::new(input), key, line, Vec::new(), give),
+        Ok(Some((b'{', line, _))) => read_lines(Lines::new(input), key, line, Vec::new(), emit),
         Ok(Some((b'!', line, _))) if input.fill_buf().is_ok_and(is_unfinished) => {
-            let why = "it is an export that did not come to its end: make it again";
+            let why = "it is an export that did not finish: export again";
             Err((line, io::Error::other(why)))
         }
-        Ok(Some((b'[', line, _))) => Array::new(input, line).read(key, give),
-        Ok(Some((letter, first, tabs))) => head(&mut input, letter)
-            .map_err(|error| (first, error))
+        Ok(Some((b'[', line, _))) => Array::new(input, line).read(key, emit),
+        Ok(Some((byte, line, tabs))) => reject_redis_dump(&mut input, byte)
+            .map_err(|error| (line, error))
             .and_then(|head| {
-                // Each is the end of a cell without a title.
+                // Restore the leading tabs: each one ends a header cell without a title.
                 let tabs = vec![b'\t'; tabs.min(ENTRY_BYTES_MAX)];
                 let input = tabs.as_slice().chain(head.as_slice()).chain(input);
-                read_table(Lines::new(input), reading, first, give)
+                read_table(Lines::new(input), options, line, emit)
             }),
         Err(error) => Err((1, error)),
     };
-    // The rest of the file is not known, so this is the last entry.
-    if let Err((line, error)) = ended {
-        give(Entry {
+    // The rest of the file cannot be parsed, so this error is the last entry.
+    if let Err((line, error)) = result {
+        emit(Entry {
             number: line,
             line,
             ops: Err(format!("cannot be read: {error}")),
@@ -115,10 +119,11 @@ fn read_each(mut input: impl BufRead, reading: &Reading, give: &mut dyn FnMut(En
     }
 }
 
-/// Refuses a file of Redis. Returns the bytes that were consumed to find out.
-fn head(input: &mut impl BufRead, first_letter: u8) -> io::Result<Vec<u8>> {
+/// Fails if the input is a Redis dump. Otherwise returns the bytes that the check consumed, which the caller must parse
+/// too.
+fn reject_redis_dump(input: &mut impl BufRead, first_byte: u8) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    if matches!(first_letter, b'R' | b'*') {
+    if matches!(first_byte, b'R' | b'*') {
         input
             .take(foreign::REDIS_HEAD_BYTES)
             .read_to_end(&mut head)?;
@@ -129,33 +134,36 @@ fn head(input: &mut impl BufRead, first_letter: u8) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Unless it turns out to be JSON lines of which the first ones are wrong.
+/// Reads a table, unless the input turns out to be JSON lines that start with invalid lines.
 fn read_table(
     mut lines: Lines<impl BufRead>,
-    reading: &Reading,
-    first: u64,
-    give: &mut dyn FnMut(Entry) -> bool,
+    options: &ReadOptions,
+    first_line: u64,
+    emit: &mut dyn FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
-    let mut line = first - 1;
-    match table::look(&mut lines, reading, &mut line)? {
-        Format::Table(header) => header.read(lines, line, give),
-        Format::JsonLines(seen) => read_lines(lines, reading.key.as_deref(), first, seen, give),
+    let mut line = first_line - 1;
+    match table::detect(&mut lines, options, &mut line)? {
+        Format::Table(header) => header.read(lines, line, emit),
+        Format::JsonLines(buffered) => {
+            read_lines(lines, options.key.as_deref(), first_line, buffered, emit)
+        }
     }
 }
 
-/// What cannot be gone on with, and in which line.
+/// A fatal read error, with its line number.
 pub type ReadError = (u64, io::Error);
 
-/// The first byte that is no blank, left where it is, its line, and how many tabs stand before it there.
-fn first_letter(input: &mut impl BufRead) -> io::Result<Option<(u8, u64, usize)>> {
+/// Skips whitespace. Returns the next byte (not consumed), its line number, and the number of tabs before it on that
+/// line.
+fn skip_whitespace(input: &mut impl BufRead) -> io::Result<Option<(u8, u64, usize)>> {
     let (mut line, mut tabs) = (1, 0);
     loop {
         let bytes = input.fill_buf()?;
         if bytes.is_empty() {
             return Ok(None);
         }
-        let found = bytes.iter().position(|byte| !byte.is_ascii_whitespace());
-        let blanks = found.unwrap_or(bytes.len());
+        let offset = bytes.iter().position(|byte| !byte.is_ascii_whitespace());
+        let blanks = offset.unwrap_or(bytes.len());
         for blank in &bytes[..blanks] {
             line += u64::from(*blank == b'\n');
             tabs = match blank {
@@ -164,140 +172,144 @@ fn first_letter(input: &mut impl BufRead) -> io::Result<Option<(u8, u64, usize)>
                 _ => tabs,
             };
         }
-        let first = found.map(|at| bytes[at]);
+        let byte = offset.map(|at| bytes[at]);
         input.consume(blanks);
-        if let Some(first) = first {
-            return Ok(Some((first, line, tabs)));
+        if let Some(byte) = byte {
+            return Ok(Some((byte, line, tabs)));
         }
     }
 }
 
-/// `seen`: lines that were read already, the first of them with that number.
+/// Reads JSON lines. `buffered` has the lines that were already read, starting at line `first_line`.
 fn read_lines(
     mut lines: Lines<impl BufRead>,
     key: Option<&str>,
-    first: u64,
-    seen: Vec<Result<String, String>>,
-    give: &mut dyn FnMut(Entry) -> bool,
+    first_line: u64,
+    buffered: Vec<Result<String, String>>,
+    emit: &mut dyn FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
-    let mut seen = seen.into_iter();
-    for number in first.. {
-        let next = match seen.next() {
-            Some(seen) => Some(seen),
+    let mut buffered = buffered.into_iter();
+    for number in first_line.. {
+        let next = match buffered.next() {
+            Some(buffered) => Some(buffered),
             None => lines.line().map_err(|error| (number, error))?,
         };
         let Some(text) = next else { break };
         if text.as_ref().is_ok_and(|text| text.trim().is_empty()) {
             continue;
         }
-        if number == first && text.as_ref().is_ok_and(|text| text.trim() == "{") {
+        if number == first_line && text.as_ref().is_ok_and(|text| text.trim() == "{") {
             return Err((number, io::Error::other(foreign::MULTI_LINE_JSON)));
         }
         let entry = Entry {
             number,
             line: number,
-            ops: text.and_then(|text| ops(&text, key)),
+            ops: text.and_then(|text| parse_ops(&text, key)),
         };
-        if !give(entry) {
+        if !emit(entry) {
             break;
         }
     }
     Ok(())
 }
 
-/// What a JSON object says: an object or an operation of ours, or with `key` whatever somebody has.
-pub fn ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
-    let all = fields(text);
-    let etcd = all.as_ref().ok().and_then(foreign::etcd_pair);
+/// Converts a JSON object into operations. Without `key`, it must be in the format of `export` or `txn`. With `key`, it
+/// can be any object that has that field.
+pub fn parse_ops(text: &str, key: Option<&str>) -> Result<Vec<v1::Op>, String> {
+    let parsed = fields(text);
+    let etcd = parsed.as_ref().ok().and_then(foreign::etcd_pair);
     if let Some(pair) = etcd.filter(|_| matches!(key, None | Some("key"))) {
         let (key, value) = pair?;
-        return Ok(object(&key, vec![(Bytes::from(VALUE), value)], true));
+        // `true` stores the value as the object's plain value, not as a named component.
+        return Ok(object_ops(&key, vec![(Bytes::from(VALUE), value)], true));
     }
     if let Some(key) = key {
-        return of_fields(foreign::with_plain_key(text, all?, key)?, key);
+        return fields_to_ops(foreign::with_plain_key(text, parsed?, key)?, key);
     }
-    let line = parse(text).map_err(|why| match all.as_ref().ok().and_then(foreign::advice) {
+    let line = parse(text).map_err(|why| match parsed.as_ref().ok().and_then(foreign::advice) {
         Some(advice) => format!("{why}; {advice}"),
         None => why,
     })?;
-    // Of two fields with one name only the last would be loaded.
-    all?;
+    // Reject duplicate field names, because only the last value would be loaded.
+    parsed?;
     match line {
         Line::Op(op) => Ok(vec![op]),
         Line::Object(ops) => Ok(ops),
-        Line::Condition(_) => Err("a condition belongs into a `txn`".to_string()),
+        Line::Condition(_) => Err("a condition belongs in a `txn`".to_string()),
     }
 }
 
-/// Each field becomes a component, as a column does.
-fn of_fields(
+/// Converts each field into a component (a named value) of the object, like a table column. A lone field `value`
+/// becomes the object's plain value.
+fn fields_to_ops(
     mut fields: BTreeMap<String, Option<Bytes>>,
     key: &str,
 ) -> Result<Vec<v1::Op>, String> {
     let value = fields.remove(key).flatten();
     let value = value.filter(|value| !value.is_empty());
     let key = value.ok_or_else(|| format!("the field '{key}' is missing, and is the key"))?;
-    let plain = fields.len() == 1 && fields.contains_key(VALUE);
+    let is_plain = fields.len() == 1 && fields.contains_key(VALUE);
     let named = |(name, value)| Some((Bytes::from(name), value?));
     let values: Vec<(Bytes, Bytes)> = fields.into_iter().filter_map(named).collect();
     match values.is_empty() {
         true => Err("there is nothing beside the key".to_string()),
-        false => Ok(object(&key, values, plain)),
+        false => Ok(object_ops(&key, values, is_plain)),
     }
 }
 
-/// Text, or why it is none.
+/// Decodes UTF-8, or returns the error message.
 pub fn text(bytes: Vec<u8>) -> Result<String, String> {
-    String::from_utf8(bytes).map_err(|_| no_text())
+    String::from_utf8(bytes).map_err(|_| not_utf8())
 }
 
-fn no_text() -> String {
-    "is no UTF-8: save the file as UTF-8, and write binary as {\"base64\": \"...\"}".to_string()
+fn not_utf8() -> String {
+    "is not UTF-8: save the file as UTF-8, and write binary as {\"base64\": \"...\"}".to_string()
 }
 
 pub fn too_long() -> String {
     format!("is longer than {ENTRY_BYTES_MAX} bytes")
 }
 
-/// Lines that end as on any system: with LF, CR LF or CR.
+/// A line reader that accepts LF, CR LF and CR.
 pub struct Lines<R> {
     input: R,
-    /// The last line that was no text, as far as it can be read.
-    unclear: String,
-    /// An LF that comes next belongs to the end of the last line.
+    /// The lossy decoding of the last line that was not valid UTF-8.
+    lossy: String,
+    /// The last line ended with CR, so a following LF is part of that line break.
     after_cr: bool,
-    /// What ended the last line, and the one before it.
-    ended: &'static str,
-    ended_before: &'static str,
+    /// The line breaks that ended the last line and the line before it.
+    last_break: &'static str,
+    prior_break: &'static str,
 }
 
 impl<R: BufRead> Lines<R> {
     pub fn new(input: R) -> Lines<R> {
         Lines {
             input,
-            unclear: String::new(),
+            lossy: String::new(),
             after_cr: false,
-            ended: "",
-            ended_before: "",
+            last_break: "",
+            prior_break: "",
         }
     }
 
-    /// What stands between the last line and the one before it.
+    /// Returns the line break that preceded the last line.
     pub fn break_before(&self) -> &'static str {
-        self.ended_before
+        self.prior_break
     }
 
-    /// Of the line that was just refused; nothing of one that was too long.
-    pub fn take_unclear(&mut self) -> String {
-        std::mem::take(&mut self.unclear)
+    /// Returns the lossy text of the line that was just rejected. It is empty if the line was too long.
+    pub fn take_lossy(&mut self) -> String {
+        std::mem::take(&mut self.lossy)
     }
 
-    /// `None` at the end; the inner error tells a line that is too long or no text. Never waits for more than the line's end.
+    /// Returns the next line, or `None` at the end. The inner error is for a line that is too long or not UTF-8. Never
+    /// blocks for input beyond the line break.
     pub fn line(&mut self) -> io::Result<Option<Result<String, String>>> {
         let mut line = Vec::new();
-        let mut long = false;
-        let mut any = false;
-        self.ended_before = std::mem::take(&mut self.ended);
+        let mut is_long = false;
+        let mut has_data = false;
+        self.prior_break = std::mem::take(&mut self.last_break);
         loop {
             let mut bytes = self.input.fill_buf()?;
             if bytes.is_empty() {
@@ -307,18 +319,18 @@ impl<R: BufRead> Lines<R> {
             if std::mem::take(&mut self.after_cr) && bytes[0] == b'\n' {
                 used = 1;
                 bytes = &bytes[1..];
-                self.ended_before = "\r\n";
+                self.prior_break = "\r\n";
             }
-            any |= !bytes.is_empty();
+            has_data |= !bytes.is_empty();
             let end = bytes.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
             let part = &bytes[..end.unwrap_or(bytes.len())];
-            long |= line.len() + part.len() > ENTRY_BYTES_MAX;
-            if !long {
+            is_long |= line.len() + part.len() > ENTRY_BYTES_MAX;
+            if !is_long {
                 line.extend_from_slice(part);
             }
             used += part.len() + usize::from(end.is_some());
             self.after_cr = end.is_some_and(|end| bytes[end] == b'\r');
-            self.ended = match (end.is_some(), self.after_cr) {
+            self.last_break = match (end.is_some(), self.after_cr) {
                 (false, _) => "",
                 (true, true) => "\r",
                 (true, false) => "\n",
@@ -328,12 +340,12 @@ impl<R: BufRead> Lines<R> {
                 break;
             }
         }
-        Ok(match (any, long) {
+        Ok(match (has_data, is_long) {
             (false, _) => None,
             (true, true) => Some(Err(too_long())),
             (true, false) => Some(String::from_utf8(line).map_err(|error| {
-                self.unclear = String::from_utf8_lossy(error.as_bytes()).into_owned();
-                no_text()
+                self.lossy = String::from_utf8_lossy(error.as_bytes()).into_owned();
+                not_utf8()
             })),
         })
     }

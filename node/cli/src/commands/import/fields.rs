@@ -1,14 +1,15 @@
-//! The fields of a JSON object with their values exactly as they are written.
+//! Splits a JSON object into its fields, and keeps the values exactly as written.
 //!
-//! `serde_json` reads a number as one of 64 bits, whole or not: `123456789012345678901` and `1.10` would come out as others.
+//! `serde_json` parses numbers into 64-bit integers or floats, which would change `123456789012345678901` and `1.10`.
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
-/// Text is itself; all else stays JSON, without the blanks between its parts; null is nothing.
+/// Returns the object's fields. Strings are decoded, null becomes `None`, and all other values stay JSON without
+/// whitespace.
 pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {
-    // From here on it is certain where each part ends.
+    // Validate first, so that the simple splitting below is correct.
     let valid = serde_json::from_str::<IgnoredAny>(text);
     valid.map_err(|error| format!("no JSON object: {error}"))?;
     let inside = text.trim().strip_prefix('{');
@@ -16,8 +17,8 @@ pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {
     let mut rest = inside.ok_or("no JSON object")?;
     let mut fields = BTreeMap::new();
     while !rest.trim().is_empty() {
-        let (name, behind) = part(rest, b':');
-        let (value, behind) = part(behind, b',');
+        let (name, after) = split_at(rest, b':');
+        let (value, after) = split_at(after, b',');
         let name = string(name.trim())?;
         let value = match value.trim() {
             "null" => None,
@@ -28,21 +29,21 @@ pub fn fields(text: &str) -> Result<BTreeMap<String, Option<Bytes>>, String> {
             return Err(format!("the field '{name}' is there twice"));
         }
         fields.insert(name, value);
-        rest = behind;
+        rest = after;
     }
     Ok(fields)
 }
 
-/// The JSON of one field of an object that [`fields`] has accepted.
-pub fn written<'a>(object: &'a str, wanted: &str) -> Option<&'a str> {
+/// Returns the raw JSON of one field of an object that [`fields`] has accepted.
+pub fn raw_field<'a>(object: &'a str, field: &str) -> Option<&'a str> {
     let mut rest = object.trim().strip_prefix('{')?.strip_suffix('}')?;
     loop {
-        let (name, behind) = part(rest, b':');
-        let (value, behind) = part(behind, b',');
-        if string(name.trim()).ok()? == wanted {
+        let (name, after) = split_at(rest, b':');
+        let (value, after) = split_at(after, b',');
+        if string(name.trim()).ok()? == field {
             return Some(value.trim());
         }
-        rest = behind;
+        rest = after;
     }
 }
 
@@ -50,8 +51,8 @@ fn string(text: &str) -> Result<String, String> {
     serde_json::from_str(text).map_err(|error| format!("no text: {error}"))
 }
 
-/// What stands before the next such letter that is neither in quotes nor in brackets, and what stands behind it.
-fn part(text: &str, end: u8) -> (&str, &str) {
+/// Splits `text` at the first `end` that is outside quotes and brackets.
+fn split_at(text: &str, end: u8) -> (&str, &str) {
     let (mut depth, mut quotes) = (0_u32, InQuotes::default());
     for (at, byte) in text.bytes().enumerate() {
         if quotes.next(byte) {
@@ -69,15 +70,15 @@ fn part(text: &str, end: u8) -> (&str, &str) {
 
 fn without_blanks(text: &str) -> String {
     let mut quotes = InQuotes::default();
-    let stays = |letter: &char| {
+    let keep = |letter: &char| {
         let first = *letter as u32;
-        // Outside of quotes there are letters of one byte only.
+        // Outside strings, valid JSON has only one-byte characters.
         quotes.next(u8::try_from(first).unwrap_or(b'x')) || !letter.is_ascii_whitespace()
     };
-    text.chars().filter(stays).collect()
+    text.chars().filter(keep).collect()
 }
 
-/// Whether a reader of JSON is inside of a text.
+/// Tracks whether a JSON scanner is inside a string.
 #[derive(Default)]
 struct InQuotes {
     inside: bool,
@@ -85,7 +86,7 @@ struct InQuotes {
 }
 
 impl InQuotes {
-    /// Of this letter. Both quotes are outside.
+    /// Consumes a byte, and returns whether it is inside a string. The quotes themselves count as outside.
     fn next(&mut self, byte: u8) -> bool {
         let was_inside = self.inside;
         match byte {
@@ -107,7 +108,7 @@ mod tests {
         let text = r#" { "id" : 123456789012345678901, "price": 1.10, "huge": 1e999, "note": "a, \"b\": \u00fc",
             "tags": [ "a b", {"x": [ 1.0 ]} ], "gone": null, "q\"": "" } "#;
         let fields = fields(text).unwrap();
-        let shown = fields.iter().map(|(name, value)| {
+        let printed = fields.iter().map(|(name, value)| {
             let value = value.as_ref().map(|value| String::from_utf8_lossy(value));
             format!("{name}={}", value.as_deref().unwrap_or("nothing"))
         });
@@ -120,12 +121,12 @@ mod tests {
             "q\"=",
             "tags=[\"a b\",{\"x\":[1.0]}]",
         ];
-        assert_eq!(shown.collect::<Vec<_>>(), expected);
+        assert_eq!(printed.collect::<Vec<_>>(), expected);
         assert!(super::fields("{ }").unwrap().is_empty());
     }
 
     #[test]
-    fn what_is_no_object_or_says_two_things_is_refused() {
+    fn non_objects_and_duplicate_fields_are_refused() {
         for wrong in ["", "{", "[1]", "7", r#"{"a": 1,}"#, r#"{"a": 1} x"#] {
             assert!(
                 fields(wrong).unwrap_err().contains("no JSON object"),

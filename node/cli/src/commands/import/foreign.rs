@@ -1,4 +1,5 @@
-//! The exports of other stores. They wrap keys in JSON that names a type, or encode them; taken literally, they would load under wrong keys.
+//! Handles the exports of other databases. These exports wrap keys in JSON that names a type, or encode them. Taken
+//! literally, the objects would load under wrong keys.
 //!
 //! A form whose meaning is certain is decoded. For the others, the error says which flag or command to use.
 
@@ -6,20 +7,20 @@ use super::fields::fields;
 use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use understudy_ports::json::{from_base64, from_json};
+use understudy_wire::json::{from_base64, from_json};
 
 /// The fields of a JSON object, as [`fields`] returns them.
 pub type Fields = BTreeMap<String, Option<Bytes>>;
 
-/// Field names that an error lists.
+/// The maximum number of field names that an error lists.
 const NAMES_SHOWN_MAX: usize = 10;
-/// Enough to recognise a file of Redis.
+/// The number of leading bytes needed to recognise a Redis file.
 pub const REDIS_HEAD_BYTES: u64 = 9;
 
 pub const MULTI_LINE_JSON: &str = "it is JSON that spreads an object over several lines. Put each object on one line, with `jq -c .` or, for a list in \
     a field, with `jq -c '.FIELD[]'`; then name the field that has the keys with --key";
 
-/// Whether a file that begins so is a snapshot (RDB) or a command log (AOF) of Redis, and the error for it.
+/// Returns the error message if `head` is the start of a Redis snapshot (RDB) or command log (AOF).
 pub fn redis_file(head: &[u8]) -> Option<&'static str> {
     let digits = |bytes: &[u8]| bytes.iter().take_while(|b| b.is_ascii_digit()).count();
     let is_redis = match head {
@@ -32,7 +33,8 @@ pub fn redis_file(head: &[u8]) -> Option<&'static str> {
     )
 }
 
-/// Key and value of an element of `kvs` in the output of `etcdctl get -w json`. `None`: the object is something else.
+/// Decodes the key and value of an element of `kvs` in the output of `etcdctl get -w json`. Returns `None` for any
+/// other object.
 pub fn etcd_pair(fields: &Fields) -> Option<Result<(Bytes, Bytes), String>> {
     let names = ["key", "create_revision", "mod_revision"];
     let decoded = |name: &str| -> Result<Bytes, String> {
@@ -46,7 +48,7 @@ pub fn etcd_pair(fields: &Fields) -> Option<Result<(Bytes, Bytes), String>> {
     is_etcd.then(|| Ok((decoded("key")?, decoded("value")?)))
 }
 
-/// `all`, the fields of the object in `text`, with a plain value in the field `key`.
+/// Returns `all`, the fields of the object in `text`, with the field `key` unwrapped to a plain value.
 pub fn with_plain_key(text: &str, mut all: Fields, key: &str) -> Result<Fields, String> {
     // DynamoDB's export to S3 wraps each item.
     if let (1, Some(Some(item))) = (all.len(), all.get("Item").filter(|_| key != "Item")) {
@@ -63,7 +65,7 @@ pub fn with_plain_key(text: &str, mut all: Fields, key: &str) -> Result<Fields, 
         return Ok(all);
     }
     let value: Value = serde_json::from_slice(value).unwrap_or_default();
-    if matches!(wrapped(&value), Some(("S" | "N" | "B", _))) {
+    if matches!(only_field(&value), Some(("S" | "N" | "B", _))) {
         let plain = |(name, value)| Ok((name, dynamodb_attribute(value)?));
         return all.into_iter().map(plain).collect();
     }
@@ -77,7 +79,7 @@ pub fn with_plain_key(text: &str, mut all: Fields, key: &str) -> Result<Fields, 
     Ok(all)
 }
 
-/// What to do about an object that is not in the format of `export`. `None`: it is an operation, or a condition.
+/// Returns advice for an object that is not in the format of `export`, or `None` if it is an operation or a condition.
 pub fn advice(fields: &Fields) -> Option<String> {
     if fields.contains_key("op") || fields.contains_key("if") {
         return None;
@@ -92,7 +94,7 @@ pub fn advice(fields: &Fields) -> Option<String> {
     }))
 }
 
-/// For a response that holds all objects in one field.
+/// Returns advice for a response that holds all objects in one field.
 fn list_advice(fields: &Fields) -> Option<String> {
     if fields.contains_key("header") && fields.contains_key("kvs") {
         return Some(
@@ -118,21 +120,21 @@ fn missing_key(fields: &Fields, key: &str) -> String {
     format!("the field '{key}' is missing, and is the key; {advice}")
 }
 
-/// Whether that field is a JSON string, whatever its text looks like.
+/// Returns whether the field is a JSON string, whatever its text looks like.
 fn is_text(object: &str, name: &str) -> bool {
-    super::fields::written(object, name).is_some_and(|value| value.starts_with('"'))
+    super::fields::raw_field(object, name).is_some_and(|value| value.starts_with('"'))
 }
 
-/// The name and the value of an object's only field.
-fn wrapped(value: &Value) -> Option<(&str, &Value)> {
+/// Returns the name and the value of an object's only field.
+fn only_field(value: &Value) -> Option<(&str, &Value)> {
     let object = value.as_object().filter(|object| object.len() == 1)?;
     let (name, inner) = object.iter().next()?;
     Some((name.as_str(), inner))
 }
 
-/// A scalar of MongoDB's Extended JSON, canonical or relaxed.
+/// Unwraps a scalar of MongoDB's Extended JSON, canonical or relaxed.
 fn mongodb_scalar(value: &Value) -> Option<Bytes> {
-    match wrapped(value)? {
+    match only_field(value)? {
         (
             "$oid" | "$uuid" | "$date" | "$numberInt" | "$numberLong" | "$numberDouble"
             | "$numberDecimal",
@@ -146,11 +148,11 @@ fn mongodb_scalar(value: &Value) -> Option<Bytes> {
     }
 }
 
-/// A scalar loses its type name. Lists, sets and maps stay JSON.
+/// Unwraps a typed DynamoDB scalar. Lists, sets and maps stay JSON.
 fn dynamodb_attribute(attribute: Option<Bytes>) -> Result<Option<Bytes>, String> {
     let json = attribute.as_deref().unwrap_or_default();
     let value: Value = serde_json::from_slice(json).unwrap_or_default();
-    Ok(match wrapped(&value) {
+    Ok(match only_field(&value) {
         Some(("S" | "N", Value::String(text))) => Some(Bytes::from(text.clone())),
         Some(("B", Value::String(text))) => {
             let bytes = from_base64(text).map_err(|why| format!("a binary attribute {why}"))?;

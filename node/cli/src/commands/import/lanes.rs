@@ -1,4 +1,5 @@
-//! The way of an import's entries to the cluster: many at once, those of one key in their order.
+//! Sends an import's entries concurrently over *lanes*. A lane is a task that sends one entry at a time. A key always
+//! uses the same lane, so its entries keep their order.
 
 use super::Tally;
 use super::entries::{BudgetedEntry, Entry};
@@ -7,9 +8,9 @@ use crate::commands::output::Progress;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use understudy_client::{RequestId, Sequence, check, v1};
 
-/// Entries that wait in a lane for the one before them.
+/// The maximum number of entries queued in a lane.
 const LANE_MAX: usize = 4;
-/// Results that are not yet counted.
+/// The maximum number of results that are not yet counted.
 const RESULTS_MAX: usize = 1_024;
 
 #[derive(Clone, Copy, Debug)]
@@ -20,8 +21,8 @@ pub struct LoadOptions {
     pub first: Option<RequestId>,
 }
 
-/// Reads, sends and tells at the same time: none of the three waits in the place of another, or full queues between them
-/// would wait for each other for ever.
+/// Dispatches entries, sends them and counts the results, all concurrently. If one stage waited for another, the full
+/// queues between them would deadlock.
 pub async fn load<S, F>(
     options: LoadOptions,
     mut entries: mpsc::Receiver<BudgetedEntry>,
@@ -31,8 +32,8 @@ pub async fn load<S, F>(
     S: Fn(Job) -> F + Clone + Send + 'static,
     F: Future<Output = Result<bool, CommandError>> + Send,
 {
-    let (told, mut results) = mpsc::channel(RESULTS_MAX);
-    let (to_lanes, lanes) = lanes(options.parallel, &send, &told);
+    let (results_tx, mut results) = mpsc::channel(RESULTS_MAX);
+    let (to_lanes, lanes) = lanes(options.parallel, &send, &results_tx);
     let stop = Notify::new();
     let feeding = async {
         let mut read = 0;
@@ -44,23 +45,23 @@ pub async fn load<S, F>(
             };
             let Some(entry) = entry else { break };
             read = entry.0.number;
-            give(options.first, &to_lanes, entry, &told).await;
+            dispatch(options.first, &to_lanes, entry, &results_tx).await;
         }
-        // The lanes end when their senders go, and the results with the last of them.
-        drop((to_lanes, told));
+        // The lanes end when their senders are dropped, and the results channel closes with the last lane.
+        drop((to_lanes, results_tx));
         read
     };
-    let noting = async {
+    let counting = async {
         let mut progress = Progress::new();
         while let Some(done) = results.recv().await {
-            tally.note(done);
+            tally.record(done);
             if tally.stop.is_some() {
                 stop.notify_one();
             }
-            progress.tell(|| format!("{} lines loaded, {} failed", tally.loaded, tally.failed));
+            progress.update(|| format!("{} lines loaded, {} failed", tally.loaded, tally.failed));
         }
     };
-    let (read, ()) = tokio::join!(feeding, noting);
+    let (read, ()) = tokio::join!(feeding, counting);
     tally.lines = read;
     for lane in lanes {
         // A lane only ends with its channel.
@@ -68,7 +69,7 @@ pub async fn load<S, F>(
     }
 }
 
-/// An entry on its way.
+/// An entry that is ready to send.
 #[derive(Debug)]
 pub struct Job {
     pub line: u64,
@@ -76,7 +77,7 @@ pub struct Job {
     pub id: Option<RequestId>,
 }
 
-/// What became of it: the exit status and a word, or that it had run before.
+/// The result of an entry: an error, or whether the request was a duplicate.
 #[derive(Debug)]
 pub struct EntryResult {
     pub line: u64,
@@ -85,11 +86,11 @@ pub struct EntryResult {
 
 type ToLanes = Vec<mpsc::Sender<(Job, OwnedSemaphorePermit)>>;
 
-/// Each lane sends one line after the other; a key always takes the same lane, so its lines keep their order.
+/// Spawns the lanes, and returns their senders and tasks.
 fn lanes<S, F>(
     count: usize,
     send: &S,
-    told: &mpsc::Sender<EntryResult>,
+    results_tx: &mpsc::Sender<EntryResult>,
 ) -> (ToLanes, Vec<tokio::task::JoinHandle<()>>)
 where
     S: Fn(Job) -> F + Clone + Send + 'static,
@@ -97,13 +98,13 @@ where
 {
     let lane = |_| {
         let (sender, mut jobs) = mpsc::channel::<(Job, OwnedSemaphorePermit)>(LANE_MAX);
-        let (send, told) = (send.clone(), told.clone());
+        let (send, results_tx) = (send.clone(), results_tx.clone());
         let task = tokio::spawn(async move {
             while let Some((job, permit)) = jobs.recv().await {
                 let line = job.line;
                 let result = send(job).await;
                 drop(permit);
-                if told.send(EntryResult { line, result }).await.is_err() {
+                if results_tx.send(EntryResult { line, result }).await.is_err() {
                     return;
                 }
             }
@@ -113,17 +114,17 @@ where
     (0..count).map(lane).unzip()
 }
 
-async fn give(
+async fn dispatch(
     first: Option<RequestId>,
     lanes: &ToLanes,
-    held: BudgetedEntry,
-    told: &mpsc::Sender<EntryResult>,
+    budgeted: BudgetedEntry,
+    results_tx: &mpsc::Sender<EntryResult>,
 ) {
-    let (entry, permit) = held;
+    let (entry, permit) = budgeted;
     let job = match job(first, entry) {
         Ok(job) => job,
-        // Whoever reads the results stays until this sender is gone.
-        Err(done) => return drop(told.send(done).await),
+        // The receiver lives until this sender is dropped, so the send cannot fail.
+        Err(done) => return drop(results_tx.send(done).await),
     };
     let key = job.ops.first().and_then(check::op_key);
     let lane = key.map_or(0, |key| {
@@ -160,16 +161,16 @@ mod tests {
         Entry {
             number,
             line: number + 1,
-            ops: super::super::entries::ops(
+            ops: super::super::entries::parse_ops(
                 &format!(r#"{{"key": "k{number}", "value": "1"}}"#),
                 None,
             ),
         }
     }
 
-    /// Each line is answered when all are held up, as a slow cluster does it; so every queue fills up.
+    /// Responds only when all tasks are blocked, like a slow cluster, so that every queue fills up.
     #[tokio::test]
-    async fn more_results_at_once_than_are_counted_hold_nothing_up() {
+    async fn full_queues_do_not_deadlock() {
         const LINES: u64 = 30_000;
         let options = LoadOptions {
             parallel: 4_096,
@@ -200,12 +201,12 @@ mod tests {
         let answering = async {
             let mut before = 0;
             while before < LINES {
-                // On one thread, after so many turns whoever can go on has done so.
+                // On one thread, after this many yields every runnable task has run.
                 for _ in 0..2_000 {
                     tokio::task::yield_now().await;
                 }
                 let now = begun.load(Relaxed);
-                assert!(now > before, "it stands still after {now} of {LINES} lines");
+                assert!(now > before, "stalled after {now} of {LINES} lines");
                 answers.add_permits((now - before) as usize);
                 before = now;
             }

@@ -1,7 +1,8 @@
-//! `understudy import`: loads objects or operations from a file as people have it, many at once, those of one key in their order.
+//! `understudy import`: loads objects or operations from JSON or a table. Entries are sent concurrently, but those with
+//! the same key in file order.
 //!
-//! What is wrong is told with its line and the rest still loads. When the cluster can no longer be reached, or an outcome is
-//! unknown, nothing further is begun and the summary says where to go on.
+//! An invalid entry is reported with its line number, and the rest still loads. If the cluster becomes unreachable or
+//! an outcome is unknown, no further entries are started, and the summary gives the line at which to resume.
 
 mod array;
 mod cells;
@@ -17,7 +18,7 @@ use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Rows, note};
 use super::txn::open;
 use cells::Quotes;
-use entries::{ByteBudget, Reading};
+use entries::{ByteBudget, ReadOptions};
 use lanes::{EntryResult, Job, LoadOptions, load};
 use prost::Message;
 use serde_json::json;
@@ -57,17 +58,17 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// Wrong lines that are told one by one; the others are only counted.
-const TOLD_MAX: u64 = 1_000;
-/// Entries that are read and not yet given to a lane.
+/// The maximum number of errors that are printed. Further ones are only counted.
+const REPORTED_MAX: u64 = 1_000;
+/// The maximum number of entries that are read but not yet handed to a lane (a sequential sender task).
 const ENTRIES_MAX: usize = 1_024;
-/// Bytes of entries that are read and not yet answered.
+/// The maximum total size of the entries that are read but not yet acknowledged.
 const ENTRIES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
 pub async fn run(args: Args) -> CommandResult {
     let input = open(args.file.as_deref())?;
     let context = args.client.connect().await?;
-    // A namespace that does not exist is told once, and not for every line.
+    // Check the namespace first, so that a missing one is reported once and not for every line.
     let namespace = context.namespace();
     namespace
         .route()
@@ -77,18 +78,18 @@ pub async fn run(args: Args) -> CommandResult {
         parallel: usize::from(args.parallel),
         first: args.request_id,
     };
-    let (read, entries) = mpsc::channel(ENTRIES_MAX);
+    let (sender, entries) = mpsc::channel(ENTRIES_MAX);
     let budget = ByteBudget::new(ENTRIES_BYTES_MAX);
-    let reading = Reading {
+    let read_options = ReadOptions {
         key: args.key,
         quotes: args.quotes,
     };
-    std::thread::spawn(move || entries::read(input, &reading, &budget, &read));
+    std::thread::spawn(move || entries::read(input, &read_options, &budget, &sender));
     let window = Arc::new(SendWindow::new(context.client.settings().deadline));
     let send = move |job| send(namespace.clone(), window.clone(), job);
     let mut tally = Tally::default();
     load(options, entries, send, &mut tally).await;
-    tally.tell(&context)
+    tally.report(&context)
 }
 
 async fn send(
@@ -116,8 +117,9 @@ async fn send(
     }
 }
 
-/// A key outside the caller's grants fails its own line, and does not stop the import, also with `--request-id`. But if an attempt of
-/// this import may have run before the refusal, the outcome stays unknown: loading the line again under a new id could run it twice.
+/// Converts the error of one line. A key outside the caller's grants fails only that line and does not stop the import,
+/// also with `--request-id`. But if an attempt of this import may have run before the refusal, the outcome stays
+/// unknown: loading the line again under a new id could run it twice.
 fn line_error(what: &str, error: &Error) -> CommandError {
     let mut failed = CommandError::of(what, error);
     if let Error::RefusedAfterUnknown { failure, .. } = error
@@ -128,20 +130,21 @@ fn line_error(what: &str, error: &Error) -> CommandError {
     failed
 }
 
-/// What came of all lines.
+/// The counts of an import's results.
 #[derive(Default)]
 struct Tally {
     lines: u64,
     loaded: u64,
     duplicates: u64,
     failed: u64,
-    told: u64,
-    /// No further lines are begun; this one is the first whose outcome is not known or that did not run.
+    errors: u64,
+    /// Set when the import stops starting entries: the first line that did not run or has an unknown outcome, and the
+    /// exit status.
     stop: Option<(u64, Exit)>,
 }
 
 impl Tally {
-    fn note(&mut self, done: EntryResult) {
+    fn record(&mut self, done: EntryResult) {
         let error = match done.result {
             Ok(duplicate) => {
                 self.loaded += 1;
@@ -157,15 +160,15 @@ impl Tally {
             let exit = if unknown { Exit::Unknown } else { error.exit };
             self.stop = Some((first, exit));
         }
-        self.told += 1;
-        if self.told <= TOLD_MAX {
+        self.errors += 1;
+        if self.errors <= REPORTED_MAX {
             note!("{}", one_line(&error.to_string()));
         }
     }
 
-    fn tell(self, context: &Context) -> CommandResult {
-        if self.told > TOLD_MAX {
-            note!("error: {} more lines failed", self.told - TOLD_MAX);
+    fn report(self, context: &Context) -> CommandResult {
+        if self.errors > REPORTED_MAX {
+            note!("error: {} more lines failed", self.errors - REPORTED_MAX);
         }
         if let Some((line, _)) = self.stop {
             note!(

@@ -1,58 +1,60 @@
-//! A table (CSV, TSV, or with semicolons) as spreadsheets and people save it: a row becomes an object.
+//! Reads a table (CSV, TSV or semicolon-separated) as spreadsheets and users save it. Each row becomes an object.
 //!
-//! The header is the first row that has the key's column, whatever stands above it, and shows what separates the cells. A cell in
-//! quotes is taken as it is written; around any other one blanks go, and a number with a decimal comma gets a point. What can
-//! mean two things is refused: such as a quote between tabs, where some programs put cells in quotes and others write text.
+//! The header is the first row with the key's column; any lines above it are skipped. The header also determines the
+//! separator. A quoted cell is used verbatim. Other cells are trimmed, and a decimal comma becomes a point.
+//!
+//! Ambiguous input is rejected. An example is a quote in a TSV file, which encloses a cell for some programs and is
+//! plain text for others.
 
 use super::super::output::note;
 use super::cells::{Cell, Number, Quotes, Row, decimal_comma, may_be_thousands};
-use super::entries::{ENTRY_BYTES_MAX, Entry, Lines, ReadError, Reading, too_long};
+use super::entries::{ENTRY_BYTES_MAX, Entry, Lines, ReadError, ReadOptions, too_long};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 use understudy_client::v1::{self, op};
 
-/// Above the header; a file that has none is not read to its end.
+/// The maximum number of lines above the header, so that a file without a header is not read to its end.
 const LINES_ABOVE_MAX: usize = 100;
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 const MISQUOTED: &str =
-    "has text behind the end of a cell's quotes: a quote inside of quotes is written twice";
-/// The column of the key where nobody names one, and that of an object's plain value.
+    "has text after a cell's closing quote: a quote inside of quotes is written twice";
+/// The default title of the key's column. `VALUE` is the title of the column with an object's plain value.
 const KEY: &str = "key";
 pub(super) const VALUE: &str = "value";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Header {
     separator: char,
-    /// `None`: nothing tells, so there may be none around cells.
+    /// `None` if the meaning of quotes is unknown. Then no cell may start with a quote.
     quotes: Option<Quotes>,
-    /// Empty: such a cell has to be empty as well.
+    /// The column titles. The cells of a column with an empty title must be empty.
     titles: Vec<String>,
     key: usize,
-    /// The only other column, when the objects have a plain value.
+    /// The only other column, if the objects have a plain value.
     value: Option<usize>,
 }
 
-/// What the first lines show.
+/// The format that the first lines reveal.
 pub(super) enum Format {
     Table(Header),
-    /// These lines came before one that is JSON, which is the last of them.
+    /// The lines read so far, of which the last is JSON.
     JsonLines(Vec<Result<String, String>>),
 }
 
-/// Reads lines until it is clear. `line`: of the last one that was read.
-pub(super) fn look(
+/// Reads lines until the format is known. `line` is updated to the number of the last line read.
+pub(super) fn detect(
     lines: &mut Lines<impl BufRead>,
-    reading: &Reading,
+    options: &ReadOptions,
     line: &mut u64,
 ) -> Result<Format, ReadError> {
-    let wanted = reading.key.as_deref().unwrap_or(KEY);
-    let mut seen = Vec::new();
+    let key_title = options.key.as_deref().unwrap_or(KEY);
+    let mut buffered = Vec::new();
     let mut widest = Vec::new();
-    let mut named = None;
-    // Rows that go on in the next line, by what separates their cells.
-    let mut begun: BTreeMap<char, Row> = BTreeMap::new();
-    while seen.len() < LINES_ABOVE_MAX {
+    let mut declared = None;
+    // Rows that continue on the next line, for each candidate separator.
+    let mut partial: BTreeMap<char, Row> = BTreeMap::new();
+    while buffered.len() < LINES_ABOVE_MAX {
         let Some(text) = lines.line().map_err(|error| (*line + 1, error))? else {
             break;
         };
@@ -60,33 +62,33 @@ pub(super) fn look(
         let text = match text {
             Ok(text) => text,
             Err(why) => {
-                seen.push(Err(why));
+                buffered.push(Err(why));
                 continue;
             }
         };
         if text.trim_start().starts_with('{') {
-            seen.push(Ok(text));
-            return Ok(Format::JsonLines(seen));
+            buffered.push(Ok(text));
+            return Ok(Format::JsonLines(buffered));
         }
         if begins_array(&text) {
-            let why = "a JSON array begins here, below other text: take that text away";
+            let why = "a JSON array begins here, below other text: remove that text";
             return Err((*line, io::Error::other(why)));
         }
-        // Excel's own way to say it.
+        // Excel declares the separator with a `sep=` line.
         let hint = text
             .strip_prefix("sep=")
             .and_then(|hint| hint.chars().next());
-        named = hint.or(named);
-        let separators = named.map_or(SEPARATORS.to_vec(), |named| vec![named]);
+        declared = hint.or(declared);
+        let separators = declared.map_or(SEPARATORS.to_vec(), |declared| vec![declared]);
         let mut rows = Vec::new();
         for separator in separators {
-            let row = begun.remove(&separator);
-            let quotes = reading.quotes.unwrap_or(Quotes::Around);
+            let row = partial.remove(&separator);
+            let quotes = options.quotes.unwrap_or(Quotes::Around);
             let mut row = row.unwrap_or_else(|| Row::new(separator, quotes));
             match row.feed(&text, lines.break_before()) {
-                false => drop(begun.insert(separator, row)),
+                false => drop(partial.insert(separator, row)),
                 true if row.cells.len() > 1 && !row.misquoted => {
-                    let quotes = quotes_of(reading, separator, &row);
+                    let quotes = quotes_of(options, separator, &row);
                     rows.push((separator, quotes, titles(row)));
                 }
                 true => {}
@@ -94,10 +96,10 @@ pub(super) fn look(
         }
         let with_key = rows
             .iter()
-            .filter(|(.., titles)| place(titles, wanted).is_some());
+            .filter(|(.., titles)| find_column(titles, key_title).is_some());
         if let Some((separator, quotes, titles)) = with_key.max_by_key(|(.., titles)| titles.len())
         {
-            let header = Header::new(*separator, *quotes, titles.clone(), wanted);
+            let header = Header::new(*separator, *quotes, titles.clone(), key_title);
             return header
                 .map(Format::Table)
                 .map_err(|why| (*line, io::Error::other(why)));
@@ -107,11 +109,11 @@ pub(super) fn look(
                 widest = titles;
             }
         }
-        seen.push(Ok(text));
+        buffered.push(Ok(text));
     }
-    // It may have been the header.
-    let above = *line + 1 - seen.len() as u64;
-    for (at, text) in (above..).zip(&seen) {
+    // An unreadable line may have been the header.
+    let above = *line + 1 - buffered.len() as u64;
+    for (at, text) in (above..).zip(&buffered) {
         if let Err(why) = text {
             return Err((at, io::Error::other(why.clone())));
         }
@@ -121,24 +123,25 @@ pub(super) fn look(
         false => format!(" (there are {})", widest.join(", ")),
     };
     let why = format!(
-        "it is neither JSON nor a table with a column '{wanted}'{columns}: name the column of the keys with --key"
+        "it is neither JSON nor a table with a column '{key_title}'{columns}: name the column of the keys with --key"
     );
     Err((1, io::Error::other(why)))
 }
 
-/// Of an array whose elements are objects.
+/// Returns whether the line starts a JSON array of objects.
 fn begins_array(line: &str) -> bool {
     let rest = line.trim_start().strip_prefix('[').map(str::trim_start);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('{'))
 }
 
-/// Tabs separate the cells of programs that have no quotes, and of some that have: then a title may be in quotes.
-fn quotes_of(reading: &Reading, separator: char, header: &Row) -> Option<Quotes> {
-    let tells = separator != '\t' || header.cells.iter().any(|cell| cell.exact);
-    reading.quotes.or(tells.then_some(Quotes::Around))
+/// Determines the meaning of quotes. TSV is written both with and without quoting, so only a quoted title proves that
+/// quotes enclose cells.
+fn quotes_of(options: &ReadOptions, separator: char, header: &Row) -> Option<Quotes> {
+    let is_known = separator != '\t' || header.cells.iter().any(|cell| cell.exact);
+    options.quotes.or(is_known.then_some(Quotes::Around))
 }
 
-/// One of several lines is told in one.
+/// Returns the titles, each joined into one line.
 fn titles(row: Row) -> Vec<String> {
     let title = |cell: Cell| {
         let lines = cell.text.trim().replace("\r\n", " ");
@@ -147,17 +150,17 @@ fn titles(row: Row) -> Vec<String> {
     row.cells.into_iter().map(title).collect()
 }
 
-/// As it is written, or else in other letters.
-fn place(titles: &[String], wanted: &str) -> Option<usize> {
-    let wanted = wanted.trim();
-    let same = titles.iter().position(|title| title == wanted);
-    let alike = || {
-        let wanted = wanted.to_lowercase();
+/// Finds a column by its exact title, or else ignoring case.
+fn find_column(titles: &[String], key_title: &str) -> Option<usize> {
+    let key_title = key_title.trim();
+    let exact = titles.iter().position(|title| title == key_title);
+    let caseless = || {
+        let key_title = key_title.to_lowercase();
         titles
             .iter()
-            .position(|title| title.to_lowercase() == wanted)
+            .position(|title| title.to_lowercase() == key_title)
     };
-    same.or_else(alike)
+    exact.or_else(caseless)
 }
 
 impl Header {
@@ -165,9 +168,9 @@ impl Header {
         separator: char,
         quotes: Option<Quotes>,
         titles: Vec<String>,
-        wanted: &str,
+        key_title: &str,
     ) -> Result<Header, String> {
-        let key = place(&titles, wanted).ok_or("the key's column is missing")?;
+        let key = find_column(&titles, key_title).ok_or("the key's column is missing")?;
         let others = (0..titles.len()).filter(|at| *at != key && !titles[*at].is_empty());
         let others: Vec<usize> = others.collect();
         for (at, title) in titles.iter().enumerate() {
@@ -189,107 +192,112 @@ impl Header {
         })
     }
 
-    /// `line`: of the header.
+    /// Reads the rows after the header, which ends on line `line`.
     pub fn read(
         &self,
         mut lines: Lines<impl BufRead>,
         mut line: u64,
-        give: &mut dyn FnMut(Entry) -> bool,
+        emit: &mut dyn FnMut(Entry) -> bool,
     ) -> Result<(), ReadError> {
         let mut number = 0;
-        let mut told = false;
-        // A row above was misquoted: what follows may be the rest of it.
+        let mut saw_decimal_comma = false;
+        // The line of an earlier misquoted row. Later lines may be the rest of that row.
         let mut misquoted = None;
         loop {
-            let begins = line + 1;
-            let Some((row, wrong)) = self.row(&mut lines, &mut line)? else {
+            let start = line + 1;
+            let Some((row, error)) = self.row(&mut lines, &mut line)? else {
                 return Ok(());
             };
-            if wrong.is_none() && row.is_empty() {
+            if error.is_none() && row.is_empty() {
                 continue;
             }
             if self.quotes.is_none() && row.cells.iter().any(begins_with_quote) {
-                let why = "a cell between tabs begins with a quote, which may be text or stand around the cell: say which with --quotes text or --quotes around";
-                return Err((begins, io::Error::other(why)));
+                let why = "a cell between tabs begins with a quote, which may be text or enclose the cell: say which with --quotes text or --quotes around";
+                return Err((start, io::Error::other(why)));
             }
             number += 1;
             let has_quote = |cell: &Cell| !cell.exact && cell.text.contains('"');
             let is_closed = row.is_closed() && row.cells.len() == self.titles.len();
-            let ops = match (wrong, misquoted) {
+            let ops = match (error, misquoted) {
                 (Some(why), _) => Err(why),
                 _ if row.misquoted => {
-                    misquoted = Some(begins);
+                    misquoted = Some(start);
                     Err(MISQUOTED.to_string())
                 }
                 (None, Some(above)) if row.cells.iter().any(has_quote) => Err(format!(
                     "has quotes, and may belong to line {above}, in which they are wrong"
                 )),
-                (None, _) => self.ops(row.cells, begins, &mut told),
+                (None, _) => self.ops(row.cells, start, &mut saw_decimal_comma),
             };
             let entry = Entry {
                 number,
-                line: begins,
+                line: start,
                 ops,
             };
-            if !give(entry) {
+            if !emit(entry) {
                 return Ok(());
             }
             if row.misquoted && !is_closed {
                 let why = format!(
-                    "it is not certain whether the row of line {begins} ends there: mend its quotes, and load from there again"
+                    "it is not certain whether the row of line {start} ends there: fix its quotes, and load from there again"
                 );
                 return Err((line + 1, io::Error::other(why)));
             }
         }
     }
 
-    /// The next row, and why it cannot be text. `None`: there is no other one.
+    /// Returns the next row, with an error message if it is not valid text. Returns `None` at the end.
     fn row(
         &self,
         lines: &mut Lines<impl BufRead>,
         line: &mut u64,
     ) -> Result<Option<(Row, Option<String>)>, ReadError> {
-        let begins = *line + 1;
+        let start = *line + 1;
         let mut row = Row::new(self.separator, self.quotes.unwrap_or(Quotes::Text));
-        let mut wrong = None;
+        let mut error = None;
         let mut bytes = 0;
         loop {
             let text = lines.line().map_err(|error| (*line + 1, error))?;
             let Some(text) = text else {
-                if *line < begins {
+                if *line < start {
                     return Ok(None);
                 }
-                let why = "a quote is not closed: the row goes on to the end of the file";
-                return Err((begins, io::Error::other(why)));
+                let why = "a quote is not closed: the row continues to the end of the file";
+                return Err((start, io::Error::other(why)));
             };
             *line += 1;
             let text = text.unwrap_or_else(|why| {
-                wrong.get_or_insert(why);
-                // Its quotes still say where the row ends.
-                lines.take_unclear()
+                error.get_or_insert(why);
+                // The line's quotes still determine where the row ends.
+                lines.take_lossy()
             });
             bytes += text.len() + 2;
             if bytes > ENTRY_BYTES_MAX {
                 let why = format!("{}: a quote may not be closed", too_long());
-                return Err((begins, io::Error::other(why)));
+                return Err((start, io::Error::other(why)));
             }
             if row.feed(&text, lines.break_before()) {
                 for cell in &mut row.cells {
                     cell.exact |= self.quotes == Some(Quotes::Text);
                 }
-                return Ok(Some((row, wrong)));
+                return Ok(Some((row, error)));
             }
         }
     }
 
-    fn ops(&self, cells: Vec<Cell>, line: u64, told: &mut bool) -> Result<Vec<v1::Op>, String> {
-        let (has, wanted) = (cells.len(), self.titles.len());
-        let beyond = cells.iter().skip(wanted).any(|cell| !cell.is_empty());
-        if has < wanted || beyond {
-            return Err(match has < wanted {
-                true => format!("has {has} of the header's {wanted} cells"),
+    fn ops(
+        &self,
+        cells: Vec<Cell>,
+        line: u64,
+        saw_decimal_comma: &mut bool,
+    ) -> Result<Vec<v1::Op>, String> {
+        let (count, expected) = (cells.len(), self.titles.len());
+        let has_extra = cells.iter().skip(expected).any(|cell| !cell.is_empty());
+        if count < expected || has_extra {
+            return Err(match count < expected {
+                true => format!("has {count} of the header's {expected} cells"),
                 false => format!(
-                    "has {has} cells, the header {wanted}; one with a {:?} in it belongs in quotes",
+                    "has {count} cells, the header {expected}; one with a {:?} in it belongs in quotes",
                     self.separator
                 ),
             });
@@ -305,8 +313,8 @@ impl Header {
                 ));
             }
             let text = match at == self.key {
-                true => cell.taken(),
-                false => self.value_of(cell, title, line, told)?,
+                true => cell.into_text(),
+                false => self.value_of(cell, title, line, saw_decimal_comma)?,
             };
             match at == self.key {
                 true => key = Bytes::from(text),
@@ -324,7 +332,7 @@ impl Header {
         if values.is_empty() {
             return Err("there is nothing beside the key".to_string());
         }
-        Ok(object(&key, values, self.value.is_some()))
+        Ok(object_ops(&key, values, self.value.is_some()))
     }
 
     fn value_of(
@@ -332,19 +340,19 @@ impl Header {
         cell: Cell,
         title: &str,
         line: u64,
-        told: &mut bool,
+        saw_decimal_comma: &mut bool,
     ) -> Result<String, String> {
         if cell.exact || self.separator == ',' {
-            return Ok(cell.taken());
+            return Ok(cell.into_text());
         }
-        let text = cell.taken();
+        let text = cell.into_text();
         match decimal_comma(&text, self.separator == ';') {
-            Number::Other if *told && may_be_thousands(&text) => Err(format!(
+            Number::Other if *saw_decimal_comma && may_be_thousands(&text) => Err(format!(
                 "'{text}' in '{title}' may have a decimal point or thousands, as other numbers here have a decimal comma: write it without the point, or in quotes as it is"
             )),
             Number::Other => Ok(text),
-            Number::Read(number) => {
-                if !std::mem::replace(told, true) {
+            Number::Converted(number) => {
+                if !std::mem::replace(saw_decimal_comma, true) {
                     note!(
                         "line {line}: '{text}' in '{title}' is read as the number {number}, and so are others like it; what is to stay as it is belongs in quotes"
                     );
@@ -362,16 +370,17 @@ fn begins_with_quote(cell: &Cell) -> bool {
     cell.text.trim_start().starts_with('"')
 }
 
-/// What makes the object so, whatever was there before. `plain`: the one value is the object's own.
-pub(super) fn object(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) -> Vec<v1::Op> {
+/// Returns the operations that replace the object with these values. With `plain`, the only value is the object's plain
+/// value.
+pub(super) fn object_ops(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) -> Vec<v1::Op> {
     let key = key.clone();
-    let value = |kind| v1::Op { kind: Some(kind) };
+    let to_op = |kind| v1::Op { kind: Some(kind) };
     if plain {
         let puts = values.into_iter().map(|(_, value)| op::Put {
             key: key.clone(),
             value,
         });
-        return puts.map(|put| value(op::Kind::Put(put))).collect();
+        return puts.map(|put| to_op(op::Kind::Put(put))).collect();
     }
     let delete = op::Kind::Delete(op::Delete { key: key.clone() });
     let sets = values.into_iter().map(|(name, value)| {
@@ -381,5 +390,5 @@ pub(super) fn object(key: &Bytes, values: Vec<(Bytes, Bytes)>, plain: bool) -> V
             value,
         })
     });
-    std::iter::once(delete).chain(sets).map(value).collect()
+    std::iter::once(delete).chain(sets).map(to_op).collect()
 }

@@ -79,7 +79,8 @@ impl State {
         Some(self.delivered)
     }
 
-    /// `share`: the time that the window may take, divided by the time that this request took. The window at most doubles per round trip.
+    /// Records a completed request and resizes the window. `share` is the time that a full window may take, divided by
+    /// the time that this request took. The window at most doubles per round trip.
     fn complete(&mut self, bytes: u64, delivered_before: u64, share: f64) {
         self.in_flight -= bytes;
         self.delivered += bytes;

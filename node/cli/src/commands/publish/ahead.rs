@@ -1,53 +1,56 @@
-//! Files that do not fit the request are sent ahead, in parts: ordinary objects, named by the file's hash. The request then only names
-//! them.
+//! Uploads files that do not fit into the publish request ahead of it, in *parts*: ordinary objects with keys derived
+//! from the file's hash. The request then only references the file.
 //!
-//! What is known of such a file is an object, too: its component `parts` says how many are there, from the first on, and only rises
-//! together with them. Every write that relies on parts has a condition on it; who removes them first sets it to 0. So a transfer goes on
-//! where another one stopped, two publishers may send the same file, and nothing names parts that are gone.
+//! Each such file also has a metadata object. Its component `parts` counts the parts that are stored, from the first
+//! on, and rises only in the same request that writes them. Every write that relies on parts has a condition on this
+//! count, and a removal first sets it to 0. So an upload resumes where another one stopped, two publishers may upload
+//! the same file, and no object references deleted parts.
 
 use super::super::exit::{CommandError, Exit};
 use super::super::output::Progress;
-use super::folder::{Digest, FileToPublish, hash_of_key};
+use super::files::{Digest, FileToPublish, hash_of_key};
 use bytes::Bytes;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use understudy_client::{Error, Namespace, Object, Outcome, Value, Write};
-use understudy_ports::clock;
 use understudy_proto::large_file::{COMPONENT, FileHash, LargeFile};
+use understudy_runtime::clock;
 
-/// Parts of one request, which has room for 4 MiB.
+/// The maximum number of parts in one request, which holds 4 MiB.
 const PARTS_PER_REQUEST: u32 = 3;
-/// How often in a row somebody else may change what is known of the file.
-const CHANGES_MAX: u32 = 100;
+/// The maximum number of consecutive conflicts with other writers of the file's metadata.
+const CONFLICTS_MAX: u32 = 100;
 
-/// How many parts are there.
+/// The metadata component with the number of stored parts.
 pub const PARTS: &str = "parts";
-/// How many may be left, after somebody began to remove them.
+/// The metadata component with the number of parts that may remain after a removal has started.
 pub const LEFT: &str = "left";
-/// When a part was sent last, in milliseconds since 1970: who removes files leaves those alone that are on their way.
+/// The metadata component with the time of the last upload, in Unix milliseconds. The cleanup skips files that are in
+/// transit.
 pub const SENT_MS: &str = "sent_ms";
 
-/// Operations and conditions of the request for each file that it names, and about how many bytes they have besides the key.
-pub const NAMING_OPS: usize = 5;
-pub const NAMING_BYTES: usize = 1_000;
+/// The number of operations and conditions that referencing one file adds to the request. `REFERENCE_BYTES` is their
+/// approximate size without the key.
+pub const REFERENCE_OPS: usize = 5;
+pub const REFERENCE_BYTES: usize = 1_000;
 
-/// Sends what is missing of a file. `deadline`: of each request.
-pub async fn send(
+/// Uploads the missing parts of a file. `deadline` applies to each request.
+pub async fn upload(
     namespace: &Namespace,
-    found: &FileToPublish,
+    local: &FileToPublish,
     deadline: Duration,
     progress: &mut Progress,
 ) -> Result<LargeFile, CommandError> {
-    let digest = found.digest()?;
-    let (file, what) = (digest.file, format!("sending {}", found.path.display()));
+    let digest = local.digest()?;
+    let (file, what) = (digest.file, format!("sending {}", local.path.display()));
     let failed = |error| CommandError::of(&what, &error);
-    let (mut changes, mut per_request) = (0, 1);
-    let mut there = parts_of(namespace, file.hash).await.map_err(failed)?;
-    while there != Some(file.parts()) {
-        let from = there.unwrap_or(0);
+    let (mut conflicts, mut per_request) = (0, 1);
+    let mut stored = stored_parts(namespace, file.hash).await.map_err(failed)?;
+    while stored != Some(file.parts()) {
+        let from = stored.unwrap_or(0);
         let upto = file.parts().min(from + per_request);
-        let write = parts(namespace, found, &digest, from..upto);
-        let write = match there {
+        let write = write_parts(namespace, local, &digest, from..upto);
+        let write = match stored {
             Some(parts) => if_parts(write?, file.hash, parts),
             None => write?.if_absent(file.hash.key()),
         };
@@ -55,39 +58,40 @@ pub async fn send(
         let written = write.await.map_err(failed)?;
         per_request = parts_in_time(began.elapsed() / per_request, deadline);
         match written.outcome {
-            Outcome::Applied(_) => (there, changes) = (Some(upto), 0),
-            Outcome::ConditionFailed { .. } if changes < CHANGES_MAX => {
-                // Somebody else sends the same file, or removes it.
-                changes += 1;
-                there = parts_of(namespace, file.hash).await.map_err(failed)?;
+            Outcome::Applied(_) => (stored, conflicts) = (Some(upto), 0),
+            Outcome::ConditionFailed { .. } if conflicts < CONFLICTS_MAX => {
+                // Another client is uploading or removing the same file.
+                conflicts += 1;
+                stored = stored_parts(namespace, file.hash).await.map_err(failed)?;
             }
             outcome => {
                 let why = format!("a part was not taken: {outcome:?}");
                 return Err(CommandError::new(Exit::Failed, what, why, "try again"));
             }
         }
-        progress.tell(|| format!("{what}: {upto} of {} parts", file.parts()));
+        progress.update(|| format!("{what}: {upto} of {} parts", file.parts()));
     }
-    // Nothing is written when all is there: the same request may wait for consent already, and nobody else may write this meanwhile.
+    // Write nothing if all parts are stored: the same publish request may already be waiting for consent, which blocks
+    // other writes of this object.
     Ok(file)
 }
 
-/// How many parts the next request gets, so that it takes at most half of its deadline on a slow link.
+/// Returns the number of parts for the next request, so that it takes at most half of its deadline on a slow link.
 fn parts_in_time(per_part: Duration, deadline: Duration) -> u32 {
     ((deadline / 2).div_duration_f64(per_part) as u32).clamp(1, PARTS_PER_REQUEST)
 }
 
-/// Some parts, and that they and all before them are there.
-fn parts(
+/// Builds a write of the given parts that also updates the count in the metadata.
+fn write_parts(
     namespace: &Namespace,
-    found: &FileToPublish,
+    local: &FileToPublish,
     digest: &Digest,
     numbers: Range<u32>,
 ) -> Result<Write, CommandError> {
     let (hash, upto) = (digest.file.hash, numbers.end);
     let mut write = namespace.transaction();
     for number in numbers {
-        write = write.put(hash.part_key(number), found.part(digest, number)?);
+        write = write.put(hash.part_key(number), local.part(digest, number)?);
     }
     Ok(write
         .set_component(hash.key(), COMPONENT, digest.file.to_string())
@@ -99,42 +103,44 @@ fn if_parts(write: Write, hash: FileHash, parts: u32) -> Write {
     write.if_component(hash.key(), PARTS, Value::Data(parts.to_string().into()))
 }
 
-/// Whether all parts are there, as far as is known. Who may not see that leaves it to others.
-pub async fn is_whole(namespace: &Namespace, file: &LargeFile) -> Result<bool, Error> {
-    match parts_of(namespace, file.hash).await {
+/// Returns whether the metadata lists all parts. Returns true if the caller may not read it, which leaves repairs to
+/// other publishers.
+pub async fn is_complete(namespace: &Namespace, file: &LargeFile) -> Result<bool, Error> {
+    match stored_parts(namespace, file.hash).await {
         Ok(parts) => Ok(parts == Some(file.parts())),
         Err(Error::Refused(_)) => Ok(true),
         Err(error) => Err(error),
     }
 }
 
-async fn parts_of(namespace: &Namespace, hash: FileHash) -> Result<Option<u32>, Error> {
+async fn stored_parts(namespace: &Namespace, hash: FileHash) -> Result<Option<u32>, Error> {
     let object = namespace.get(hash.key()).await?;
     Ok(object.map(|object| number(&object, PARTS) as u32))
 }
 
-/// A number in a component; 0 where there is none.
+/// Parses a component as a number. Returns 0 if it is absent or invalid.
 pub fn number(object: &Object, component: &str) -> u64 {
     let text = object.data(component).map(|data| &data[..]);
     let text = text.and_then(|text| std::str::from_utf8(text).ok());
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Lets an object name the file, in a request that is to be the same whenever it is repeated.
-pub fn name(write: Write, key: &Bytes, replaces: bool, file: &LargeFile) -> Write {
+/// Adds the operations that make `key` reference the file. They are deterministic, so a repeated request is identical.
+pub fn add_reference(write: Write, key: &Bytes, replaces: bool, file: &LargeFile) -> Write {
     let write = match replaces {
-        // Other components would stay.
+        // Delete the object first, or its other components would remain.
         true => write.delete(key.clone()),
         false => write,
     };
     write
         .set_component(key.clone(), COMPONENT, file.to_string())
         .put(file.hash.use_key(hash_of_key(key)), key.clone())
-        // Who is about to remove the file notices that.
+        // This write makes the condition of a concurrent removal fail.
         .set_component(file.hash.key(), LEFT, "0")
 }
 
-/// All parts are there still. These conditions come first, so that their number tells that it is one of them.
-pub fn if_there(write: Write, file: &LargeFile) -> Write {
+/// Adds the condition that all parts still exist. These conditions come first in the request, so the index of a failed
+/// condition identifies them.
+pub fn if_complete(write: Write, file: &LargeFile) -> Write {
     if_parts(write, file.hash, file.parts())
 }

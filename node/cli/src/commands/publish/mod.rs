@@ -1,10 +1,11 @@
-//! `understudy publish`: makes the keys below a prefix equal to the files of a folder, in one request. So subscribers get all of it or
-//! nothing, and a mistake in the middle publishes nothing.
+//! `understudy publish`: makes the keys below a prefix equal to the files of a directory, in one request. So
+//! subscribers get all changes or none, and an error part-way publishes nothing.
 //!
-//! `folder` reads the files. What does not fit the request goes `ahead` of it, in parts, and `unneeded` parts are removed afterwards.
+//! `files` reads the files. `ahead` uploads in parts, before the request, the files that do not fit into it. `unneeded`
+//! afterwards removes parts that are no longer referenced.
 
 mod ahead;
-mod folder;
+mod files;
 mod unneeded;
 
 use super::bytes::{Encoding, to_json, to_text};
@@ -13,11 +14,11 @@ use super::consent::ConsentFlags;
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::written_json;
-use super::subscribers::until_used;
+use super::subscribers::wait_until_used;
 use super::write::{WriteFlags, exit_of, failed};
-use ahead::{NAMING_BYTES, NAMING_OPS};
+use ahead::{REFERENCE_BYTES, REFERENCE_OPS};
 use bytes::Bytes;
-use folder::{FileToPublish, Files};
+use files::{FileToPublish, Files};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,17 +29,17 @@ use understudy_proto::limits::{
     LARGE_FILE_PART_BYTES, OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
 };
 
-/// How often files are sent anew whose parts somebody removed before they were named.
+/// The maximum number of attempts, if uploaded parts are removed before the request references them.
 const ATTEMPTS: usize = 3;
 
-/// Make the keys below a prefix equal to the files of a folder, in one request.
+/// Make the keys below a prefix equal to the files of a directory, in one request.
 ///
 /// A file `nginx/site.conf` becomes the key `PREFIXnginx/site.conf`. Files that are as they were published are left alone; keys without a
-/// file are deleted. Large files, up to 512 MiB, are sent ahead in parts; an interrupted transfer goes on when the command is repeated.
-/// Exit status 4: somebody else changed one of the keys meanwhile, or subscribers declined it, and nothing was published.
+/// file are deleted. Large files, up to 512 MiB, are sent ahead in parts; an interrupted transfer resumes when the command is repeated.
+/// Exit status 4: another writer changed one of the keys meanwhile, or subscribers declined it, and nothing was published.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder
+    /// The directory
     folder: PathBuf,
     /// What the keys begin with, like `all/`
     #[arg(long, short = 'p', value_name = "PREFIX")]
@@ -46,7 +47,7 @@ pub struct Args {
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
-    /// The folder may be empty: then all keys below the prefix are deleted
+    /// The directory may be empty: then all keys below the prefix are deleted
     #[arg(long)]
     allow_empty: bool,
     /// Wait until all subscribers use the new version. After --deadline-ms, name those that do not, and end with status 1
@@ -63,72 +64,73 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// What there is of a key, and what is to be.
+/// The difference between a published key and its file.
 struct Difference {
     key: Bytes,
-    /// The record that wrote what there is; `None`: it is absent.
-    pair: Option<LogPosition>,
-    /// The new content; `None`: it is deleted.
+    /// The log position of the key's last write, or `None` if the key is absent.
+    position: Option<LogPosition>,
+    /// The new content, or `None` to delete the key.
     file: Option<FileToPublish>,
-    /// It is sent in parts, and the request only names it.
-    ahead: bool,
+    /// The file is uploaded in parts beforehand, and the request only references it.
+    in_parts: bool,
 }
 
-/// An object that is published.
-struct There {
-    pair: LogPosition,
-    /// It has what the file of its key has.
-    same: bool,
+/// An object that is already published.
+struct Published {
+    position: LogPosition,
+    /// The object's content equals the file's.
+    is_equal: bool,
 }
 
 pub async fn run(args: Args) -> CommandResult {
     let prefix = args.encoding.decode("the prefix", &args.prefix)?;
-    let files = folder::read(&args.folder, &prefix)?;
+    let files = files::read(&args.folder, &prefix)?;
     if files.is_empty() && !args.allow_empty {
         let what = format!("{} has no files", args.folder.display());
-        let todo = "name another folder, or delete all keys below the prefix with --allow-empty";
+        let todo = "name another directory, or delete all keys below the prefix with --allow-empty";
         return Err(CommandError::usage(what, todo));
     }
     let context = args.client.connect().await?;
-    let there = published(&context.namespace(), &prefix, &files).await;
-    let there = there.map_err(|error| error.before_write(args.write.request_id))?;
-    let (mut differences, same) = compare(files, &there);
-    divide(&mut differences)?;
+    let existing = list_published(&context.namespace(), &prefix, &files).await;
+    let existing = existing.map_err(|error| error.before_write(args.write.request_id))?;
+    let (mut differences, unchanged) = compare(files, &existing);
+    choose_uploads(&mut differences)?;
     if args.dry_run {
-        tell(&context, &differences, same.len(), None)?;
+        print_changes(&context, &differences, unchanged.len(), None)?;
         return Ok(Exit::Done);
     }
     if differences.is_empty() {
-        tell(&context, &differences, same.len(), None)?;
+        print_changes(&context, &differences, unchanged.len(), None)?;
         remove_unneeded(&context).await;
-        args.until_used(&context, None).await?;
+        args.wait_until_used(&context, None).await?;
         return Ok(Exit::Done);
     }
-    let written = args.publish(&context, &differences, &same).await?;
-    let (count, document) = (there.len(), written_json(&written));
-    let shown = tell(&context, &differences, count, Some(document));
-    if let Err(error) = shown {
+    let written = args.publish(&context, &differences, &unchanged).await?;
+    let (count, document) = (existing.len(), written_json(&written));
+    let printed = print_changes(&context, &differences, count, Some(document));
+    if let Err(error) = printed {
         note!("warning: it was done, but {}: {}", error.what, error.why);
     }
     let exit = exit_of(&written);
     if written.applied() {
         remove_unneeded(&context).await;
-        args.until_used(&context, Some(written.pair)).await?;
+        args.wait_until_used(&context, Some(written.pair)).await?;
     }
     Ok(exit)
 }
 
 impl Args {
-    /// `published`: by this command; without that the newest state counts.
-    async fn until_used(
+    /// With `--wait`, waits until all subscribers use `published`, the version that this command wrote, or else the
+    /// newest version.
+    async fn wait_until_used(
         &self,
         context: &Context,
         published: Option<LogPosition>,
     ) -> Result<(), CommandError> {
         if self.wait {
             let limit = Duration::from_millis(self.client.settings()?.deadline_ms);
-            let all = until_used(context, published, limit).await?;
-            note!("all {all} subscribers use it");
+            let count = wait_until_used(context, published, limit).await?;
+            note!("all {count} subscribers use it");
         }
         Ok(())
     }
@@ -137,34 +139,34 @@ impl Args {
         &self,
         context: &Context,
         differences: &[Difference],
-        same: &[(Bytes, LogPosition)],
+        unchanged: &[(Bytes, LogPosition)],
     ) -> Result<Written, CommandError> {
         let namespace = context.namespace();
         let mut attempt = 1;
         loop {
-            let mut sent = Vec::new();
+            let mut uploaded = Vec::new();
             let mut progress = Progress::new();
-            for each in differences.iter().filter(|each| each.ahead) {
-                if let Some(found) = &each.file {
+            for each in differences.iter().filter(|each| each.in_parts) {
+                if let Some(local) = &each.file {
                     let deadline = context.client.settings().deadline;
-                    let file = ahead::send(&namespace, found, deadline, &mut progress).await;
-                    sent.push(file.map_err(|error| error.before_write(self.write.request_id))?);
+                    let file = ahead::upload(&namespace, local, deadline, &mut progress).await;
+                    uploaded.push(file.map_err(|error| error.before_write(self.write.request_id))?);
                 }
             }
             drop(progress);
-            let write = request(&namespace, differences, same, &sent)?;
+            let write = request(&namespace, differences, unchanged, &uploaded)?;
             let write = self.consent.apply(self.write.apply(write));
             let written = write
                 .await
                 .map_err(|error| failed(context.output, "publishing", &error))?;
             match &written.outcome {
-                // Under an id of the caller's it would only get this outcome again.
+                // With the caller's own request id, a retry would only return the same outcome.
                 Outcome::ConditionFailed { index }
-                    if (*index as usize) < sent.len()
+                    if (*index as usize) < uploaded.len()
                         && attempt < ATTEMPTS
                         && self.write.request_id.is_none() =>
                 {
-                    note!("somebody removed parts that were sent; they are sent again");
+                    note!("uploaded parts were removed by another client; they are sent again");
                     attempt += 1;
                 }
                 _ => return Ok(written),
@@ -173,13 +175,13 @@ impl Args {
     }
 }
 
-/// The objects below the prefix, compared with the files page by page.
-async fn published(
+/// Lists the objects below the prefix, and compares them with the files page by page.
+async fn list_published(
     namespace: &Namespace,
     prefix: &Bytes,
     files: &Files,
-) -> Result<BTreeMap<Bytes, There>, CommandError> {
-    let mut there = BTreeMap::new();
+) -> Result<BTreeMap<Bytes, Published>, CommandError> {
+    let mut existing = BTreeMap::new();
     for mut scan in scans(namespace, prefix) {
         loop {
             let page = scan.next_page().await;
@@ -188,151 +190,157 @@ async fn published(
             let Some(page) = page else { break };
             for object in page.objects {
                 let file = files.get(&object.key);
-                let mut same = match file {
-                    Some(found) => found.is(&object)?,
+                let mut is_equal = match file {
+                    Some(local) => local.matches(&object)?,
                     None => false,
                 };
-                if let Some(file) = object.large_file().filter(|_| same) {
-                    // Somebody may have deleted parts of it: then it is sent again.
-                    let whole = ahead::is_whole(namespace, &file).await;
-                    same = whole.map_err(|error| CommandError::of("reading parts", &error))?;
+                if let Some(file) = object.large_file().filter(|_| is_equal) {
+                    // If parts of the file were deleted, upload it again.
+                    let complete = ahead::is_complete(namespace, &file).await;
+                    is_equal =
+                        complete.map_err(|error| CommandError::of("reading parts", &error))?;
                 }
-                let pair = object.pair;
-                there.insert(object.key, There { pair, same });
+                let position = object.pair;
+                existing.insert(object.key, Published { position, is_equal });
             }
         }
     }
-    Ok(there)
+    Ok(existing)
 }
 
-/// Of all objects below the prefix but those that large files are made of.
+/// Returns scans over all objects below the prefix, except the internal objects of large files.
 fn scans(namespace: &Namespace, prefix: &Bytes) -> Vec<Scan> {
     let all = namespace.scan().prefix(prefix.clone()).page_size(10_000);
     if !APART_PREFIX.as_bytes().starts_with(prefix) {
         return vec![all];
     }
-    // The first key behind all that begin so.
-    let behind = APART_PREFIX.replace('/', "0");
-    vec![all.clone().end(APART_PREFIX), all.start(behind)]
+    // The first key after all keys with that prefix.
+    let after = APART_PREFIX.replace('/', "0");
+    vec![all.clone().end(APART_PREFIX), all.start(after)]
 }
 
-/// What has to change, and the keys that are as they should be, with their last writers.
+/// Returns the changes, and the unchanged keys with their log positions.
 fn compare(
     files: Files,
-    there: &BTreeMap<Bytes, There>,
+    existing: &BTreeMap<Bytes, Published>,
 ) -> (Vec<Difference>, Vec<(Bytes, LogPosition)>) {
-    let (mut differences, mut same) = (Vec::new(), Vec::new());
-    for (key, published) in there {
-        match published.same {
-            true => same.push((key.clone(), published.pair)),
+    let (mut differences, mut unchanged) = (Vec::new(), Vec::new());
+    for (key, published) in existing {
+        match published.is_equal {
+            true => unchanged.push((key.clone(), published.position)),
             false => differences.push(Difference {
                 key: key.clone(),
-                pair: Some(published.pair),
+                position: Some(published.position),
                 file: files.get(key).cloned(),
-                ahead: false,
+                in_parts: false,
             }),
         }
     }
     let new = files
         .into_iter()
-        .filter(|(key, _)| !there.contains_key(key));
+        .filter(|(key, _)| !existing.contains_key(key));
     differences.extend(new.map(|(key, file)| Difference {
         key,
-        pair: None,
+        position: None,
         file: Some(file),
-        ahead: false,
+        in_parts: false,
     }));
     differences.sort_by(|a, b| a.key.cmp(&b.key));
-    (differences, same)
+    (differences, unchanged)
 }
 
 impl Difference {
-    /// Operations and conditions, and bytes, that it takes of the request.
-    fn takes(&self) -> (usize, usize) {
+    /// Returns this change's share of the request: the number of operations and conditions, and the bytes.
+    fn cost(&self) -> (usize, usize) {
         match &self.file {
-            Some(_) if self.ahead => (NAMING_OPS, 2 * self.key.len() + NAMING_BYTES),
-            Some(found) => (1, self.key.len() + found.bytes as usize),
+            Some(_) if self.in_parts => (REFERENCE_OPS, 2 * self.key.len() + REFERENCE_BYTES),
+            Some(file) => (1, self.key.len() + file.bytes as usize),
             None => (1, self.key.len()),
         }
     }
 }
 
-fn taken(differences: &[Difference]) -> (usize, usize) {
-    let each = differences.iter().map(Difference::takes);
+fn total_cost(differences: &[Difference]) -> (usize, usize) {
+    let each = differences.iter().map(Difference::cost);
     each.fold((0, 0), |all, each| (all.0 + each.0, all.1 + each.1))
 }
 
-/// Says which files are sent ahead: those that fit no value, and then the largest, until the rest fits one request.
-fn divide(differences: &mut [Difference]) -> Result<(), CommandError> {
+/// Chooses the files to upload ahead: those that exceed the value limit, and then the largest ones until the rest fits
+/// into one request.
+fn choose_uploads(differences: &mut [Difference]) -> Result<(), CommandError> {
     let bytes = |each: &Difference| each.file.as_ref().map_or(0, |file| file.bytes);
     let mut by_size: Vec<usize> = (0..differences.len()).collect();
     by_size.sort_by_key(|at| std::cmp::Reverse(bytes(&differences[*at])));
-    let mut fits = taken(differences).1;
+    let mut total = total_cost(differences).1;
     for at in by_size {
         let each = &mut differences[at];
-        if bytes(each) <= VALUE_BYTES_MAX as u64 && fits <= REQUEST_BYTES_MAX {
+        if bytes(each) <= VALUE_BYTES_MAX as u64 && total <= REQUEST_BYTES_MAX {
             break;
         }
-        let before = each.takes().1;
-        each.ahead = each.file.is_some();
-        fits = fits - before + each.takes().1;
+        let old_cost = each.cost().1;
+        each.in_parts = each.file.is_some();
+        total = total - old_cost + each.cost().1;
     }
-    let (ops, bytes) = taken(differences);
+    let (ops, bytes) = total_cost(differences);
     if ops <= OPS_PER_REQUEST_MAX && bytes <= REQUEST_BYTES_MAX {
         return Ok(());
     }
-    let ahead = differences.iter().filter(|each| each.ahead).count();
+    let ahead = differences.iter().filter(|each| each.in_parts).count();
     let what = format!(
         "{} files changed, of which {ahead} are too large for one request",
         differences.len()
     );
     let todo = format!(
-        "one request has at most {OPS_PER_REQUEST_MAX} changes, and {NAMING_OPS} are needed for a large file: publish parts of the folder \
+        "one request has at most {OPS_PER_REQUEST_MAX} changes, and {REFERENCE_OPS} are needed for a large file: publish parts of the directory \
          one by one, each below its own prefix"
     );
     Err(CommandError::usage(what, todo))
 }
 
-/// As many conditions as there is room for, those on changed keys first: what somebody else published meanwhile is not mixed with this.
-/// `sent`: the files that went ahead, in the order of their keys.
+/// Builds the request. It has as many conditions as fit, first those on changed keys, so that a concurrent publish is
+/// not mixed with this one. `uploaded` has the uploaded files in key order.
 fn request(
     namespace: &Namespace,
     differences: &[Difference],
-    same: &[(Bytes, LogPosition)],
-    sent: &[LargeFile],
+    unchanged: &[(Bytes, LogPosition)],
+    uploaded: &[LargeFile],
 ) -> Result<Write, CommandError> {
-    let mut write = sent.iter().fold(namespace.transaction(), ahead::if_there);
-    let mut ahead = sent.iter();
+    let mut write = uploaded
+        .iter()
+        .fold(namespace.transaction(), ahead::if_complete);
+    let mut ahead = uploaded.iter();
     for each in differences {
-        write = match (&each.file, each.ahead) {
+        write = match (&each.file, each.in_parts) {
             (None, _) => write.delete(each.key.clone()),
-            (Some(found), false) => write.put(each.key.clone(), found.content()?),
+            (Some(file), false) => write.put(each.key.clone(), file.content()?),
             (Some(_), true) => {
-                let file = ahead.next().expect("all that go ahead were sent");
-                ahead::name(write, &each.key, each.pair.is_some(), file)
+                let file = ahead.next().expect("every large file was uploaded");
+                ahead::add_reference(write, &each.key, each.position.is_some(), file)
             }
         };
     }
-    let changed = differences.iter().map(|each| (&each.key, each.pair));
-    let same = same.iter().map(|(key, pair)| (key, Some(*pair)));
-    let (ops, mut bytes) = taken(differences);
-    for (key, pair) in changed.chain(same).take(OPS_PER_REQUEST_MAX - ops) {
+    let changed = differences.iter().map(|each| (&each.key, each.position));
+    let unchanged = unchanged
+        .iter()
+        .map(|(key, position)| (key, Some(*position)));
+    let (ops, mut bytes) = total_cost(differences);
+    for (key, position) in changed.chain(unchanged).take(OPS_PER_REQUEST_MAX - ops) {
         bytes += key.len();
         if bytes > REQUEST_BYTES_MAX {
             break;
         }
-        write = match pair {
-            Some(pair) => write.if_pair(key.clone(), pair),
+        write = match position {
+            Some(position) => write.if_pair(key.clone(), position),
             None => write.if_absent(key.clone()),
         };
     }
     Ok(write)
 }
 
-/// What cannot be removed now goes another time.
+/// Removes unreferenced parts. After a failure, a later publish removes them.
 async fn remove_unneeded(context: &Context) {
     match unneeded::remove(&context.namespace()).await {
-        // Who may not see them leaves them to others.
+        // A user without the permission leaves the cleanup to other publishers.
         Ok(_) | Err(Error::Refused(_)) => {}
         Err(error) => {
             let why = one_line(&error.to_string());
@@ -341,19 +349,19 @@ async fn remove_unneeded(context: &Context) {
     }
 }
 
-fn tell(
+fn print_changes(
     context: &Context,
     differences: &[Difference],
-    there: usize,
+    existing: usize,
     written: Option<Value>,
 ) -> Result<(), CommandError> {
-    let change = |difference: &Difference| match (difference.pair, &difference.file) {
+    let change = |difference: &Difference| match (difference.position, &difference.file) {
         (None, _) => "new",
         (Some(_), Some(_)) => "changed",
         (Some(_), None) => "deleted",
     };
     let parts = |difference: &Difference| {
-        let file = difference.file.as_ref().filter(|_| difference.ahead)?;
+        let file = difference.file.as_ref().filter(|_| difference.in_parts)?;
         Some(file.bytes.div_ceil(LARGE_FILE_PART_BYTES as u64))
     };
     let changes = differences.iter().map(|difference| {
@@ -369,7 +377,7 @@ fn tell(
         "written": written,
     });
     if differences.is_empty() {
-        note!("nothing to publish: the {there} keys are as the folder");
+        note!("nothing to publish: the {existing} keys match the directory");
     }
     Ok(context.output.print(&document, || {
         let mut rows = Rows::new(["CHANGE", "KEY", "BYTES"]);
@@ -388,9 +396,9 @@ fn tell(
         }
         if let Some(written) = &written {
             let outcome = written["outcome"].as_str().unwrap_or_default();
-            let pair = &written["pair"];
-            let pair = format!("{}.{}", pair["epoch"], pair["version"]);
-            rows.row([outcome.to_string(), format!("as {pair}"), String::new()]);
+            let position = &written["pair"];
+            let position = format!("{}.{}", position["epoch"], position["version"]);
+            rows.row([outcome.to_string(), format!("as {position}"), String::new()]);
         }
         rows
     })?)
@@ -400,10 +408,10 @@ fn tell(
 mod tests {
     use super::*;
 
-    fn there(same: bool) -> There {
-        There {
-            pair: LogPosition::new(1, 7),
-            same,
+    fn existing(same: bool) -> Published {
+        Published {
+            position: LogPosition::new(1, 7),
+            is_equal: same,
         }
     }
 
@@ -422,33 +430,33 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_says_what_is_new_changed_deleted_and_the_same() {
+    fn compare_finds_new_changed_deleted_and_unchanged_keys() {
         let files = files(&[("all/same", 1), ("all/changed", 1), ("all/sub/new", 1)]);
         let published = [
-            ("all/same", there(true)),
-            ("all/changed", there(false)),
-            ("all/gone", there(false)),
+            ("all/same", existing(true)),
+            ("all/changed", existing(false)),
+            ("all/gone", existing(false)),
         ];
-        let published = published.map(|(key, there)| (Bytes::from(key), there));
+        let published = published.map(|(key, existing)| (Bytes::from(key), existing));
         let (differences, same) = compare(files, &BTreeMap::from(published));
         assert_eq!(same, [("all/same".into(), LogPosition::new(1, 7))]);
-        let shown = differences
+        let actual = differences
             .iter()
-            .map(|it| (&it.key[..], it.pair.is_some(), it.file.is_some()));
+            .map(|it| (&it.key[..], it.position.is_some(), it.file.is_some()));
         let expected: [(&[u8], bool, bool); 3] = [
             (b"all/changed", true, true),
             (b"all/gone", true, false),
             (b"all/sub/new", false, true),
         ];
-        assert!(shown.eq(expected));
+        assert!(actual.eq(expected));
     }
 
     #[test]
-    fn what_does_not_fit_goes_ahead_the_largest_first() {
+    fn the_largest_files_are_uploaded_ahead_until_the_rest_fits() {
         let ahead = |sizes: &[(&str, u64)]| {
             let (mut differences, _) = compare(files(sizes), &BTreeMap::new());
-            let fits = divide(&mut differences);
-            let ahead = differences.into_iter().filter(|it| it.ahead);
+            let fits = choose_uploads(&mut differences);
+            let ahead = differences.into_iter().filter(|it| it.in_parts);
             let keys = ahead.map(|it| String::from_utf8(it.key.to_vec()).unwrap());
             (keys.collect::<Vec<_>>().join(" "), fits.is_ok())
         };

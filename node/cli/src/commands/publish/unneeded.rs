@@ -1,7 +1,9 @@
-//! Removes the parts of files that no object names any more, but not of those that slow subscribers may still get.
+//! Garbage collection of large files: removes the parts of files that no object references, except those that slow
+//! subscribers may still download.
 //!
-//! Nobody is kept from publishing meanwhile. What is known of a file changes when somebody sends it or names it, so every step here runs
-//! only while it is as it was seen: first `parts` becomes 0, and nothing can rely on the parts any more; then they go; then the rest.
+//! The cleanup does not block publishers. A file's metadata object changes whenever the file is uploaded or referenced,
+//! so every step is conditional on that object being unchanged. First `parts` is set to 0, so that no write can rely on
+//! the parts. Then the parts are deleted, and then the remaining objects.
 
 use super::ahead::{LEFT, PARTS, SENT_MS, number};
 use bytes::Bytes;
@@ -9,46 +11,46 @@ use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use understudy_client::{Error, LogPosition, Namespace, Object, Write};
-use understudy_ports::clock;
 use understudy_proto::large_file::{FILES_PREFIX, FileHash};
 use understudy_proto::limits::LARGE_FILE_PART_BYTES;
+use understudy_runtime::clock;
 
-/// Files of which a part was sent so recently are on their way: to here, or from here to subscribers.
-const ON_ITS_WAY_MS: u64 = 3_600 * 1_000;
-/// So much is kept for subscribers of what was replaced so soon, the newest first.
+/// A file with an upload more recent than this is in transit, either to the cluster or to subscribers.
+const IN_TRANSIT_MS: u64 = 3_600 * 1_000;
+/// The maximum size of the files that were replaced while in transit and are kept for subscribers, newest first.
 const REPLACED_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// Parts that one request removes: its record has what they held.
+/// The number of parts that one request deletes. Its log record contains their old values.
 const PARTS_PER_REQUEST: usize = 4;
-/// No file has more, whatever somebody writes there.
+/// An upper bound on a file's parts, in case the metadata has a wrong count.
 const PARTS_MAX: u64 = 8_192;
-/// Other objects that one request removes.
+/// The number of reference objects that one request deletes.
 const USES_PER_REQUEST: usize = 500;
-/// Objects that are read at the same time, to see what they name.
+/// The number of concurrent reads that check references.
 const READS: usize = 8;
-/// An update that waits for consent may keep a file from being removed. Then it goes another time.
-const LIMIT: Duration = Duration::from_secs(2);
+/// The deadline of each write. An update that waits for consent can block a removal, which a later run then repeats.
+const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What is known of a file.
+/// A large file's metadata and references.
 #[derive(Debug, Default)]
 struct PublishedFile {
-    /// The object itself, and who wrote it last.
-    at: Option<LogPosition>,
+    /// The log position of the metadata object's last write, if the object exists.
+    position: Option<LogPosition>,
     sent_ms: u64,
-    /// How many parts there are at most.
+    /// An upper bound on the number of parts.
     parts: u32,
-    /// Objects that say who names it: their keys, and whom they mean.
-    uses: Vec<(Bytes, Bytes)>,
+    /// The reference objects: the key of each, and the published key that it points to.
+    references: Vec<(Bytes, Bytes)>,
 }
 
 type Files = BTreeMap<FileHash, PublishedFile>;
 
 impl PublishedFile {
-    /// Or is.
-    fn was_named(&self) -> bool {
-        !self.uses.is_empty()
+    /// Returns whether an object references the file, or did so earlier.
+    fn was_referenced(&self) -> bool {
+        !self.references.is_empty()
     }
 
-    /// At most.
+    /// Returns an upper bound on the file's size.
     fn bytes(&self) -> u64 {
         u64::from(self.parts) * LARGE_FILE_PART_BYTES as u64
     }
@@ -56,11 +58,11 @@ impl PublishedFile {
 
 fn newest_first(files: Files) -> Vec<(FileHash, PublishedFile)> {
     let mut files: Vec<_> = files.into_iter().collect();
-    files.sort_by_key(|(_, known)| std::cmp::Reverse(known.sent_ms));
+    files.sort_by_key(|(_, file)| std::cmp::Reverse(file.sent_ms));
     files
 }
 
-/// How many files were removed.
+/// Removes the unreferenced files, and returns their number.
 pub async fn remove(namespace: &Namespace) -> Result<usize, Error> {
     let (mut files, now) = (Files::new(), clock::unix_ms());
     let mut objects = Box::pin(namespace.scan().prefix(FILES_PREFIX).objects());
@@ -68,21 +70,24 @@ pub async fn remove(namespace: &Namespace) -> Result<usize, Error> {
         add(&mut files, object?);
     }
     let (mut removed, mut replaced) = (0, 0);
-    for (hash, known) in newest_first(files) {
-        let is_on_its_way = is_on_its_way(known.sent_ms, now);
-        let Some(at) = known.at.filter(|_| !is_on_its_way || known.was_named()) else {
+    for (hash, file) in newest_first(files) {
+        let in_transit = is_in_transit(file.sent_ms, now);
+        let Some(at) = file
+            .position
+            .filter(|_| !in_transit || file.was_referenced())
+        else {
             continue;
         };
-        if is_named(namespace, hash, &known.uses).await? {
+        if is_referenced(namespace, hash, &file.references).await? {
             continue;
         }
-        replaced += known.bytes();
-        if is_on_its_way && replaced <= REPLACED_BYTES_MAX {
+        replaced += file.bytes();
+        if in_transit && replaced <= REPLACED_BYTES_MAX {
             continue;
         }
-        match remove_file(namespace, hash, at, &known).await {
+        match remove_file(namespace, hash, at, &file).await {
             Ok(true) => removed += 1,
-            // It is needed again, or waits for consent.
+            // The file is needed again, or an update that waits for consent blocks it.
             Ok(false) | Err(Error::Unavailable(_) | Error::OutcomeUnknown { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -94,24 +99,24 @@ fn add(files: &mut Files, object: Object) {
     let Some((hash, is_file)) = FileHash::of_key(&object.key) else {
         return;
     };
-    let known = files.entry(hash).or_default();
+    let file = files.entry(hash).or_default();
     if is_file {
-        known.at = Some(object.pair);
-        known.sent_ms = number(&object, SENT_MS);
+        file.position = Some(object.pair);
+        file.sent_ms = number(&object, SENT_MS);
         let parts = number(&object, PARTS).max(number(&object, LEFT));
-        known.parts = parts.min(PARTS_MAX) as u32;
-    } else if let Some(named_by) = object.value() {
-        known.uses.push((object.key.clone(), named_by.clone()));
+        file.parts = parts.min(PARTS_MAX) as u32;
+    } else if let Some(target) = object.value() {
+        file.references.push((object.key.clone(), target.clone()));
     }
 }
 
-/// Clocks may differ: a moment to come is as near as one that was.
-fn is_on_its_way(sent_ms: u64, now: u64) -> bool {
-    now.abs_diff(sent_ms) < ON_ITS_WAY_MS
+/// Clocks can differ, so a time in the near future also counts as recent.
+fn is_in_transit(sent_ms: u64, now: u64) -> bool {
+    now.abs_diff(sent_ms) < IN_TRANSIT_MS
 }
 
-/// What cannot be read may name it.
-async fn is_named(
+/// Returns whether any of the keys still references the file. A key that may not be read counts as a reference.
+async fn is_referenced(
     namespace: &Namespace,
     hash: FileHash,
     uses: &[(Bytes, Bytes)],
@@ -121,55 +126,55 @@ async fn is_named(
         .map(|(_, key)| namespace.get(key.clone()).send());
     let mut reads = stream::iter(reads).buffer_unordered(READS);
     while let Some(read) = reads.next().await {
-        let named = match read {
+        let referenced = match read {
             Ok(object) => object.and_then(|object| object.large_file()),
             Err(Error::Refused(_)) => return Ok(true),
             Err(error) => return Err(error),
         };
-        if named.is_some_and(|file| file.hash == hash) {
+        if referenced.is_some_and(|file| file.hash == hash) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// False: somebody needs it again.
+/// Removes a file. Returns false if it is needed again.
 async fn remove_file(
     namespace: &Namespace,
     hash: FileHash,
     seen: LogPosition,
-    known: &PublishedFile,
+    file: &PublishedFile,
 ) -> Result<bool, Error> {
-    let relied_on = namespace
-        .set_component(hash.key(), LEFT, known.parts.to_string())
+    let invalidate = namespace
+        .set_component(hash.key(), LEFT, file.parts.to_string())
         .set_component(hash.key(), PARTS, "0")
         .if_pair(hash.key(), seen);
-    let Some(at) = done(relied_on).await? else {
+    let Some(at) = try_write(invalidate).await? else {
         return Ok(false);
     };
-    let parts: Vec<Bytes> = (0..known.parts).map(|part| hash.part_key(part)).collect();
-    let uses: Vec<Bytes> = known.uses.iter().map(|(key, _)| key.clone()).collect();
-    let known_by = [hash.key()];
-    // What names the parts goes last, so that nothing is left behind when this ends in between.
+    let parts: Vec<Bytes> = (0..file.parts).map(|part| hash.part_key(part)).collect();
+    let uses: Vec<Bytes> = file.references.iter().map(|(key, _)| key.clone()).collect();
+    let metadata = [hash.key()];
+    // Delete the metadata last, so that an interruption leaves no untracked parts.
     let steps = parts.chunks(PARTS_PER_REQUEST);
     let steps = steps
         .chain(uses.chunks(USES_PER_REQUEST))
-        .chain([&known_by[..]]);
+        .chain([&metadata[..]]);
     for keys in steps {
         let write = namespace.transaction().if_pair(hash.key(), at);
         let write = keys
             .iter()
             .fold(write, |write, key| write.delete(key.clone()));
-        if done(write).await?.is_none() {
+        if try_write(write).await?.is_none() {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// The record that did it; `None`: its condition did not hold.
-async fn done(write: Write) -> Result<Option<LogPosition>, Error> {
-    let written = write.deadline(LIMIT).await?;
+/// Sends the write. Returns its log position, or `None` if its condition failed.
+async fn try_write(write: Write) -> Result<Option<LogPosition>, Error> {
+    let written = write.deadline(WRITE_DEADLINE).await?;
     Ok(written.applied().then_some(written.pair))
 }
 
@@ -192,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_known_with_who_names_them() {
+    fn files_are_collected_with_their_references() {
         let (file, of) = (FileHash([1; 32]), FileHash([2; 32]));
         let mut files = Files::new();
         add(&mut files, object(file.key(), SENT_MS, "17"));
@@ -204,16 +209,16 @@ mod tests {
         let known = files.remove(&file).unwrap();
         assert!(files.is_empty());
         assert_eq!(
-            (known.at, known.sent_ms),
+            (known.position, known.sent_ms),
             (Some(LogPosition::new(1, 7)), 17)
         );
-        assert_eq!(known.uses, [(file.use_key(of), "all/x".into())]);
+        assert_eq!(known.references, [(file.use_key(of), "all/x".into())]);
     }
 
     #[test]
-    fn what_was_sent_just_now_is_left_alone_also_by_a_clock_that_is_behind() {
+    fn a_recent_upload_is_in_transit_despite_clock_skew() {
         let now = 1_800_000_000_000;
-        assert!(is_on_its_way(now - 1_000, now) && is_on_its_way(now + 1_000, now));
-        assert!(!is_on_its_way(now - ON_ITS_WAY_MS, now) && !is_on_its_way(0, now));
+        assert!(is_in_transit(now - 1_000, now) && is_in_transit(now + 1_000, now));
+        assert!(!is_in_transit(now - IN_TRANSIT_MS, now) && !is_in_transit(0, now));
     }
 }

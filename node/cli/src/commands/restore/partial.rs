@@ -1,52 +1,52 @@
-//! What a restore does not bring back as it was at the time of `--until`, for people and for programs.
+//! Collects and reports the shards and namespaces that a restore cannot bring back to the time of `--until`.
 
-use crate::backup::{Moment, SavedShard, ShardSource, time_text};
+use crate::backup::{RestorePoint, SavedShard, ShardSource, time_text};
 use crate::commands::output::note;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub struct Partial {
-    /// By namespace and number: as of which time they are.
+    /// The time to which each such shard is restored, by namespace and shard index.
     shards: BTreeMap<(String, u32), String>,
     pub namespaces: Vec<String>,
 }
 
 impl Partial {
-    /// What the manifests tell.
-    pub fn known_before(moment: &Moment<'_>, sources: &[ShardSource<'_>]) -> Partial {
+    /// Reports the gaps that the manifests show.
+    pub fn from_manifests(point: &RestorePoint<'_>, sources: &[ShardSource<'_>]) -> Partial {
         let mut partial = Partial::default();
-        let ended = &moment.base().manifest.ended;
-        for namespace in moment.later_namespaces() {
+        let ended = &point.base().manifest.ended;
+        for namespace in point.later_namespaces() {
             note!("namespace {namespace} is left out: it was made after {ended}");
             partial.namespaces.push(namespace.to_string());
         }
         for source in sources {
-            if let Some(reaches) = source.reaches {
+            if let Some(as_of) = source.covered_until {
                 let why = "no backup has its log after that";
-                partial.add(source.saved, reaches.to_string(), why);
+                partial.add(source.saved, as_of.to_string(), why);
             }
         }
         partial
     }
 
-    /// What the nodes found in the logs.
+    /// Adds the gaps that the nodes found in the logs.
     pub fn add_behind(&mut self, behind: &[(&SavedShard, u64)]) {
         for (saved, reaches_ms) in behind {
             let why =
-                "a primary whose clock was ahead wrote what follows; a later --until takes that in";
+                "a primary whose clock was ahead wrote what follows; a later --until includes that";
             self.add(saved, time_text(*reaches_ms), why);
         }
     }
 
-    fn add(&mut self, saved: &SavedShard, reaches: String, why: &str) {
+    fn add(&mut self, saved: &SavedShard, as_of: String, why: &str) {
         let (shard, namespace) = (saved.shard, &saved.namespace);
-        note!("shard {shard} of {namespace} is as of {reaches}: {why}");
-        let known = self.shards.entry((namespace.clone(), shard));
-        let known = known.or_insert_with(|| reaches.clone());
-        // Both are of the same length, in UTC.
-        if reaches < *known {
-            *known = reaches;
+        note!("shard {shard} of {namespace} is as of {as_of}: {why}");
+        let earliest = self.shards.entry((namespace.clone(), shard));
+        let earliest = earliest.or_insert_with(|| as_of.clone());
+        // Both times have the same format in UTC, so they compare as strings.
+        if as_of < *earliest {
+            *earliest = as_of;
         }
     }
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_told_once_as_of_the_earliest_time() {
+    fn a_shard_is_listed_once_with_the_earliest_time() {
         let saved = SavedShard {
             namespace: "shop".to_string(),
             shard: 3,

@@ -1,70 +1,70 @@
-//! The parts of a shard, out of the files of one backup or of several that go on from each other.
+//! Reads the parts of one shard from the files of a backup chain.
 
-use crate::backup::{BadBackup, FilePlace, PartReader};
+use crate::backup::{BadBackup, FileRef, PartReader};
 use bytes::Bytes;
 use prost::Message;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use understudy_client::v1;
 
-/// Up to the end of the last file, or to what is wrong with one.
+/// Iterates over the parts, up to the end of the last file or the first error.
 pub struct FileParts {
-    files: std::vec::IntoIter<FilePlace>,
+    files: std::vec::IntoIter<FileRef>,
     reader: Option<PartReader>,
-    /// It is given when what comes after it was read. So the last one, with which a shard is whole, comes only out of files that are
-    /// what was written.
+    /// A part is yielded only after the following one was read. So the last part, which completes the shard, is yielded
+    /// only if all files matched their checksums.
     next: Option<v1::ShardPart>,
-    told: SharedFindings,
+    findings: SharedFindings,
 }
 
-/// What became known of files that somebody else reads.
+/// The results of reading the files, shared with the caller while a stream owns the iterator.
 #[derive(Clone, Default)]
 pub struct SharedFindings(Arc<Mutex<Findings>>);
 
 #[derive(Default)]
 struct Findings {
-    bad: Option<BadBackup>,
+    error: Option<BadBackup>,
     epoch: u64,
 }
 
 impl SharedFindings {
-    fn known(&self) -> MutexGuard<'_, Findings> {
+    fn lock(&self) -> MutexGuard<'_, Findings> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An error: something is wrong with a file.
+    /// Fails if a file was corrupt or unreadable.
     pub fn check(&self) -> Result<(), BadBackup> {
-        self.known().bad.take().map_or(Ok(()), Err)
+        self.lock().error.take().map_or(Ok(()), Err)
     }
 
-    /// The highest one that the shard knows.
+    /// Returns the shard's highest known epoch.
     pub fn epoch(&self) -> u64 {
-        self.known().epoch
+        self.lock().epoch
     }
 }
 
 impl FileParts {
-    pub fn new(files: Vec<FilePlace>) -> FileParts {
+    pub fn new(files: Vec<FileRef>) -> FileParts {
         let mut parts = FileParts {
             files: files.into_iter(),
             reader: None,
             next: None,
-            told: SharedFindings::default(),
+            findings: SharedFindings::default(),
         };
         parts.next = parts.read();
         parts
     }
 
-    pub fn told(&self) -> SharedFindings {
-        self.told.clone()
+    pub fn findings(&self) -> SharedFindings {
+        self.findings.clone()
     }
 
-    /// `None`: nothing comes any more.
+    /// Returns the next part, or `None` at the end or after an error.
     fn read(&mut self) -> Option<v1::ShardPart> {
         match self.try_read() {
             Ok(part) => part,
-            Err(bad) => {
-                self.told.known().bad = Some(bad);
-                // What comes after it belongs to nothing.
+            Err(error) => {
+                self.findings.lock().error = Some(error);
+                // The parts after an error are useless.
                 (self.files, self.reader) = (Vec::new().into_iter(), None);
                 None
             }
@@ -95,15 +95,15 @@ impl Iterator for FileParts {
         loop {
             let part = self.next.take()?;
             self.next = self.read();
-            if self.told.known().bad.is_some() {
+            if self.findings.lock().error.is_some() {
                 return None;
             }
             if let Some(head) = &part.head {
                 let last = head.position.map_or(0, |position| position.epoch);
-                let mut known = self.told.known();
-                known.epoch = known.epoch.max(head.promise).max(last);
+                let mut findings = self.findings.lock();
+                findings.epoch = findings.epoch.max(head.promise).max(last);
             }
-            // One that is not the last is the end of a file and not of the shard.
+            // Skip the end markers of all files but the last, because they do not end the shard.
             if !part.end || self.next.is_none() {
                 return Some(part);
             }
@@ -114,10 +114,10 @@ impl Iterator for FileParts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::{BackupFolder, Manifest, NewBackup};
+    use crate::backup::{BackupDir, Manifest, NewBackup};
 
     #[test]
-    fn the_last_part_comes_only_out_of_files_that_are_what_was_written() {
+    fn the_last_part_is_yielded_only_if_all_files_are_intact() {
         let root = tempfile::tempdir().unwrap();
         let mut backup = NewBackup::begin(&root.path().join("b")).unwrap();
         for (name, epoch) in [("shard-1", 3), ("records-1", 7)] {
@@ -135,16 +135,16 @@ mod tests {
                 };
                 file.add(&part.encode_to_vec()).unwrap();
             }
-            backup.keep(file.finish().unwrap());
+            backup.add_file(file.finish().unwrap());
         }
         backup.finish(Manifest::default()).unwrap();
-        let folder = BackupFolder::open(&root.path().join("b")).unwrap();
-        let mut files = folder.manifest.files.clone();
+        let dir = BackupDir::open(&root.path().join("b")).unwrap();
+        let mut files = dir.manifest.files.clone();
         let read = |files: &[_]| {
-            let parts = FileParts::new(files.iter().map(|file| folder.place(file)).collect());
-            let told = parts.told();
+            let parts = FileParts::new(files.iter().map(|file| dir.file_ref(file)).collect());
+            let findings = parts.findings();
             let ends: Vec<bool> = parts.map(|part| part.end).collect();
-            (ends, told.epoch(), told.check().is_ok())
+            (ends, findings.epoch(), findings.check().is_ok())
         };
         assert_eq!(read(&files[..1]), (vec![false, true], 3, true));
         assert_eq!(read(&files), (vec![false, false, true], 7, true));

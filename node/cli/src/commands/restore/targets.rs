@@ -1,21 +1,22 @@
-//! The nodes of the new cluster, and which shard goes to which of them.
+//! Prepares the nodes of the new cluster for a restore, and assigns the shards to them.
 
-use super::{AGAIN, failed};
+use super::{RETRY_ADVICE, failed};
 use crate::backup::{Manifest, ShardSource};
 use crate::commands::client::public_address;
 use crate::commands::exit::{CommandError, Exit};
 use std::collections::HashMap;
 use understudy_client::{Cluster, v1};
 
-/// A node that takes shards.
+/// A node that receives shards.
 pub struct Target {
     pub address: String,
     site: String,
+    /// The node's response to the preparation, which identifies its process.
     pub process: v1::RestoreResponse,
 }
 
 impl Target {
-    /// All nodes but those that are being emptied. Each forgets what an earlier restore left.
+    /// Makes every node discard the leftovers of an earlier restore. Returns the nodes that are not draining.
     pub async fn prepare(
         cluster: &Cluster,
         site: &str,
@@ -24,10 +25,10 @@ impl Target {
         let nodes = cluster.nodes().await;
         let mut nodes = nodes.map_err(|error| failed("the restore", &error))?.nodes;
         nodes.retain(|node| node.state != "removed");
-        // What an earlier restore left there would come back with it.
+        // A node that is down could come back with the leftovers of an earlier restore.
         if let Some(down) = nodes.iter().find(|node| node.state == "down") {
             let what = format!(
-                "node {} is down; start it, or remove it with `understudy cluster remove`, and {AGAIN}",
+                "node {} is down; start it, or remove it with `understudy cluster remove`, and {RETRY_ADVICE}",
                 down.node
             );
             return Err(CommandError::new(Exit::Unavailable, what, "", ""));
@@ -55,8 +56,9 @@ impl Target {
     }
 }
 
-/// For each shard the place of its node in the list: where its namespace may be, and the least was placed before.
-pub fn place(
+/// Returns, for each shard id, an index into `targets`: the node in an allowed site with the fewest bytes assigned so
+/// far.
+pub fn assign_shards(
     manifest: &Manifest,
     sources: &[ShardSource<'_>],
     targets: &[Target],
@@ -66,20 +68,20 @@ pub fn place(
         .iter()
         .map(|namespace| (namespace.name.as_str(), &namespace.sites))
         .collect();
-    let mut placed = vec![0; targets.len()];
-    let mut places = HashMap::new();
+    let mut load = vec![0; targets.len()];
+    let mut placement = HashMap::new();
     for source in sources {
         let allowed = sites.get(source.saved.namespace.as_str());
         let is_allowed = |at: &usize| {
             allowed.is_none_or(|sites| sites.is_empty() || sites.contains(&targets[*at].site))
         };
         let all = 0..targets.len();
-        let best = all.clone().filter(is_allowed).min_by_key(|at| placed[*at]);
-        // No site of the namespace is there: somewhere is better than nowhere.
-        let best = best.or_else(|| all.min_by_key(|at| placed[*at]));
+        let best = all.clone().filter(is_allowed).min_by_key(|at| load[*at]);
+        // If no node is in an allowed site, use any node.
+        let best = best.or_else(|| all.min_by_key(|at| load[*at]));
         let best = best.expect("there is a node");
-        placed[best] += source.bytes;
-        places.insert(source.saved.shard_id, best);
+        load[best] += source.bytes;
+        placement.insert(source.saved.shard_id, best);
     }
-    places
+    placement
 }

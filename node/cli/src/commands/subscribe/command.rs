@@ -1,7 +1,9 @@
-//! Runs the commands of `--check` and `--apply` on a version's folder, with a limit on their time and on what is kept of their words.
+//! Runs the commands of `--check` and `--apply` in a version's directory, with a timeout and a limit on the captured
+//! output.
 //!
-//! Of each kind one runs at a time, also when this process was killed while one did: it is written down, and the next process waits
-//! for its end. What a command leaves behind goes on; only one that has to be ended takes its process group with it.
+//! At most one command of each kind runs at a time, even if this process is killed: the running command is recorded in
+//! a pid file, and the next process waits for it. Background processes that a command starts keep running. The process
+//! group is killed only if the command itself has to be stopped.
 
 use super::super::exit::one_line;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -14,17 +16,18 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
-use understudy_ports::process::{NotedProcess, boot_id, start_time_of};
+use understudy_runtime::process::{RecordedProcess, boot_id, start_time_of};
 
-/// The end of its output that is told.
-const WORDS_BYTES_MAX: usize = 600;
-/// What still comes after its end, from processes that it left behind.
-const REST_LIMIT: Duration = Duration::from_millis(200);
-/// After SIGTERM, when the subscriber is to end at once, and after SIGKILL.
-const END_LIMIT: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// What systemd tells this process, and would take from its children.
-const OF_SYSTEMD: [&str; 5] = [
+/// The length of the output's tail that is included in errors.
+const OUTPUT_BYTES_MAX: usize = 600;
+/// How long to wait for more output after the command exits. Its background processes may keep the pipe open.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long to wait after SIGTERM in a forced stop, and after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The variables that systemd sets for this process. Children must not inherit them, or systemd would accept their
+/// notifications.
+const SYSTEMD_VARIABLES: [&str; 5] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
     "WATCHDOG_USEC",
@@ -32,19 +35,19 @@ const OF_SYSTEMD: [&str; 5] = [
     "LISTEN_PID",
 ];
 
-/// Which flag has the command.
+/// The flag that gave the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Check,
     Apply,
 }
 
-/// Why a command did not end well.
+/// The reason why a command did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It said so, or took too long.
+    /// The command exited with an error, or timed out.
     Refused(String),
-    /// This machine could not run it, or did not let it end.
+    /// The command could not be started, or was stopped because the subscriber is stopping.
     NotRun(String),
 }
 
@@ -56,11 +59,11 @@ impl Failure {
     }
 }
 
-/// Clones share everything.
+/// Runs the commands. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Commands {
-    /// Where those that run are written down.
-    folder: PathBuf,
+    /// The directory for the pid files.
+    dir: PathBuf,
     limit: Duration,
     running: Arc<Mutex<Running>>,
 }
@@ -68,82 +71,83 @@ pub struct Commands {
 #[derive(Debug, Default)]
 struct Running {
     groups: Vec<Pid>,
-    /// No other one begins.
-    ending: bool,
+    /// Set when the subscriber stops. No further command starts.
+    stopping: bool,
 }
 
 impl Commands {
-    /// `limit`: for each of them.
-    pub fn new(folder: &Path, limit: Duration) -> Commands {
+    /// `limit` is the timeout of each command.
+    pub fn new(dir: &Path, limit: Duration) -> Commands {
         Commands {
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             limit,
             running: Arc::default(),
         }
     }
 
-    /// It runs in the folder, whose path is also in UNDERSTUDY_DIR. The error has its last words.
-    pub fn run(&self, kind: Kind, command: &str, folder: &Path) -> Result<(), Failure> {
+    /// Runs a command in the directory, whose path is also in `UNDERSTUDY_DIR`. An error includes the end of the
+    /// command's output.
+    pub fn run(&self, kind: Kind, command: &str, dir: &Path) -> Result<(), Failure> {
         let failed =
             |error: io::Error| Failure::NotRun(format!("'{command}' cannot be run: {error}"));
-        let note = self.note(kind);
-        self.outlive(kind, &note);
-        let (output, words) = io::pipe().map_err(failed)?;
-        let both = words.try_clone().map_err(failed)?;
+        let pid_file = self.pid_file(kind);
+        self.wait_for_leftover(kind, &pid_file);
+        let (output, writer) = io::pipe().map_err(failed)?;
+        let stderr = writer.try_clone().map_err(failed)?;
         let mut shell = Command::new("/bin/sh");
-        shell.arg("-c").arg(command).current_dir(folder);
-        shell.env("UNDERSTUDY_DIR", folder).stdin(Stdio::null());
-        shell.stdout(words).stderr(both).process_group(0);
-        for variable in OF_SYSTEMD {
+        shell.arg("-c").arg(command).current_dir(dir);
+        shell.env("UNDERSTUDY_DIR", dir).stdin(Stdio::null());
+        shell.stdout(writer).stderr(stderr).process_group(0);
+        for variable in SYSTEMD_VARIABLES {
             shell.env_remove(variable);
         }
         let child = self.start(&mut shell, command)?;
         let group = Pid::from_child(&child);
-        // Without the note only a start after a kill goes less well.
-        let _ = fs::write(&note, written_down(child.id()));
-        // It holds the writing ends; a reader would wait for ours for ever.
+        // Ignore errors: the pid file only matters for a restart after a kill.
+        let _ = fs::write(&pid_file, pid_file_text(child.id()));
+        // `shell` holds the pipe's write ends. Without dropping it, the reader would never see EOF.
         drop(shell);
-        let (heard, end) = listen(output);
-        let ended = self.end_of(child, group);
+        let (tail, end) = capture(output);
+        let exit = self.wait_for_exit(child, group);
         self.lock().groups.retain(|running| *running != group);
-        let _ = fs::remove_file(&note);
-        let _ = end.recv_timeout(REST_LIMIT);
-        let words = last_words(&heard);
-        let was_ended = self.lock().ending;
-        match ended {
+        let _ = fs::remove_file(&pid_file);
+        let _ = end.recv_timeout(DRAIN_TIMEOUT);
+        let output = tail_text(&tail);
+        let is_stopping = self.lock().stopping;
+        match exit {
             Some(Ok(status)) if status.success() => Ok(()),
-            _ if was_ended => Err(stopping()),
+            _ if is_stopping => Err(stopping()),
             Some(Ok(status)) => Err(Failure::Refused(format!(
-                "'{command}' ended with {status}{words}"
+                "'{command}' ended with {status}{output}"
             ))),
             Some(Err(error)) => Err(failed(error)),
             None => {
                 let seconds = self.limit.as_secs_f64();
                 Err(Failure::Refused(format!(
-                    "'{command}' did not end within {seconds} s{words}"
+                    "'{command}' did not end within {seconds} s{output}"
                 )))
             }
         }
     }
 
-    /// Ends those that run, and lets no other one begin.
-    pub fn end(&self) {
-        self.lock().ending = true;
+    /// Stops the running commands, and prevents new ones from starting.
+    pub fn stop_all(&self) {
+        self.lock().stopping = true;
         for signal in [Signal::TERM, Signal::KILL] {
-            let until = Instant::now() + END_LIMIT;
+            let until = Instant::now() + KILL_TIMEOUT;
             for group in &self.lock().groups {
-                // It may have ended just now.
+                // The command may have just exited.
                 let _ = kill_process_group(*group, signal);
             }
             while !self.lock().groups.is_empty() && Instant::now() < until {
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(POLL_INTERVAL);
             }
         }
     }
 
     fn start(&self, shell: &mut Command, command: &str) -> Result<Child, Failure> {
         let mut running = self.lock();
-        if running.ending {
+        if running.stopping {
             return Err(stopping());
         }
         let child = shell.spawn();
@@ -153,40 +157,44 @@ impl Commands {
         Ok(child)
     }
 
-    /// `None`: it took too long, and was killed.
-    fn end_of(&self, mut child: Child, group: Pid) -> Option<io::Result<ExitStatus>> {
-        let (tell, status) = channel();
-        thread::spawn(move || tell.send(child.wait()));
+    /// Waits for the command. Returns `None` if it timed out and was killed.
+    fn wait_for_exit(&self, mut child: Child, group: Pid) -> Option<io::Result<ExitStatus>> {
+        let (sender, status) = channel();
+        thread::spawn(move || sender.send(child.wait()));
         if let Ok(status) = status.recv_timeout(self.limit) {
             return Some(status);
         }
-        // It may have ended just now.
+        // The command may have just exited.
         let _ = kill_process_group(group, Signal::KILL);
-        let _ = status.recv_timeout(END_LIMIT);
+        let _ = status.recv_timeout(KILL_TIMEOUT);
         None
     }
 
-    /// Waits for the command that an earlier process began and did not see end. What a check would say is not heard any more.
-    fn outlive(&self, kind: Kind, note: &Path) {
-        let Some((group, process)) = fs::read_to_string(note).ok().and_then(|it| read(&it)) else {
+    /// Waits for a command that a killed predecessor left running, and kills it after the timeout. A check is killed at
+    /// once, because its result is no longer needed.
+    fn wait_for_leftover(&self, kind: Kind, pid_file: &Path) {
+        let Some((group, process)) = fs::read_to_string(pid_file)
+            .ok()
+            .and_then(|it| parse_pid_file(&it))
+        else {
             return;
         };
-        let patience = match kind {
+        let timeout = match kind {
             Kind::Check => Duration::ZERO,
             Kind::Apply => self.limit,
         };
-        let until = Instant::now() + patience;
-        while process.runs() && Instant::now() < until && !self.lock().ending {
-            thread::sleep(LOOK_EVERY);
+        let until = Instant::now() + timeout;
+        while process.is_running() && Instant::now() < until && !self.lock().stopping {
+            thread::sleep(POLL_INTERVAL);
         }
-        // The next start waits for it.
-        if process.runs() && !self.lock().ending {
+        // If the subscriber is stopping, leave the command for the next start to wait for.
+        if process.is_running() && !self.lock().stopping {
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 
-    fn note(&self, kind: Kind) -> PathBuf {
-        self.folder.join(match kind {
+    fn pid_file(&self, kind: Kind) -> PathBuf {
+        self.dir.join(match kind {
             Kind::Check => "checking",
             Kind::Apply => "applying",
         })
@@ -201,43 +209,43 @@ fn stopping() -> Failure {
     Failure::NotRun("the subscriber is being stopped".to_string())
 }
 
-fn written_down(pid: u32) -> String {
+fn pid_file_text(pid: u32) -> String {
     let start_time = start_time_of(pid).unwrap_or_default();
     format!("{pid} {start_time} {}\n", boot_id())
 }
 
-/// The process, if it runs still, which leads its group.
-fn read(note: &str) -> Option<(Pid, NotedProcess)> {
-    let mut words = note.split_ascii_whitespace();
-    let pid: u32 = words.next()?.parse().ok()?;
-    let start_time = words.next()?.parse().ok()?;
-    let process = NotedProcess::find(pid, start_time, words.next()?)?;
+/// Parses a pid file. Returns the process group and its leader, if that process is still running.
+fn parse_pid_file(text: &str) -> Option<(Pid, RecordedProcess)> {
+    let mut fields = text.split_ascii_whitespace();
+    let pid: u32 = fields.next()?.parse().ok()?;
+    let start_time = fields.next()?.parse().ok()?;
+    let process = RecordedProcess::find(pid, start_time, fields.next()?)?;
     Some((Pid::from_raw(pid.cast_signed())?, process))
 }
 
-/// The last words so far, and when nothing more comes.
-fn listen(mut output: io::PipeReader) -> (Arc<Mutex<Vec<u8>>>, Receiver<()>) {
-    let heard = Arc::new(Mutex::new(Vec::new()));
-    let (tell_end, end) = channel();
-    let hears = heard.clone();
+/// Reads the output on a thread. Returns the buffer with its tail, and a channel that signals EOF.
+fn capture(mut output: io::PipeReader) -> (Arc<Mutex<Vec<u8>>>, Receiver<()>) {
+    let tail = Arc::new(Mutex::new(Vec::new()));
+    let (eof, end) = channel();
+    let shared = tail.clone();
     thread::spawn(move || {
         let mut piece = [0; 4096];
         while let Ok(length @ 1..) = output.read(&mut piece) {
-            let mut heard = hears.lock().unwrap_or_else(PoisonError::into_inner);
-            heard.extend(&piece[..length]);
-            let old = heard.len().saturating_sub(WORDS_BYTES_MAX);
-            heard.drain(..old);
+            let mut tail = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            tail.extend(&piece[..length]);
+            let old = tail.len().saturating_sub(OUTPUT_BYTES_MAX);
+            tail.drain(..old);
         }
-        let _ = tell_end.send(());
+        let _ = eof.send(());
     });
-    (heard, end)
+    (tail, end)
 }
 
-fn last_words(heard: &Mutex<Vec<u8>>) -> String {
-    let heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
-    match one_line(&String::from_utf8_lossy(&heard)).as_str() {
+fn tail_text(tail: &Mutex<Vec<u8>>) -> String {
+    let tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
+    match one_line(&String::from_utf8_lossy(&tail)).as_str() {
         "" => String::new(),
-        words => format!(": {words}"),
+        text => format!(": {text}"),
     }
 }
 
@@ -246,9 +254,9 @@ mod tests {
     use super::*;
 
     fn run_here(command: &str, limit_ms: u64) -> Result<(), String> {
-        let folder = tempfile::tempdir().unwrap();
-        let commands = Commands::new(folder.path(), Duration::from_millis(limit_ms));
-        let ended = commands.run(Kind::Check, command, folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let commands = Commands::new(dir.path(), Duration::from_millis(limit_ms));
+        let ended = commands.run(Kind::Check, command, dir.path());
         ended.map_err(|failure| match failure {
             Failure::Refused(why) => why,
             Failure::NotRun(why) => panic!("{why}"),
@@ -256,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_says_why_it_refuses_and_is_ended_when_it_hangs() {
+    fn a_failing_command_reports_its_output_and_a_hanging_one_is_killed() {
         assert_eq!(
             run_here("test \"$PWD\" -ef \"$UNDERSTUDY_DIR\"", 20_000),
             Ok(())
@@ -267,15 +275,15 @@ mod tests {
             refused.contains("exit status: 3: one line 3: no such word"),
             "{refused}"
         );
-        let talks = run_here(
+        let verbose = run_here(
             "head -c 1000000 /dev/zero | tr '\\0' x; echo; echo the end; exit 1",
             20_000,
         );
-        let talks = talks.unwrap_err();
+        let verbose = verbose.unwrap_err();
         assert!(
-            talks.ends_with("the end") && talks.len() < 1_000,
+            verbose.ends_with("the end") && verbose.len() < 1_000,
             "{}",
-            talks.len()
+            verbose.len()
         );
         let hangs = run_here("echo begins; sleep 100", 300).unwrap_err();
         assert!(
@@ -285,43 +293,42 @@ mod tests {
     }
 
     #[test]
-    fn what_the_machine_does_not_let_run_refuses_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let commands = Commands::new(folder.path(), Duration::from_secs(20));
-        let gone = commands.run(Kind::Check, "true", &folder.path().join("gone"));
+    fn a_command_that_cannot_run_is_not_a_refusal() {
+        let dir = tempfile::tempdir().unwrap();
+        let commands = Commands::new(dir.path(), Duration::from_secs(20));
+        let gone = commands.run(Kind::Check, "true", &dir.path().join("gone"));
         assert!(matches!(gone, Err(Failure::NotRun(_))), "{gone:?}");
         let running = commands.clone();
-        let began = folder.path().join("began");
-        let place = folder.path().to_path_buf();
-        let ended =
-            thread::spawn(move || running.run(Kind::Check, "touch began; sleep 60", &place));
+        let began = dir.path().join("began");
+        let path = dir.path().to_path_buf();
+        let ended = thread::spawn(move || running.run(Kind::Check, "touch began; sleep 60", &path));
         while !began.exists() {
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
-        commands.end();
+        commands.stop_all();
         assert_eq!(ended.join().unwrap(), Err(stopping()));
-        let later = commands.run(Kind::Apply, "true", folder.path());
+        let later = commands.run(Kind::Apply, "true", dir.path());
         assert_eq!(later, Err(stopping()));
     }
 
     #[test]
     fn a_command_waits_for_the_one_that_a_killed_process_left() {
-        let folder = tempfile::tempdir().unwrap();
-        let commands = Commands::new(folder.path(), Duration::from_secs(20));
+        let dir = tempfile::tempdir().unwrap();
+        let commands = Commands::new(dir.path(), Duration::from_secs(20));
         let mut left = Command::new("/bin/sh");
         left.arg("-c").arg("sleep 0.5; echo first >> order");
         let mut left = left
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .process_group(0)
             .spawn()
             .unwrap();
-        fs::write(commands.note(Kind::Apply), written_down(left.id())).unwrap();
+        fs::write(commands.pid_file(Kind::Apply), pid_file_text(left.id())).unwrap();
         let reaping = thread::spawn(move || left.wait());
-        let second = commands.run(Kind::Apply, "echo second >> order", folder.path());
+        let second = commands.run(Kind::Apply, "echo second >> order", dir.path());
         assert_eq!(second, Ok(()));
-        let order = fs::read_to_string(folder.path().join("order")).unwrap();
+        let order = fs::read_to_string(dir.path().join("order")).unwrap();
         assert_eq!(order, "first\nsecond\n");
         reaping.join().unwrap().unwrap();
-        assert!(!commands.note(Kind::Apply).exists());
+        assert!(!commands.pid_file(Kind::Apply).exists());
     }
 }

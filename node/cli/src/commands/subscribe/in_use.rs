@@ -1,17 +1,18 @@
-//! Which versions' folders others use, so that they must not go: one that is mounted, as `docker run --volume DIR/current:...` does it,
-//! or in which a process works.
+//! Finds the version directories that are in use and must not be removed: those that are mounted, as by `docker run
+//! --volume DIR/current:...`, or are the working directory of a process.
 //!
-//! Only what this process sees counts: from inside of a container that is little, so the manual says to mount the folder above.
+//! Only the processes that this one can see are checked. Inside a container those are few, so the manual says to mount
+//! the parent directory.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The names of versions, each with who uses it, for people.
+/// Returns those of the versions that are in use, each with a description of the use.
 pub fn in_use(names: &[String]) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+    let mut uses = BTreeMap::new();
     if names.is_empty() {
-        return found;
+        return uses;
     }
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| {
@@ -21,9 +22,9 @@ pub fn in_use(names: &[String]) -> BTreeMap<String, String> {
     let own = fs::read_link("/proc/self/ns/mnt").ok();
     let mut seen: Vec<PathBuf> = Vec::new();
     for (pid, process) in processes {
-        let works_in = fs::read_link(process.join("cwd")).unwrap_or_default();
-        if let Some(name) = names.iter().find(|name| is_in(&works_in, name)) {
-            found.insert(name.clone(), format!("process {pid} works in it"));
+        let cwd = fs::read_link(process.join("cwd")).unwrap_or_default();
+        if let Some(name) = names.iter().find(|name| is_in(&cwd, name)) {
+            uses.insert(name.clone(), format!("process {pid} works in it"));
         }
         // Most processes see the same mounts.
         let mounts = fs::read_link(process.join("ns/mnt")).ok();
@@ -32,29 +33,31 @@ pub fn in_use(names: &[String]) -> BTreeMap<String, String> {
         }
         let text = fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
         for (name, at) in mounted(&text, names) {
-            let whose = match mounts == own {
+            let suffix = match mounts == own {
                 true => String::new(),
                 false => format!(" for process {pid}"),
             };
-            found.insert(name, format!("it is mounted at {at}{whose}"));
+            uses.insert(name, format!("it is mounted at {at}{suffix}"));
         }
         seen.extend(mounts);
     }
-    found
+    uses
 }
 
-/// The versions in a list of mounts, and where each is. The fourth word is the folder that is mounted, as its file system has it.
+/// Finds the versions in a `mountinfo` file, with their mount points. The fourth field is the mounted directory's path
+/// within its file system.
 fn mounted(mounts: &str, names: &[String]) -> Vec<(String, String)> {
     let mounted = mounts.lines().filter_map(|mount| {
-        let mut words = mount.split(' ').skip(3);
-        let (from, at) = (Path::new(words.next()?), words.next()?);
+        let mut fields = mount.split(' ').skip(3);
+        let (from, at) = (Path::new(fields.next()?), fields.next()?);
         let name = names.iter().find(|name| is_in(from, name))?;
         Some((name.clone(), at.to_string()))
     });
     mounted.collect()
 }
 
-/// Whether a path leads into the folder of that version. Its name has a hash: nobody else has one like it.
+/// Returns whether a path is inside that version's directory. The name contains a hash, so no unrelated directory
+/// matches.
 fn is_in(path: &Path, name: &str) -> bool {
     let parts: Vec<_> = path.iter().collect();
     parts

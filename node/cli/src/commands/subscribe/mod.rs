@@ -1,35 +1,40 @@
-//! `understudy subscribe`: keeps a folder with what a namespace has for this machine, for programs in any language.
+//! `understudy subscribe`: keeps a directory in sync with the files of a distribution, so that programs in any language
+//! can use them.
+//!
+//! Each version is written to its own directory, checked with `--check`, made current by switching a symlink, and
+//! announced with `--apply`. An *open update* is a version that still waits for the subscribers' consent, so it is only
+//! checked.
 
 mod command;
 mod contents;
-mod folders;
 mod in_use;
 mod modes;
 mod status;
+mod version_dirs;
 
-use super::client::{ClientFlags, of_client};
+use super::client::{ClientFlags, client_settings};
 use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Output, note};
 use super::show::position_json;
 use super::signals::StopSignals;
 use command::{Commands, Failure, Kind};
 use contents::Unusable;
-use folders::Folders;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use understudy_client::{Error, LogPosition, Subscriber, Subscription, Values, Verdict};
-use understudy_ports::config::ClientConfig;
+use understudy_runtime::config::ClientConfig;
+use version_dirs::VersionDirs;
 
-/// When it is tried again what this machine did not let it do, and how often the status is written.
-const AGAIN_EVERY: Duration = Duration::from_secs(5);
+/// The interval for retries after a local failure, and for rewriting the status file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keep a folder up to date with the files of a distribution.
+/// Keep a directory up to date with the files of a distribution.
 ///
-/// DIR/current leads to the files of the version in use. A new version is another folder: the command of --check may refuse it, then the
-/// link is switched, and the command of --apply runs. Both run in the new folder. Without the cluster it begins with the last version.
+/// DIR/current leads to the files of the version in use. A new version is another directory: the command of --check may refuse it, then the
+/// link is switched, and the command of --apply runs. Both run in the new directory. Without the cluster it begins with the last version.
 /// The command of --check also says whether an update that waits for the subscribers' consent may take effect.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -37,7 +42,7 @@ pub struct Args {
     /// first prefix counts. By default every key
     #[arg(long, short = 's', value_name = "PREFIX", value_delimiter = ',')]
     scope: Vec<String>,
-    /// The folder to keep up to date
+    /// The directory to keep up to date
     #[arg(long, short = 'd', value_name = "DIR")]
     dir: PathBuf,
     /// Check each new version with this command of /bin/sh. If it fails, the last good version stays in use
@@ -71,41 +76,42 @@ pub async fn run(args: Args) -> CommandResult {
         "json" => Output::Json,
         _ => Output::Table,
     };
-    let keeper = Keeper::open(args, output)?;
+    let installer = Installer::open(args, output)?;
     let mut stop = StopSignals::new()?;
-    let Some(subscriber) = keeper.subscribe(&config, &mut stop).await? else {
+    let Some(subscriber) = installer.subscribe(&config, &mut stop).await? else {
         return Ok(Exit::Done);
     };
-    let ended = keeper.run(&subscriber, &mut stop).await;
-    // No update is to wait for it any more.
+    let result = installer.run(&subscriber, &mut stop).await;
+    // Unregister, so that no update waits for this subscriber's consent.
     subscriber.leave().await;
-    // A check may still run. Nobody hears what it says.
-    let _ = spawn_blocking(move || keeper.commands.end()).await;
-    ended
+    // Stop a check that may still be running, because its result is no longer needed.
+    let _ = spawn_blocking(move || installer.commands.stop_all()).await;
+    result
 }
 
+/// Writes, checks and activates the versions of one subscription.
 #[derive(Clone)]
-struct Keeper {
+struct Installer {
     args: Arc<Args>,
-    folders: Arc<Mutex<Folders>>,
+    dirs: Arc<Mutex<VersionDirs>>,
     commands: Commands,
     output: Output,
 }
 
-/// A version that came into use.
-struct Taken {
+/// A version that is now in use.
+struct Installed {
     version: LogPosition,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
-impl Keeper {
-    fn open(args: Args, output: Output) -> Result<Keeper, CommandError> {
-        let folders = Folders::open(&args.dir).map_err(|error| {
+impl Installer {
+    fn open(args: Args, output: Output) -> Result<Installer, CommandError> {
+        let dirs = VersionDirs::open(&args.dir).map_err(|error| {
             let what = format!("{} cannot be used", args.dir.display());
             CommandError::new(Exit::Usage, what, error.to_string(), "")
         })?;
-        Ok(Keeper {
-            folders: Arc::new(Mutex::new(folders)),
+        Ok(Installer {
+            dirs: Arc::new(Mutex::new(dirs)),
             commands: Commands::new(&args.dir, Duration::from_millis(args.command_ms)),
             output,
             args: Arc::new(args),
@@ -113,45 +119,46 @@ impl Keeper {
     }
 
     async fn run(&self, subscriber: &Subscriber, stop: &mut StopSignals) -> CommandResult {
-        let mut told = String::new();
-        while !stop.came {
-            let failed = match self.take(subscriber, stop).await {
-                Ok(Some(taken)) => {
-                    self.say(&taken, subscriber)?;
+        let mut last_warning = String::new();
+        while !stop.received {
+            let failure = match self.install(subscriber, stop).await {
+                Ok(Some(installed)) => {
+                    self.print_installed(&installed, subscriber)?;
                     None
                 }
                 Ok(None) => None,
                 Err(why) => Some(why),
             };
-            self.write_status(subscriber, failed.as_deref()).await;
-            match failed {
+            self.write_status(subscriber, failure.as_deref()).await;
+            match failure {
                 None if self.args.once => return Ok(Exit::Done),
                 Some(why) if self.args.once => {
                     let what = "a version cannot be used";
                     return Err(CommandError::new(Exit::Failed, what, why, ""));
                 }
                 Some(why) => {
-                    if told != why {
+                    if last_warning != why {
                         note!("warning: {why}; it is tried again");
-                        told.clone_from(&why);
+                        last_warning.clone_from(&why);
                     }
-                    self.until_changed(subscriber, stop, Some(&why)).await?;
+                    self.wait_for_change(subscriber, stop, Some(&why)).await?;
                 }
-                None => self.until_changed(subscriber, stop, None).await?,
+                None => self.wait_for_change(subscriber, stop, None).await?,
             }
         }
         Ok(Exit::Done)
     }
 
-    /// Until there is a newer version, or it is time to try the last one again, or it is to stop. Keeps the status up to date meanwhile.
-    async fn until_changed(
+    /// Waits for a newer version, for the time to retry a failed one, or for a stop signal. Keeps the status file up to
+    /// date meanwhile.
+    async fn wait_for_change(
         &self,
         subscriber: &Subscriber,
         stop: &mut StopSignals,
-        failed: Option<&str>,
+        failure: Option<&str>,
     ) -> Result<(), CommandError> {
-        // It came while a command ran.
-        if stop.came {
+        // The signal arrived while a command was running.
+        if stop.received {
             return Ok(());
         }
         loop {
@@ -160,17 +167,17 @@ impl Keeper {
                     return changed.map_err(|error| CommandError::of("the subscription", &error));
                 }
                 () = stop.wait() => return Ok(()),
-                () = tokio::time::sleep(AGAIN_EVERY) => {}
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
             }
-            if failed.is_some() {
+            if failure.is_some() {
                 return Ok(());
             }
             self.write_status(subscriber, None).await;
         }
     }
 
-    /// Also waits for a cluster that is not there yet, and for a version that the check accepts, unless it is to end at once.
-    /// `None`: it was stopped before.
+    /// Starts the subscription. Without `--once`, waits until the cluster is reachable and the check accepts a version.
+    /// Returns `None` if a stop signal comes first.
     async fn subscribe(
         &self,
         config: &ClientConfig,
@@ -180,35 +187,35 @@ impl Keeper {
         let subscription = Subscription::to(&config.namespace, &config.endpoints)
             .scope(self.args.scope.iter().cloned())
             .cache(self.args.dir.join("cache"))
-            .settings(of_client(config)?)
+            .settings(client_settings(config)?)
             .cluster_id(config.cluster_id.parse().ok())
-            .judge(move |next| checks.judge(next));
+            .judge(move |next| checks.check_version(next));
         let subscription = match &self.args.name {
             Some(name) => subscription.name(name),
             None => subscription,
         };
-        // One that ends at once is nobody to wait for.
+        // Updates should not wait for a subscriber that exits right away.
         let subscription = match self.args.without_consent || self.args.once {
             true => subscription.without_consent(),
             false => subscription,
         };
-        let waits = |why: &Error| note!("waiting: {}", one_line(&why.to_string()));
+        let on_wait = |why: &Error| note!("waiting: {}", one_line(&why.to_string()));
         let subscriber = match self.args.once {
             true => tokio::select! {
                 started = subscription.fresh().start() => started.map(Some),
                 () = stop.wait() => Ok(None),
             },
-            false => subscription.start_until(waits, stop.wait()).await,
+            false => subscription.start_until(on_wait, stop.wait()).await,
         };
         subscriber.map_err(|error| CommandError::of("the subscription", &error))
     }
 
-    /// Whether this machine can use a version.
-    fn judge(&self, next: &Values) -> Verdict {
-        // Others use the folders while the command runs.
-        let written = self.folders().write_to_check(next);
+    /// Decides whether this machine can use a version.
+    fn check_version(&self, next: &Values) -> Verdict {
+        // Release the lock before the command runs, because other tasks use the directories meanwhile.
+        let written = self.dirs().write_to_check(next);
         let verdict = match (written, &self.args.check) {
-            (Ok(folder), Some(command)) => match self.commands.run(Kind::Check, command, &folder) {
+            (Ok(dir), Some(command)) => match self.commands.run(Kind::Check, command, &dir) {
                 Ok(()) => Verdict::Good,
                 Err(Failure::Refused(why)) => Verdict::Refused(why),
                 Err(Failure::NotRun(why)) => Verdict::Hindered(why),
@@ -228,7 +235,7 @@ impl Keeper {
                     true => note!("an open update of version {version} is refused: {why}"),
                     false => note!("version {version} is refused: {why}"),
                 }
-                self.tell(&json!({
+                self.print_json_event(&json!({
                     "event": "refused",
                     "version": position_json(version),
                     "why": why,
@@ -239,115 +246,121 @@ impl Keeper {
         verdict
     }
 
-    /// Puts the newest good version in use, unless it is. Once it has begun to, a stop waits for the command of --apply, and only
-    /// another one ends that. `None`: it was stopped before.
-    async fn take(
+    /// Activates the newest accepted version, if it is not in use yet. Once the switch has begun, the first stop signal
+    /// waits for the `--apply` command, and only a second one kills it. Returns `None` if a stop signal comes before
+    /// the switch.
+    async fn install(
         &self,
         subscriber: &Subscriber,
         stop: &mut StopSignals,
-    ) -> Result<Option<Taken>, String> {
+    ) -> Result<Option<Installed>, String> {
         let values = subscriber.values();
-        let (version, keeper) = (values.version(), self.clone());
+        let (version, installer) = (values.version(), self.clone());
         let written = spawn_blocking(move || {
-            let mut folders = keeper.folders();
-            let folder = folders.write_to_use(&values).map_err(|why| match why {
+            let mut dirs = installer.dirs();
+            let dir = dirs.write_to_use(&values).map_err(|why| match why {
                 Unusable::NoFiles(why) | Unusable::Machine(why) => why,
             })?;
-            let (before, is_applied) = (folders.current(), folders.is_applied(&folder));
-            Ok::<_, String>((folder, before, is_applied))
+            let (previous, is_applied) = (dirs.current(), dirs.is_applied(&dir));
+            Ok::<_, String>((dir, previous, is_applied))
         });
-        let (folder, before, is_applied) = ended(written.await)?;
+        let (dir, previous, is_applied) = flatten(written.await)?;
         if !is_applied {
-            if before.is_some() && self.args.spread_ms > 0 {
+            if previous.is_some() && self.args.spread_ms > 0 {
                 let wait = self.args.spread_ms as f64 * rand::random::<f64>();
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(wait as u64)) => {}
                     () = stop.wait() => return Ok(None),
                 }
             }
-            let (keeper, switched) = (self.clone(), folder.clone());
-            let mut applying = spawn_blocking(move || keeper.apply(&switched, before.as_deref()));
+            let (installer, switched) = (self.clone(), dir.clone());
+            let mut applying =
+                spawn_blocking(move || installer.apply(&switched, previous.as_deref()));
             let applied = loop {
-                let is_second = stop.came;
+                let is_second = stop.received;
                 tokio::select! {
                     applied = &mut applying => break applied,
                     () = stop.wait() => {}
                 }
                 if is_second {
                     let commands = self.commands.clone();
-                    drop(spawn_blocking(move || commands.end()));
+                    drop(spawn_blocking(move || commands.stop_all()));
                 }
             };
-            ended(applied)?;
+            flatten(applied)?;
         }
-        Ok(Some(Taken { version, folder }))
+        Ok(Some(Installed { version, dir }))
     }
 
-    fn say(&self, taken: &Taken, subscriber: &Subscriber) -> Result<(), CommandError> {
-        let (version, folder) = (taken.version, &taken.folder);
+    fn print_installed(
+        &self,
+        installed: &Installed,
+        subscriber: &Subscriber,
+    ) -> Result<(), CommandError> {
+        let (version, dir) = (installed.version, &installed.dir);
         let age_ms = subscriber.age().map(|age| age.as_millis() as u64);
         let document = json!({
             "event": "applied",
             "version": position_json(version),
-            "folder": folder.to_string_lossy(),
+            "folder": dir.to_string_lossy(),
             "age_ms": age_ms,
         });
         Ok(self.output.line(&document, || {
             let age = age_ms.map_or("of unknown age".to_string(), |ms| {
                 format!("at most {} s old", ms.div_ceil(1000))
             });
-            format!("{version}  {}  {age}", folder.display())
+            format!("{version}  {}  {age}", dir.display())
         })?)
     }
 
-    fn apply(&self, folder: &Path, before: Option<&Path>) -> Result<(), String> {
+    fn apply(&self, dir: &Path, previous: Option<&Path>) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("the version cannot be put in use: {error}");
-        self.folders().switch(folder).map_err(failed)?;
+        self.dirs().switch(dir).map_err(failed)?;
         if let Some(command) = &self.args.apply
-            && let Err(failure) = self.commands.run(Kind::Apply, command, folder)
+            && let Err(failure) = self.commands.run(Kind::Apply, command, dir)
         {
-            // The next start tries it again.
+            // The version is not marked as applied, so the next start runs the command again.
             let why = failure.why();
             note!("warning: {why}");
-            self.tell(&json!({ "event": "apply_failed", "why": why }));
+            self.print_json_event(&json!({ "event": "apply_failed", "why": why }));
         } else {
-            self.folders().applied(folder).map_err(failed)?;
+            self.dirs().mark_applied(dir).map_err(failed)?;
         }
-        let before = before.filter(|before| *before != folder);
-        if let Err(error) = self.folders().remove_others(folder, before) {
-            // It goes with the next one.
+        let previous = previous.filter(|previous| *previous != dir);
+        if let Err(error) = self.dirs().remove_others(dir, previous) {
+            // The removal is retried with the next version.
             note!("warning: an old version cannot be removed: {error}");
         }
         Ok(())
     }
 
-    /// `failed`: why the newest good version could not be put in use.
+    /// Writes the status file. `failed` is the reason why the newest accepted version could not be activated.
     async fn write_status(&self, subscriber: &Subscriber, failed: Option<&str>) {
-        let status = status::document(subscriber, self.folders().current().as_deref(), failed);
-        let keeper = self.clone();
+        let status = status::document(subscriber, self.dirs().current().as_deref(), failed);
+        let installer = self.clone();
         let written = spawn_blocking(move || {
             let text = format!("{status:#}\n");
-            keeper.folders().note(status::FILE, text.as_bytes())
+            installer.dirs().replace_file(status::FILE, text.as_bytes())
         });
-        // Whoever reads it sees how old it is.
+        // Ignore errors: a reader can tell from the timestamp that the file is stale.
         let _ = written.await;
     }
 
-    /// On standard error a person was told already.
-    fn tell(&self, document: &Value) {
+    /// Prints an event in JSON mode only. The text for the operator has already gone to standard error.
+    fn print_json_event(&self, document: &Value) {
         if self.output.is_json() {
             let _ = self.output.line(document, String::new);
         }
     }
 
-    fn folders(&self) -> MutexGuard<'_, Folders> {
-        self.folders.lock().unwrap_or_else(PoisonError::into_inner)
+    fn dirs(&self) -> MutexGuard<'_, VersionDirs> {
+        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What a thread came to.
-fn ended<T>(ended: Result<Result<T, String>, tokio::task::JoinError>) -> Result<T, String> {
-    ended.unwrap_or_else(|error| Err(error.to_string()))
+/// Flattens the result of a blocking task.
+fn flatten<T>(joined: Result<Result<T, String>, tokio::task::JoinError>) -> Result<T, String> {
+    joined.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 #[cfg(test)]
@@ -367,16 +380,16 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().to_str().unwrap();
         let line = ["subscribe", "--dir", dir, "--apply", "test -e ../../ready"];
-        let keeper = Keeper::open(Line::parse_from(line).args, Output::Table).unwrap();
+        let installer = Installer::open(Line::parse_from(line).args, Output::Table).unwrap();
         let version = root.path().join("versions/1.4-a");
         fs::create_dir(&version).unwrap();
         for is_ready in [false, true] {
             if is_ready {
                 fs::write(root.path().join("ready"), "").unwrap();
             }
-            keeper.apply(&version, None).unwrap();
+            installer.apply(&version, None).unwrap();
             assert!(root.path().join("current").is_dir());
-            assert_eq!(keeper.folders().is_applied(&version), is_ready);
+            assert_eq!(installer.dirs().is_applied(&version), is_ready);
         }
     }
 }

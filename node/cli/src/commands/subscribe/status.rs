@@ -1,16 +1,17 @@
-//! The file `status.json` in a subscriber's folder: which version is in use, how old that is, and why it is not the newest.
+//! The file `status.json` in a subscriber's directory: the version in use, how fresh it is, and why it is not the
+//! newest.
 
 use super::super::exit::one_line;
 use super::super::show::position_json;
 use serde_json::{Value, json};
 use std::path::Path;
 use understudy_client::Subscriber;
-use understudy_ports::clock;
+use understudy_runtime::clock;
 
 pub const FILE: &str = "status.json";
 
-/// A file does not grow older by itself: it has moments, and not an age.
-pub fn document(subscriber: &Subscriber, folder: Option<&Path>, failed: Option<&str>) -> Value {
+/// Builds the status. It has timestamps instead of an age, because an age in a file would go stale.
+pub fn document(subscriber: &Subscriber, dir: Option<&Path>, failed: Option<&str>) -> Value {
     let now = clock::unix_ms();
     let newest_at = subscriber
         .age()
@@ -20,7 +21,7 @@ pub fn document(subscriber: &Subscriber, folder: Option<&Path>, failed: Option<&
         .map(|error| one_line(&error.to_string()));
     json!({
         "version": position_json(subscriber.version()),
-        "folder": folder.map(Path::to_string_lossy),
+        "folder": dir.map(Path::to_string_lossy),
         "newest_at": newest_at.map(clock::utc),
         "newest_at_ms": newest_at,
         "refused": subscriber.rejected(),

@@ -1,7 +1,8 @@
-//! The `Heartbeat` service of a manager: nodes register, beat, ask and follow the tables here.
+//! The `Heartbeat` service of a manager. Nodes use it to register, send heartbeats and requests, and follow the
+//! *tables*, the cluster metadata that the managers replicate.
 //!
-//! The payloads are those of [`understudy_ports::wire::manager_calls`] and of the protocol crate. A call of another cluster is refused; only a
-//! first registration may come without a cluster id.
+//! The payloads are those of [`understudy_wire::manager_calls`] and of the protocol crate. A call from another
+//! cluster is refused. Only a node's first registration and an agent's calls may lack the cluster id.
 
 use super::tables::unexpected;
 use crate::raft::{ClusterControl, Group, LeaderRequest, TablesView};
@@ -13,11 +14,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use understudy_ports::tls::{Caller, Certificate, Role};
-use understudy_ports::wire::manager_calls::{
-    ExitReportState, FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest,
-    RegisterResponse, from_seen_tables, to_seen_tables,
-};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::heartbeat_server::Heartbeat;
 use understudy_proto::v1::{ControlRequest, ControlResponse, ManagersVersion};
@@ -27,15 +23,20 @@ use understudy_protocol::features::Feature;
 use understudy_protocol::tables::{
     Answer, Command, Envelope, LaunchId, Registration, TableChange, Tables,
 };
+use understudy_runtime::tls::{Caller, Certificate, Role};
+use understudy_wire::manager_calls::{
+    ExitReportState, FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest,
+    RegisterResponse, from_seen_tables, to_seen_tables,
+};
 
-/// How long a command of a node may take.
-const LIMIT: Duration = Duration::from_secs(5);
-/// Bytes of a snapshot of the tables in one message.
+/// The timeout for a node's command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum size of a part of a table snapshot in one message.
 const CHUNK_BYTES: usize = 1024 * 1024;
-/// Changes in one message.
+/// The number of changes after which a message ends, at the next revision boundary.
 const CHANGES_PER_MESSAGE: usize = 1_024;
-/// How often a stream of the tables looks for a change of the managers, which is none of the tables.
-const MANAGERS_LOOK: Duration = Duration::from_millis(500);
+/// The interval at which a stream checks for a new list of managers. That list is not part of the tables.
+const MANAGERS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The service on a manager's internal port.
 #[derive(Clone, Debug)]
@@ -49,123 +50,130 @@ impl HeartbeatServer {
         HeartbeatServer { group, control }
     }
 
-    /// The call is of this cluster, and its caller (`who`) has seen no later tables.
-    async fn admit(&self, request: &ControlRequest, who: &str) -> Result<(), Failure> {
-        self.check(request)?;
+    /// Checks that the call is from this cluster, and that the caller has not seen later tables than the managers have.
+    async fn admit(&self, request: &ControlRequest, caller_name: &str) -> Result<(), Failure> {
+        self.check_cluster_id(request)?;
         match request.tables.map(to_seen_tables) {
-            Some(seen) => self.group.heed(seen, who).await,
+            Some(seen) => self.group.check_tables(seen, caller_name).await,
             None => Ok(()),
         }
     }
 
-    fn check(&self, request: &ControlRequest) -> Result<(), Failure> {
-        let here = self.group.stale()?.look(|tables| tables.cluster());
-        match (here, ClusterId::from_slice(&request.cluster_id)) {
-            (Some(here), Some(there)) if here == there => Ok(()),
+    fn check_cluster_id(&self, request: &ControlRequest) -> Result<(), Failure> {
+        let ours = self.group.stale()?.with(|tables| tables.cluster());
+        match (ours, ClusterId::from_slice(&request.cluster_id)) {
+            (Some(ours), Some(theirs)) if ours == theirs => Ok(()),
             (None, _) => Err(Failure::no(
                 Reason::Starting,
                 "the cluster is not founded yet",
             )),
             (_, None) => Err(Failure::field("cluster_id", "cluster_id has 16 bytes")),
-            (Some(here), Some(there)) => {
+            (Some(ours), Some(theirs)) => {
                 if request.manager == self.group.id() {
-                    self.group.was_of_another_cluster(there);
+                    self.group.on_other_cluster(theirs);
                 }
                 let why =
-                    format!("the call is of another cluster ({there}), here is cluster {here}");
+                    format!("the call is from another cluster ({theirs}); this is cluster {ours}");
                 Err(Failure::no(Reason::NotAllowed, why))
             }
         }
     }
 
-    /// The answer, and the managers where the caller has an older list of them.
+    /// Encodes the response, and adds the list of managers if the caller's list is older.
     fn encode<T: Serialize>(
         &self,
-        caller: Option<ManagersVersion>,
+        known_version: Option<ManagersVersion>,
         answer: &T,
     ) -> Result<Response<ControlResponse>, Status> {
         Ok(Response::new(ControlResponse {
             payload: message::encode(answer).into(),
-            managers: caller.and_then(|known| self.group.list_newer_than(known)),
+            managers: known_version.and_then(|known| self.group.list_newer_than(known)),
             asks_for_roles: false,
             ..ControlResponse::default()
         }))
     }
 
-    /// Whether a process may call its node so. A new node needs a certificate with its name. One that the tables know by its store comes
-    /// back under any: it was let in before, and refused it would be missing after a power cut. `Ok(Some)`: what to warn of.
+    /// Checks that the caller may register a node under this name. A new node needs a certificate with its name. A node
+    /// whose store the tables know may return with any certificate: it was admitted before, and refusing it would leave
+    /// it missing after a power cut. `Ok(Some)` holds a warning to log.
     async fn check_name(
         &self,
-        asked: &Registration,
+        registration: &Registration,
         caller: Option<&Caller>,
     ) -> Result<Option<String>, Failure> {
         let certificate = caller.and_then(Caller::certificate);
-        let name = &asked.name;
-        let Some(other) = certificate.filter(|shown| !is_of(shown, name)) else {
+        let name = &registration.name;
+        let Some(other) = certificate.filter(|certificate| !matches_name(certificate, name)) else {
             return Ok(None);
         };
-        let whose = other.whose();
-        // This manager may have started just now, and lack what the others know.
-        let tables = self.group.read(LIMIT).await?;
-        let may_come = tables.look(|tables| {
-            let is_known = tables.nodes().any(|node| node.store == asked.store);
+        let subject = other.whose();
+        // A linearizable read, because this manager may have just started and be behind the others.
+        let tables = self.group.read(COMMAND_TIMEOUT).await?;
+        let is_allowed = tables.with(|tables| {
+            let is_known = tables.nodes().any(|node| node.store == registration.store);
             is_known || !tables.access().is_on()
         });
-        if may_come {
+        if is_allowed {
             return Ok(Some(format!(
-                "node {name} shows the certificate of {whose}: while this cluster goes by grants, a new node needs one with its name"
+                "node {name} shows the certificate of {subject}: while grants are on, a new node needs a certificate with its own name"
             )));
         }
         let why = format!(
-            "the new node is called {name}, and its certificate is that of {whose}: name the node so (name), or make a certificate that has \
+            "the new node is called {name}, and its certificate is that of {subject}: give the node that name (setting name), or make a certificate that has \
              its name among the hosts (understudy cert create-server)"
         );
         Err(Failure::no(Reason::NotAllowed, why))
     }
 
-    /// An agent tells of ends; all else is asked by nodes.
+    /// Checks that the caller is a node. An agent may only report process exits.
     fn check_is_node(&self, caller: Option<&Caller>) -> Result<(), Failure> {
         let certificate = caller.and_then(Caller::certificate);
-        let Some(other) = certificate.filter(|shown| !shown.roles.contains(&Role::Node)) else {
+        let Some(other) =
+            certificate.filter(|certificate| !certificate.roles.contains(&Role::Node))
+        else {
             return Ok(());
         };
-        if self.group.stale()?.look(|tables| !tables.access().is_on()) {
+        if self.group.stale()?.with(|tables| !tables.access().is_on()) {
             return Ok(());
         }
-        let whose = other.whose();
+        let subject = other.whose();
         let why = format!(
-            "only a certificate with the role node asks for that, and the caller shows that of {whose}"
+            "this request needs a certificate with the role node, and the caller shows that of {subject}"
         );
         Err(Failure::no(Reason::PermissionDenied, why))
     }
 
-    /// Until the tables' clock is set, every client id is one from the future, and a refusal would name no time to go by.
+    /// Fails until the tables' clock is set. Before that, every client id would seem to be from the future, and the
+    /// refusal could name no valid time.
     fn check_clock(&self) -> Result<(), Failure> {
-        if self.group.stale()?.look(|tables| tables.clock_ms()) > 0 {
+        if self.group.stale()?.with(|tables| tables.clock_ms()) > 0 {
             return Ok(());
         }
-        let why =
-            "the cluster's clock is not set yet; if that lasts, the leading manager's log says why";
+        let why = "the cluster's clock is not set yet; if this persists, the leading manager's log says why";
         Err(Failure::no(Reason::Starting, why))
     }
 
-    /// `id`: drawn by a node for itself, perhaps long ago.
+    /// Proposes a node's command. A client id contains a timestamp, and the node may have generated `id` long ago. So
+    /// the timestamp is replaced with one that the tables accept.
     async fn run(&self, id: RequestId, command: Command) -> Result<Answer, Failure> {
         let view = self.group.stale()?;
         let id = RequestId {
-            client: view.look(|tables| tables.id_of_server(id.client)),
+            client: view.with(|tables| tables.id_of_server(id.client)),
             ..id
         };
-        let answer = self.group.propose(Envelope { id, command }, LIMIT).await?;
+        let answer = self
+            .group
+            .propose(Envelope { id, command }, COMMAND_TIMEOUT)
+            .await?;
         answer.map_err(Failure::from)
     }
 
-    async fn answer(&self, asked: NodeRequest) -> Result<NodeResponse, Failure> {
-        match asked {
+    async fn handle(&self, req: NodeRequest) -> Result<NodeResponse, Failure> {
+        match req {
             NodeRequest::RegisterSession { id, client, owner } => {
                 self.check_clock()?;
                 let view = self.group.stale()?;
-                let owner = owner.filter(|_| view.look(|tables| tables.may_use(Feature::Access)));
+                let owner = owner.filter(|_| view.with(|tables| tables.may_use(Feature::Access)));
                 let command = match owner {
                     Some(owner) => Command::OpenSession { client, owner },
                     None => Command::RegisterSession { client },
@@ -178,17 +186,18 @@ impl HeartbeatServer {
             NodeRequest::Exit(report) => {
                 let launch = report.launch.clone();
                 self.group
-                    .ask_leader(LeaderRequest::Exit(report), LIMIT)
+                    .ask_leader(LeaderRequest::Exit(report), COMMAND_TIMEOUT)
                     .await?;
-                Ok(NodeResponse::Exit(self.known_of(&launch)?))
+                Ok(NodeResponse::Exit(self.exit_state(&launch)?))
             }
         }
     }
 
-    /// By this manager's own tables, which may be behind the leader's: whoever asked asks again.
-    fn known_of(&self, launch: &LaunchId) -> Result<ExitReportState, Failure> {
+    /// Returns whether the local tables record that the process of this launch (one start of a node by its agent) has
+    /// ended. They may be behind the leader's tables, in which case the caller retries.
+    fn exit_state(&self, launch: &LaunchId) -> Result<ExitReportState, Failure> {
         let view = self.group.stale()?;
-        Ok(view.look(|tables| match tables.launched(launch) {
+        Ok(view.with(|tables| match tables.node_by_launch(launch) {
             Some(node) if node.ended >= node.incarnation => ExitReportState::Ended,
             Some(_) => ExitReportState::NotYet,
             None => ExitReportState::Unknown,
@@ -205,17 +214,17 @@ impl Heartbeat for HeartbeatServer {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         if !request.cluster_id.is_empty() {
-            self.check(&request)?;
+            self.check_cluster_id(&request)?;
         }
-        let asked: RegisterRequest = decode(&request)?;
+        let req: RegisterRequest = decode(&request)?;
         if !request.cluster_id.is_empty() {
-            let who = format!("node {}", asked.registration.name);
-            self.admit(&request, &who).await?;
+            let caller_name = format!("node {}", req.registration.name);
+            self.admit(&request, &caller_name).await?;
         }
-        let warning = self.check_name(&asked.registration, caller.as_ref());
+        let warning = self.check_name(&req.registration, caller.as_ref());
         let warning = warning.await?;
-        let command = Command::RegisterNode(asked.registration);
-        let process = match self.run(asked.id, command).await? {
+        let command = Command::RegisterNode(req.registration);
+        let process = match self.run(req.id, command).await? {
             Answer::Registered { process } => process,
             other => return Err(unexpected(&other).into()),
         };
@@ -224,9 +233,9 @@ impl Heartbeat for HeartbeatServer {
         }
         let cluster = self
             .group
-            .read(LIMIT)
+            .read(COMMAND_TIMEOUT)
             .await?
-            .look(|tables| tables.cluster());
+            .with(|tables| tables.cluster());
         let cluster = cluster
             .ok_or_else(|| Failure::no(Reason::Starting, "the cluster is not founded yet"))?;
         let managers = self.group.managers().into_iter();
@@ -244,17 +253,19 @@ impl Heartbeat for HeartbeatServer {
         request: Request<ControlRequest>,
     ) -> Result<Response<ControlResponse>, Status> {
         let request = request.into_inner();
-        self.check(&request)?;
+        self.check_cluster_id(&request)?;
         let beat: HeartbeatRequest = decode(&request)?;
-        let who = format!("node {}", beat.process.node);
-        self.admit(&request, &who).await?;
+        let caller_name = format!("node {}", beat.process.node);
+        self.admit(&request, &caller_name).await?;
         if request.tables.is_none() {
-            // Of an earlier version, which tells that only.
-            self.group.heed_revision(beat.follows, &who).await?;
+            // A node of an earlier version reports only the revision that it has seen.
+            self.group
+                .check_revision(beat.follows, &caller_name)
+                .await?;
         }
         let answer = self.control.heartbeat(beat).await?;
         let mut response = self.encode(request.managers, &answer)?;
-        let leads_with = self.group.leads_with();
+        let leads_with = self.group.leader_tables();
         response.get_mut().tables = leads_with.and_then(from_seen_tables);
         Ok(response)
     }
@@ -265,16 +276,17 @@ impl Heartbeat for HeartbeatServer {
     ) -> Result<Response<ControlResponse>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
-        let asked = decode(&request)?;
-        // An agent is of a machine and of no cluster; what it names was drawn at random and is nobody else's.
-        let of_agent = matches!(asked, NodeRequest::Exit(_)) && request.cluster_id.is_empty();
-        if !of_agent {
+        let req = decode(&request)?;
+        // An agent belongs to a machine, not to a cluster. The launch id that it reports is random, so it cannot match
+        // another process.
+        let is_from_agent = matches!(req, NodeRequest::Exit(_)) && request.cluster_id.is_empty();
+        if !is_from_agent {
             self.admit(&request, "a node").await?;
         }
-        if !matches!(asked, NodeRequest::Exit(_)) {
+        if !matches!(req, NodeRequest::Exit(_)) {
             self.check_is_node(caller.as_ref())?;
         }
-        let answer = self.answer(asked).await?;
+        let answer = self.handle(req).await?;
         self.encode(request.managers, &answer)
     }
 
@@ -283,13 +295,13 @@ impl Heartbeat for HeartbeatServer {
         request: Request<ControlRequest>,
     ) -> Result<Response<ControlResponse>, Status> {
         let request = request.into_inner();
-        // An agent is of a machine and of no cluster.
+        // An agent belongs to a machine, and sends no cluster id.
         if !request.cluster_id.is_empty() {
-            self.check(&request)?;
+            self.check_cluster_id(&request)?;
         }
         let view = self.group.stale();
         let has_grants = |tables: &Tables| tables.access().is_on();
-        let asks_for_roles = view.map_or(true, |view| view.look(has_grants));
+        let asks_for_roles = view.map_or(true, |view| view.with(has_grants));
         Ok(Response::new(ControlResponse {
             managers: self
                 .group
@@ -307,20 +319,20 @@ impl Heartbeat for HeartbeatServer {
     ) -> Result<Response<Self::FollowStream>, Status> {
         let request = request.into_inner();
         self.admit(&request, "a node").await?;
-        let asked: FollowRequest = decode(&request)?;
+        let req: FollowRequest = decode(&request)?;
         let view = self.group.stale()?;
         let (items, stream) = mpsc::channel(8);
-        let managers = Managers {
+        let managers = ManagerListSender {
             group: self.group.clone(),
             known: request.managers,
         };
-        tokio::spawn(follow(view, managers, asked.after, items));
+        tokio::spawn(follow(view, managers, req.after, items));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
 
-/// Whether the certificate is for a node of that name: its own, or that of one of its hosts, with or without the domain.
-fn is_of(certificate: &Certificate, name: &str) -> bool {
+/// Returns whether `name` is the certificate's name or one of its hosts, with or without the domain.
+fn matches_name(certificate: &Certificate, name: &str) -> bool {
     let is_short_for = |short: &str, long: &str| {
         let domain = long.strip_prefix(short);
         domain.is_some_and(|domain| domain.is_empty() || domain.starts_with('.'))
@@ -332,15 +344,16 @@ fn is_of(certificate: &Certificate, name: &str) -> bool {
 
 type Items = mpsc::Sender<Result<ControlResponse, Status>>;
 
-/// What the caller of a stream knows of the managers.
-struct Managers {
+/// Sends the list of managers to a stream's caller whenever the list changes.
+struct ManagerListSender {
     group: Group,
-    /// `None`: it wants to know nothing.
+    /// The version of the list that the caller has. `None` if the caller does not want the list.
     known: Option<ManagersVersion>,
 }
 
-impl Managers {
-    /// In a message without changes, which says nothing else.
+impl ManagerListSender {
+    /// Sends the list of managers if there is a newer one, in a message without table changes. Returns `None` if the
+    /// stream is closed.
     async fn send(&mut self, items: &Items, revision: Revision) -> Option<()> {
         let Some(managers) = self
             .known
@@ -350,9 +363,9 @@ impl Managers {
         };
         self.known = managers.version;
         let changes = Vec::new();
-        let nothing = FollowItem::Changes { revision, changes };
+        let no_changes = FollowItem::Changes { revision, changes };
         let response = ControlResponse {
-            payload: message::encode(&nothing).into(),
+            payload: message::encode(&no_changes).into(),
             managers: Some(managers),
             asks_for_roles: false,
             ..ControlResponse::default()
@@ -361,8 +374,13 @@ impl Managers {
     }
 }
 
-/// Sends the tables when needed and then every change, until the caller goes away.
-async fn follow(view: TablesView, mut managers: Managers, after: Option<Revision>, items: Items) {
+/// Sends a snapshot of the tables if needed and then every change, until the caller disconnects.
+async fn follow(
+    view: TablesView,
+    mut managers: ManagerListSender,
+    after: Option<Revision>,
+    items: Items,
+) {
     let mut revisions = view.revisions();
     let mut known = after;
     loop {
@@ -382,16 +400,17 @@ async fn follow(view: TablesView, mut managers: Managers, after: Option<Revision
         }
         tokio::select! {
             changed = revisions.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(MANAGERS_LOOK) => {}
+            () = tokio::time::sleep(MANAGERS_POLL_INTERVAL) => {}
             () = items.closed() => return,
         }
     }
 }
 
-/// What came after a revision, nothing while this manager is behind it. `None`: it is not kept.
+/// Returns the changes after the revision `known`, which are none while this manager is behind that revision. Returns
+/// `None` if a snapshot is needed.
 fn changes(view: &TablesView, known: Option<Revision>) -> Option<(Revision, Vec<TableChange>)> {
     let known = known?;
-    view.look(|tables| {
+    view.with(|tables| {
         let changes = tables.changes_after(known).ok()?.cloned().collect();
         Some((tables.revision().max(known), changes))
     })
@@ -412,7 +431,8 @@ async fn send_changes(items: &Items, revision: Revision, changes: Vec<TableChang
     Some(())
 }
 
-/// All changes of one revision go together, so that a break leaves no part of it.
+/// Splits off the changes for one message. The changes of one revision stay together, so that a broken stream never
+/// delivers part of a revision.
 fn split(changes: &[TableChange]) -> (&[TableChange], &[TableChange]) {
     let mut end = changes.len().min(CHANGES_PER_MESSAGE);
     while end < changes.len() && changes[end].revision == changes[end - 1].revision {
@@ -422,8 +442,8 @@ fn split(changes: &[TableChange]) -> (&[TableChange], &[TableChange]) {
 }
 
 async fn send_tables(items: &Items, view: &TablesView) -> Option<Revision> {
-    // Encoding takes longer than copying, and applying waits for whoever looks.
-    let tables = view.look(Clone::clone);
+    // Clone first: encoding takes longer than copying, and Raft cannot apply entries while the tables are borrowed.
+    let tables = view.with(Clone::clone);
     let revision = tables.revision();
     let mut rest = Bytes::from(tables.encode());
     loop {

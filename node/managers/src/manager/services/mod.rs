@@ -1,6 +1,7 @@
-//! The managers' gRPC services: each decodes, checks bounds, asks the group, and encodes the answer.
+//! The managers' gRPC services. Each one decodes a request, checks its limits, calls the Raft group and encodes the
+//! response.
 //!
-//! The `Raft` service stands with the group that it belongs to, in `raft/`.
+//! The `Raft` service is in `raft/`, with the group that it belongs to.
 
 pub mod cluster;
 pub mod heartbeat;

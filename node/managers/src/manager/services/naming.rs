@@ -1,4 +1,6 @@
-//! The `Naming` service of a manager: routes, bindings, and streams of their changes without a hole.
+//! The `Naming` service of a manager: routes, bindings, and gapless streams of their changes.
+//!
+//! A *route* lists the nodes that serve a namespace's shards. A *binding* maps a name to endpoints.
 
 use super::tables::{TablesAccess, unknown_namespace};
 use crate::raft::{Group, TablesView};
@@ -10,10 +12,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use understudy_ports::access::{On, Who, who};
-use understudy_ports::wire::deadline::call_limit;
-use understudy_ports::wire::manager_calls::FOLDER_BINDINGS;
-use understudy_ports::wire::tables::{addresses, binding, nodes, primary, state};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::BINDINGS_PAGE_BYTES_MAX;
 use understudy_proto::limits::KNOWN_NODES_MAX;
@@ -28,10 +26,15 @@ use understudy_proto::{NamespaceId, Revision, ShardId};
 use understudy_protocol::tables::access::{GRANTS_FROM_FOUNDING, Right};
 use understudy_protocol::tables::recovery::RECOVERY;
 use understudy_protocol::tables::{Changed, Command, Namespace, ShardRow, TableChange, Tables};
+use understudy_runtime::access::{Principal, Resource, principal_of};
+use understudy_wire::deadline::call_timeout;
+use understudy_wire::manager_calls::DIR_BINDINGS;
+use understudy_wire::tables::{addresses, binding, node_ids, primary_id, state_name};
 
-/// A route is a hint that nodes correct: with no leader in that time it is given from this manager's own copy.
-const ROUTE_LIMIT: Duration = Duration::from_secs(1);
-/// Messages of a watch that wait for a slow caller; beyond it the watch waits.
+/// The timeout for reading a route through the leader. After it the local tables are used, because a route is only a
+/// hint that nodes correct.
+const ROUTE_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of messages that a watch buffers for a slow caller before it blocks.
 const WATCH_MESSAGES: usize = 16;
 
 /// The service on a manager's public port.
@@ -47,15 +50,20 @@ impl NamingServer {
         }
     }
 
-    async fn route_view(&self, limit: Duration) -> Result<TablesView, Failure> {
-        match self.access.group.read(limit.min(ROUTE_LIMIT)).await {
+    async fn route_view(&self, timeout: Duration) -> Result<TablesView, Failure> {
+        match self
+            .access
+            .group
+            .read(timeout.min(ROUTE_READ_TIMEOUT))
+            .await
+        {
             Ok(view) => Ok(view),
             Err(_) => self.access.group.stale(),
         }
     }
 }
 
-/// Their public addresses.
+/// Returns the managers' public addresses.
 fn managers(group: &Group) -> Vec<String> {
     let managers = group.managers().into_iter();
     managers
@@ -64,14 +72,17 @@ fn managers(group: &Group) -> Vec<String> {
         .collect()
 }
 
-/// By some names the managers know each other's data folders: another value would end a manager for good. By another one a new cluster
-/// begins with grants: in plain text nobody would get in any more. And one numbers the recoveries of the managers.
-fn not_of_managers(field: &str, name: &str) -> Result<(), Failure> {
-    let reserved = [FOLDER_BINDINGS, GRANTS_FROM_FOUNDING, RECOVERY];
-    match reserved.iter().find(|begin| name.starts_with(**begin)) {
-        Some(begin) => Err(Failure::field(
+/// Refuses names that the managers use themselves:
+///
+/// - The ids of the managers' data directories. Another value would exclude a manager for good.
+/// - The flag that a new cluster starts with grants. Without TLS it would lock out every caller.
+/// - The counter of the managers' recoveries.
+fn check_not_reserved(field: &str, name: &str) -> Result<(), Failure> {
+    let reserved = [DIR_BINDINGS, GRANTS_FROM_FOUNDING, RECOVERY];
+    match reserved.iter().find(|prefix| name.starts_with(**prefix)) {
+        Some(prefix) => Err(Failure::field(
             field,
-            format!("names that begin with {begin} belong to the managers"),
+            format!("names that begin with {prefix} belong to the managers"),
         )),
         None => Ok(()),
     }
@@ -85,14 +96,14 @@ impl Naming for NamingServer {
         &self,
         request: Request<RouteRequest>,
     ) -> Result<Response<RouteResponse>, Status> {
-        who(&request)?.check(request.get_ref())?;
-        let view = self.route_view(call_limit(&request)).await?;
-        let asked = request.into_inner();
-        let route = match asked.namespace.as_str() {
-            "" => Some(view.look(|tables| no_route(tables, &asked))),
-            _ => view.look(|tables| whole_route(tables, &asked)),
+        principal_of(&request)?.check(request.get_ref())?;
+        let view = self.route_view(call_timeout(&request)).await?;
+        let req = request.into_inner();
+        let route = match req.namespace.as_str() {
+            "" => Some(view.with(|tables| nodes_only_route(tables, &req))),
+            _ => view.with(|tables| full_route(tables, &req)),
         };
-        let mut route = route.ok_or_else(|| unknown_namespace(&asked.namespace))?;
+        let mut route = route.ok_or_else(|| unknown_namespace(&req.namespace))?;
         route.managers = managers(&self.access.group);
         Ok(Response::new(route))
     }
@@ -103,8 +114,8 @@ impl Naming for NamingServer {
         &self,
         request: Request<RouteRequest>,
     ) -> Result<Response<Self::WatchRoutesStream>, Status> {
-        who(&request)?.check_while_open(request.get_ref().clone())?;
-        let view = self.route_view(call_limit(&request)).await?;
+        principal_of(&request)?.check_while_open(request.get_ref().clone())?;
+        let view = self.route_view(call_timeout(&request)).await?;
         let (items, stream) = mpsc::channel(WATCH_MESSAGES);
         tokio::spawn(watch_routes(
             view,
@@ -119,45 +130,43 @@ impl Naming for NamingServer {
         &self,
         request: Request<LookupRequest>,
     ) -> Result<Response<LookupResponse>, Status> {
-        who(&request)?.check(request.get_ref())?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        let view = self.access.view(asked.stale, limit).await?;
-        let (found, revision) = view.look(|tables| {
-            let found = tables
-                .binding(&asked.name)
-                .map(|found| binding(&asked.name, found));
-            (found, tables.revision())
+        principal_of(&request)?.check(request.get_ref())?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        let view = self.access.view(req.stale, timeout).await?;
+        let (row, revision) = view.with(|tables| {
+            let row = tables.binding(&req.name).map(|row| binding(&req.name, row));
+            (row, tables.revision())
         });
         let missing = || {
             Failure::no(
                 Reason::NotFound,
-                format!("nothing is bound to {}", asked.name),
+                format!("nothing is bound to {}", req.name),
             )
         };
         Ok(Response::new(LookupResponse {
-            binding: Some(found.ok_or_else(missing)?),
+            binding: Some(row.ok_or_else(missing)?),
             revision: revision.0,
         }))
     }
 
     async fn bind(&self, request: Request<BindRequest>) -> Result<Response<BindResponse>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        self.access.check_owner(&who, asked.request_id.as_ref())?;
-        let binding = asked
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        self.access.check_owner(&caller, req.request_id.as_ref())?;
+        let binding = req
             .binding
             .ok_or_else(|| Failure::field("binding", "binding is missing"))?;
-        not_of_managers("binding.name", &binding.name)?;
+        check_not_reserved("binding.name", &binding.name)?;
         let command = Command::Bind {
             name: binding.name,
             endpoints: binding.endpoints,
             lease_ms: (binding.lease_ms > 0).then_some(binding.lease_ms),
-            revision: asked.expected_revision.map(Revision),
+            revision: req.expected_revision.map(Revision),
         };
-        let revision = self.access.done(asked.request_id, command, limit).await?;
+        let revision = self.access.commit(req.request_id, command, timeout).await?;
         Ok(Response::new(BindResponse { revision }))
     }
 
@@ -165,17 +174,17 @@ impl Naming for NamingServer {
         &self,
         request: Request<UnbindRequest>,
     ) -> Result<Response<UnbindResponse>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        self.access.check_owner(&who, asked.request_id.as_ref())?;
-        not_of_managers("name", &asked.name)?;
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        self.access.check_owner(&caller, req.request_id.as_ref())?;
+        check_not_reserved("name", &req.name)?;
         let command = Command::Unbind {
-            name: asked.name,
+            name: req.name,
             revision: None,
         };
-        let revision = self.access.done(asked.request_id, command, limit).await?;
+        let revision = self.access.commit(req.request_id, command, timeout).await?;
         Ok(Response::new(UnbindResponse { revision }))
     }
 
@@ -183,13 +192,13 @@ impl Naming for NamingServer {
         &self,
         request: Request<ListBindingsRequest>,
     ) -> Result<Response<ListBindingsResponse>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
-        let itself = may_read(&who, &request.get_ref().prefix)?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        let view = self.access.view(asked.stale, limit).await?;
-        let listed = view.look(|tables| listed(tables, &asked, itself));
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
+        let include_prefix = may_read(&caller, &request.get_ref().prefix)?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        let view = self.access.view(req.stale, timeout).await?;
+        let listed = view.with(|tables| bindings_page(tables, &req, include_prefix));
         Ok(Response::new(listed))
     }
 
@@ -199,27 +208,33 @@ impl Naming for NamingServer {
         &self,
         request: Request<NamingWatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let who = who(&request)?;
-        who.check_while_open(request.get_ref().clone())?;
-        let itself = may_read(&who, &request.get_ref().prefix)?;
-        let view = self.access.view(false, call_limit(&request)).await?;
+        let caller = principal_of(&request)?;
+        caller.check_while_open(request.get_ref().clone())?;
+        let include_prefix = may_read(&caller, &request.get_ref().prefix)?;
+        let view = self.access.view(false, call_timeout(&request)).await?;
         let (items, stream) = mpsc::channel(WATCH_MESSAGES);
-        let watch = Watch::new(request.into_inner(), itself, &view);
+        let watch = Watch::new(request.into_inner(), include_prefix, &view);
         tokio::spawn(watch.run(view, items));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
 
-/// Whether the name itself may be read, and not only what is below it.
-fn may_read(who: &Who, name: &str) -> Result<bool, Failure> {
+/// Returns whether the caller may read the name itself, and not only the names below it.
+fn may_read(caller: &Principal, name: &str) -> Result<bool, Failure> {
     let prefix = name;
-    Ok(who.rights()?.covers(Right::Read, On::Naming { prefix }))
+    Ok(caller
+        .rights()?
+        .covers(Right::Read, Resource::Naming { prefix }))
 }
 
-/// Asked for in pages, the bindings end where they have the bytes of a page. `itself`: with the name that was asked for, and not only what
-/// is below it.
-fn listed(tables: &Tables, asked: &ListBindingsRequest, itself: bool) -> ListBindingsResponse {
-    let bytes_max = match asked.in_pages {
+/// Lists the bindings under the prefix. A paged request ends at the byte limit of a page. `include_prefix` also lists
+/// the binding whose name is the prefix itself.
+fn bindings_page(
+    tables: &Tables,
+    req: &ListBindingsRequest,
+    include_prefix: bool,
+) -> ListBindingsResponse {
+    let bytes_max = match req.in_pages {
         true => BINDINGS_PAGE_BYTES_MAX,
         false => usize::MAX,
     };
@@ -228,9 +243,9 @@ fn listed(tables: &Tables, asked: &ListBindingsRequest, itself: bool) -> ListBin
         ..ListBindingsResponse::default()
     };
     let mut bytes = 0;
-    let rows = tables.bindings(&asked.prefix);
-    let rows = rows.filter(|(name, _)| itself || *name != asked.prefix);
-    for (name, row) in rows.skip_while(|(name, _)| *name <= asked.after.as_str()) {
+    let rows = tables.bindings(&req.prefix);
+    let rows = rows.filter(|(name, _)| include_prefix || *name != req.prefix);
+    for (name, row) in rows.skip_while(|(name, _)| *name <= req.after.as_str()) {
         if bytes >= bytes_max {
             answer.more = true;
             break;
@@ -246,39 +261,39 @@ fn shard_route(index: u32, shard: ShardId, entry: &ShardRow) -> ShardRoute {
         index,
         shard: shard.0,
         epoch: entry.epoch.0,
-        primary: primary(entry),
-        secondaries: nodes(&entry.secondaries),
+        primary: primary_id(entry),
+        secondaries: node_ids(&entry.secondaries),
     }
 }
 
-/// Only whom to ask later.
-fn no_route(tables: &Tables, asked: &RouteRequest) -> RouteResponse {
+/// Returns a response without shards, which only lists nodes that the client can contact later.
+fn nodes_only_route(tables: &Tables, req: &RouteRequest) -> RouteResponse {
     let nodes = tables.nodes().take(KNOWN_NODES_MAX);
     RouteResponse {
         revision: tables.revision().0,
-        nodes: addresses(nodes, &asked.site),
+        nodes: addresses(nodes, &req.site),
         ..RouteResponse::default()
     }
 }
 
-fn whole_route(tables: &Tables, asked: &RouteRequest) -> Option<RouteResponse> {
-    let namespace = tables.namespace_by_name(&asked.namespace)?;
-    Some(route_of(tables, namespace, asked, namespace.shard_ids()))
+fn full_route(tables: &Tables, req: &RouteRequest) -> Option<RouteResponse> {
+    let namespace = tables.namespace_by_name(&req.namespace)?;
+    Some(route_of(tables, namespace, req, namespace.shard_ids()))
 }
 
 fn route_of(
     tables: &Tables,
     namespace: &Namespace,
-    asked: &RouteRequest,
+    req: &RouteRequest,
     shards: impl Iterator<Item = ShardId>,
 ) -> RouteResponse {
-    let mut named = BTreeSet::new();
+    let mut node_ids = BTreeSet::new();
     let mut routes = Vec::new();
     for shard in shards {
         if let Some(entry) = tables.shard(shard) {
             let index = (shard.0 - namespace.first_shard.0) as u32;
             routes.push(shard_route(index, shard, entry));
-            named.extend(entry.copies().map(|copy| copy.node));
+            node_ids.extend(entry.copies().map(|copy| copy.node));
         }
     }
     RouteResponse {
@@ -288,48 +303,52 @@ fn route_of(
         shard_count: namespace.shards,
         shards: routes,
         nodes: addresses(
-            named.iter().filter_map(|node| tables.node(*node)),
-            &asked.site,
+            node_ids.iter().filter_map(|node| tables.node(*node)),
+            &req.site,
         ),
         managers: Vec::new(),
     }
 }
 
-/// The shards of the namespace that changed after a revision, by themselves or because a node did. `None`: all may
-/// have.
+/// Returns the route of the shards that changed after the revision `known`, or that have a replica on a changed node.
+/// Returns `None` if those changes are no longer kept.
 fn changed_route(
     tables: &Tables,
     namespace: &Namespace,
-    asked: &RouteRequest,
+    req: &RouteRequest,
     known: Revision,
 ) -> Option<RouteResponse> {
     let mut shards = BTreeSet::new();
-    let mut moved = BTreeSet::new();
+    let mut changed_nodes = BTreeSet::new();
     for change in tables.changes_after(known).ok()? {
         match &change.what {
             Changed::Shard(shard, entry) if entry.namespace == namespace.id => {
                 shards.insert(*shard);
             }
             Changed::Node(node) => {
-                moved.insert(node.id);
+                changed_nodes.insert(node.id);
             }
             _ => {}
         }
     }
-    let touched = |shard: &ShardId| {
+    let is_affected = |shard: &ShardId| {
         let entry = tables.shard(*shard);
-        entry.is_some_and(|entry| entry.copies().any(|copy| moved.contains(&copy.node)))
+        entry.is_some_and(|entry| {
+            entry
+                .copies()
+                .any(|copy| changed_nodes.contains(&copy.node))
+        })
     };
-    if !moved.is_empty() {
-        shards.extend(namespace.shard_ids().filter(touched));
+    if !changed_nodes.is_empty() {
+        shards.extend(namespace.shard_ids().filter(is_affected));
     }
-    Some(route_of(tables, namespace, asked, shards.into_iter()))
+    Some(route_of(tables, namespace, req, shards.into_iter()))
 }
 
 async fn watch_routes(
     view: TablesView,
     group: Group,
-    asked: RouteRequest,
+    req: RouteRequest,
     items: mpsc::Sender<Result<RouteResponse, Status>>,
 ) {
     let mut revisions = view.revisions();
@@ -337,32 +356,32 @@ async fn watch_routes(
     let mut sent_managers = Vec::new();
     loop {
         revisions.borrow_and_update();
-        let next = view.look(|tables| {
-            let namespace = tables.namespace_by_name(&asked.namespace)?;
+        let next = view.with(|tables| {
+            let namespace = tables.namespace_by_name(&req.namespace)?;
             let since = known.filter(|(id, _)| *id == namespace.id);
             let partial =
-                since.and_then(|(_, revision)| changed_route(tables, namespace, &asked, revision));
-            let route = partial.or_else(|| whole_route(tables, &asked))?;
+                since.and_then(|(_, revision)| changed_route(tables, namespace, &req, revision));
+            let route = partial.or_else(|| full_route(tables, &req))?;
             Some((namespace.id, tables.revision(), since.is_none(), route))
         });
-        let Some((namespace, revision, first, mut route)) = next else {
+        let Some((namespace, revision, is_first, mut route)) = next else {
             let _ = items
-                .send(Err(unknown_namespace(&asked.namespace).into()))
+                .send(Err(unknown_namespace(&req.namespace).into()))
                 .await;
             return;
         };
         known = Some((namespace, revision));
-        // A caller that has this revision waits for a newer one.
-        let wanted = if first {
-            revision.0 > asked.revision
+        // A caller that already has this revision waits for a newer one.
+        let is_new = if is_first {
+            revision.0 > req.revision
         } else {
             !route.shards.is_empty()
         };
-        // Each of them binds its address to a name, so a change of them is one of the tables.
+        // Each manager binds its address to a name, so a change of the managers also changes the tables.
         route.managers = managers(&group);
-        let others = !first && route.managers != sent_managers;
+        let managers_changed = !is_first && route.managers != sent_managers;
         sent_managers.clone_from(&route.managers);
-        if (wanted || others) && items.send(Ok(route)).await.is_err() {
+        if (is_new || managers_changed) && items.send(Ok(route)).await.is_err() {
             return;
         }
         tokio::select! {
@@ -372,23 +391,24 @@ async fn watch_routes(
     }
 }
 
-/// One `Watch`: where it stands, and what it passes on.
+/// The state of one `Watch` call: its filter and its position.
 struct Watch {
-    asked: NamingWatchRequest,
-    /// With the name that was asked for, and not only what is below it.
-    itself: bool,
-    known: Revision,
-    /// For the events of namespaces that are gone.
+    req: NamingWatchRequest,
+    /// Whether the name equal to the prefix is watched, in addition to the names below it.
+    include_prefix: bool,
+    /// The last revision that was processed.
+    revision: Revision,
+    /// The name and first shard of each namespace, kept for events about deleted namespaces.
     names: BTreeMap<NamespaceId, (String, ShardId)>,
 }
 
 impl Watch {
-    fn new(asked: NamingWatchRequest, itself: bool, view: &TablesView) -> Watch {
-        view.look(|tables| Watch {
-            known: asked.after_revision.map_or(tables.revision(), Revision),
-            asked,
-            itself,
-            names: tables.namespaces().map(named).collect(),
+    fn new(req: NamingWatchRequest, include_prefix: bool, view: &TablesView) -> Watch {
+        view.with(|tables| Watch {
+            revision: req.after_revision.map_or(tables.revision(), Revision),
+            req,
+            include_prefix,
+            names: tables.namespaces().map(name_entry).collect(),
         })
     }
 
@@ -400,8 +420,8 @@ impl Watch {
         let mut revisions = view.revisions();
         loop {
             revisions.borrow_and_update();
-            let changes = view.look(|tables| {
-                let changes = tables.changes_to_watch(self.known);
+            let changes = view.with(|tables| {
+                let changes = tables.changes_to_watch(self.revision);
                 changes.map(|changes| changes.cloned().collect::<Vec<TableChange>>())
             });
             let changes = match changes {
@@ -414,8 +434,8 @@ impl Watch {
                     return;
                 }
             };
-            for of_one_revision in changes.chunk_by(|a, b| a.revision == b.revision) {
-                let Some(response) = self.response(of_one_revision) else {
+            for batch in changes.chunk_by(|a, b| a.revision == b.revision) {
+                let Some(response) = self.response(batch) else {
                     continue;
                 };
                 if items.send(Ok(response)).await.is_err() {
@@ -431,7 +451,7 @@ impl Watch {
 
     fn response(&mut self, changes: &[TableChange]) -> Option<NamingWatchResponse> {
         let revision = changes.first()?.revision;
-        self.known = revision;
+        self.revision = revision;
         let events: Vec<NamingEvent> = changes
             .iter()
             .filter_map(|change| self.event(&change.what))
@@ -443,15 +463,15 @@ impl Watch {
         })
     }
 
-    fn event(&mut self, what: &Changed) -> Option<Kind> {
-        let all = self.asked.all_tables;
-        match what {
+    fn event(&mut self, change: &Changed) -> Option<Kind> {
+        let all = self.req.all_tables;
+        match change {
             Changed::Bound(name, row) => {
                 self.is_below(name).then(|| Kind::Bound(binding(name, row)))
             }
             Changed::Unbound(name) => self.is_below(name).then(|| Kind::Unbound(name.clone())),
             Changed::Namespace(row) => {
-                self.names.extend([named(row)]);
+                self.names.extend([name_entry(row)]);
                 all.then(|| Kind::Namespace(row.name.clone()))
             }
             Changed::NamespaceDeleted(id) => {
@@ -463,7 +483,7 @@ impl Watch {
                 Kind::Member(MemberChange {
                     node: node.id.0,
                     name: node.name.clone(),
-                    state: state(node.state).to_string(),
+                    state: state_name(node.state).to_string(),
                 })
             }),
             Changed::Settings(_)
@@ -484,23 +504,23 @@ impl Watch {
             namespace,
             index: shard.0.saturating_sub(first.0) as u32,
             epoch: entry.epoch.0,
-            primary: primary(entry),
-            secondaries: nodes(&entry.secondaries),
-            joining: nodes(&entry.joining),
+            primary: primary_id(entry),
+            secondaries: node_ids(&entry.secondaries),
+            joining: node_ids(&entry.joining),
         }
     }
 
-    /// `a/b` has `a/b` and `a/b/c`, not `a/bc`.
+    /// Returns whether the watch covers the name. The prefix `a/b` covers `a/b` and `a/b/c`, but not `a/bc`.
     fn is_below(&self, name: &str) -> bool {
-        let prefix = &self.asked.prefix;
+        let prefix = &self.req.prefix;
         prefix.is_empty()
-            || name
-                .strip_prefix(prefix.as_str())
-                .is_some_and(|rest| (rest.is_empty() && self.itself) || rest.starts_with('/'))
+            || name.strip_prefix(prefix.as_str()).is_some_and(|rest| {
+                (rest.is_empty() && self.include_prefix) || rest.starts_with('/')
+            })
     }
 }
 
-fn named(namespace: &Namespace) -> (NamespaceId, (String, ShardId)) {
+fn name_entry(namespace: &Namespace) -> (NamespaceId, (String, ShardId)) {
     (
         namespace.id,
         (namespace.name.clone(), namespace.first_shard),

@@ -1,22 +1,22 @@
-//! The tables as the services use them: read here or through the leader, and changed by commands with request ids.
+//! The services' access to the tables: local and linearizable reads, and commands with request ids.
 
 use crate::raft::{Group, TablesView};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::Request;
-use understudy_ports::access::{Who, who};
-use understudy_ports::clock;
-use understudy_ports::wire::to_request_id;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, RequestId, Sequence, v1};
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::{Answer, Command, Envelope, Refusal, Tables};
+use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::clock;
+use understudy_wire::to_request_id;
 
-/// What a service asks of the group.
+/// A service's handle on the Raft group.
 #[derive(Debug)]
 pub(super) struct TablesAccess {
     pub(super) group: Group,
-    /// For commands whose caller gave no request id.
+    /// The client id for commands whose caller gave no request id.
     client: ClientId,
     sequence: AtomicU64,
 }
@@ -30,43 +30,48 @@ impl TablesAccess {
         }
     }
 
-    pub(super) async fn view(&self, stale: bool, limit: Duration) -> Result<TablesView, Failure> {
+    pub(super) async fn view(&self, stale: bool, timeout: Duration) -> Result<TablesView, Failure> {
         if stale {
             self.group.stale()
         } else {
-            self.group.read(limit).await
+            self.group.read(timeout).await
         }
     }
 
-    /// A change begins: the audit log has it as `command`, and its request id has to be of the caller's own session, or of nobody's.
-    pub(super) fn begins<T>(
+    /// Writes `command` to the audit log, and checks that the request id's session is the caller's or has no owner.
+    pub(super) fn begin_change<T>(
         &self,
         request: &Request<T>,
         id: Option<&v1::RequestId>,
         command: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
-        let who = who(request)?;
-        who.begins(command);
-        self.check_owner(&who, id)
+        let caller = principal_of(request)?;
+        caller.begin_command(command);
+        self.check_owner(&caller, id)
     }
 
-    /// Whoever runs something under another's request ids takes them from him.
-    pub(super) fn check_owner(&self, who: &Who, id: Option<&v1::RequestId>) -> Result<(), Failure> {
-        // Before the tables are there only those get so far who need no grant.
+    /// Checks that the caller may use the request id's session. Otherwise a caller could use up the request ids of
+    /// another client.
+    pub(super) fn check_owner(
+        &self,
+        caller: &Principal,
+        id: Option<&v1::RequestId>,
+    ) -> Result<(), Failure> {
+        // Until the tables are available, only callers that need no grant get this far.
         let (Some(id), Ok(view)) = (id, self.group.stale()) else {
             return Ok(());
         };
         let client = to_request_id(Some(id.clone()))?.client;
-        let owner = view.look(|tables| tables.session(client)?.owner.clone());
-        who.check_session(owner.as_deref())
+        let owner = view.with(|tables| tables.session(client)?.owner.clone());
+        caller.check_session(owner.as_deref())
     }
 
-    /// Runs a command under the caller's request id, or one of this server's.
+    /// Runs a command under the caller's request id, or under one of this server's.
     pub(super) async fn run(
         &self,
         id: Option<v1::RequestId>,
         command: Command,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Result<Answer, Refusal>, Failure> {
         let id = match id {
             Some(id) => to_request_id(Some(id))?,
@@ -75,25 +80,26 @@ impl TablesAccess {
                 sequence: Sequence(self.sequence.fetch_add(1, Ordering::Relaxed)),
             },
         };
-        self.group.propose(Envelope { id, command }, limit).await
+        self.group.propose(Envelope { id, command }, timeout).await
     }
 
-    /// Dated so that the tables take it, as far as they are known here: a manager that starts passes commands on before.
+    /// Returns this server's client id, with a timestamp that the tables accept. A starting manager forwards commands
+    /// before it has tables, and then uses the id unchanged.
     fn client_now(&self) -> ClientId {
         let view = self.group.stale();
         view.map_or(self.client, |view| {
-            view.look(|tables| tables.id_of_server(self.client))
+            view.with(|tables| tables.id_of_server(self.client))
         })
     }
 
-    /// The same, for commands that answer the revision.
-    pub(super) async fn done(
+    /// Runs a command like `run`, and returns the resulting revision.
+    pub(super) async fn commit(
         &self,
         id: Option<v1::RequestId>,
         command: Command,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<u64, Failure> {
-        match self.run(id, command, limit).await?? {
+        match self.run(id, command, timeout).await?? {
             Answer::Done { revision } => Ok(revision.0),
             Answer::Session(session) => Ok(session.revision.0),
             other => Err(unexpected(&other)),
@@ -101,8 +107,8 @@ impl TablesAccess {
     }
 }
 
-/// Whether all managers can apply the commands that came with strict tables.
-pub(super) fn knows_changes(tables: &Tables) -> bool {
+/// Returns whether all managers can apply the commands of `Feature::StrictTables`.
+pub(super) fn has_strict_tables(tables: &Tables) -> bool {
     tables.may_use(Feature::StrictTables)
 }
 
@@ -116,6 +122,6 @@ pub(super) fn unknown_namespace(name: &str) -> Failure {
 pub(super) fn unexpected(answer: &Answer) -> Failure {
     Failure::unknown(
         Reason::Internal,
-        format!("an answer of another kind: {answer:?}"),
+        format!("unexpected response from the managers' tables: {answer:?}"),
     )
 }

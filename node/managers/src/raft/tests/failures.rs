@@ -1,7 +1,7 @@
 //! Fatal errors of a manager, commands that are too large for the log, and the founding of a cluster.
 
-use super::group::{Cluster, until};
-use super::{TIMEOUT, bind};
+use super::group::{Cluster, commit, until};
+use super::{TIMEOUT, bind, envelope};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Proposal;
 use crate::raft::{ClusterControl, ClusterControlSettings, RaftSettings};
@@ -13,7 +13,7 @@ use understudy_proto::Revision;
 use understudy_proto::failure::{Applied, Reason};
 use understudy_proto::limits::{COMMAND_BYTES_MAX, INTERNAL_MESSAGE_BYTES_MAX};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::tables::{Command, Envelope, Tables};
+use understudy_protocol::tables::{Command, Tables};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_takes_no_writes_ends_the_group_with_the_reason() {
@@ -114,7 +114,7 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
         ClusterControl::start(cluster.group(1).clone(), ClusterControlSettings::default());
     let view = cluster.group(1).read(TIMEOUT).await.unwrap();
     until("the cluster is founded", || {
-        view.look(|tables| tables.cluster().is_some())
+        view.with(|tables| tables.cluster().is_some())
     })
     .await;
     drop(control);
@@ -125,7 +125,7 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
     let _duty = ClusterControl::start(cluster.group(1).clone(), ClusterControlSettings::default());
     let view = cluster.group(1).read(TIMEOUT).await.unwrap();
     until("the tables have both", || {
-        view.look(|tables| {
+        view.with(|tables| {
             let settings = tables.settings();
             let ms = |length: understudy_protocol::time::Duration| length.as_millis();
             ms(settings.election_timeout_max) == 1_000 && ms(settings.lease()) == 2_200
@@ -134,24 +134,26 @@ async fn a_longer_election_timeout_raises_the_lease_that_it_needs() {
     .await;
 }
 
+fn control_with_grants(cluster: &Cluster, id: u64) -> ClusterControl {
+    let settings = ClusterControlSettings {
+        grants: true,
+        ..ClusterControlSettings::default()
+    };
+    ClusterControl::start(cluster.group(id).clone(), settings)
+}
+
 /// Otherwise any client could do everything until all initial managers run.
 #[tokio::test(flavor = "multi_thread")]
 async fn grants_hold_from_the_founding_on_though_a_manager_is_missing() {
     let mut cluster = Cluster::start(3).await;
     let missing = cluster.other_than(cluster.leader().await);
     cluster.kill(missing).await;
-    let control = |id| {
-        let settings = ClusterControlSettings {
-            grants: true,
-            ..ClusterControlSettings::default()
-        };
-        ClusterControl::start(cluster.group(id).clone(), settings)
-    };
+    let control = |id| control_with_grants(&cluster, id);
     let there: Vec<u64> = (1..=3).filter(|id| *id != missing).collect();
     let _controls: Vec<ClusterControl> = there.iter().copied().map(control).collect();
     let view = &cluster.group(there[0]).view;
     let holds = |tables: &Tables| tables.cluster().is_some() && tables.access().is_on();
-    until("grants hold", || view.look(holds)).await;
+    until("grants hold", || view.with(holds)).await;
 }
 
 /// This state occurs if only some of the previous leader's founding proposals were committed.
@@ -159,24 +161,16 @@ async fn grants_hold_from_the_founding_on_though_a_manager_is_missing() {
 async fn a_cluster_is_founded_also_where_a_part_of_it_was_done_before() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let raise = Envelope {
-        command: Command::RaiseFeatureLevel {
-            to: FeatureLevel::KNOWN,
-            membership: Revision::ZERO,
-        },
-        ..bind(1, "", "")
+    let raise = Command::RaiseFeatureLevel {
+        to: FeatureLevel::KNOWN,
+        membership: Revision::ZERO,
     };
-    let raised = cluster.group(leader).propose(raise, TIMEOUT).await;
-    raised.unwrap().unwrap();
-    let settings = || ClusterControlSettings {
-        grants: true,
-        ..ClusterControlSettings::default()
-    };
-    let control = |id| ClusterControl::start(cluster.group(id).clone(), settings());
+    commit(cluster.group(leader), envelope(1, raise)).await;
+    let control = |id| control_with_grants(&cluster, id);
     let _controls: Vec<ClusterControl> = (1..=3).map(control).collect();
     let is_founded = || {
         let view = &cluster.group(leader).view;
-        view.look(|tables| tables.cluster().is_some())
+        view.with(|tables| tables.cluster().is_some())
     };
     until("the cluster is founded", is_founded).await;
 }

@@ -12,10 +12,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Endpoint;
-use understudy_ports::connector::Connector;
+use understudy_runtime::connector::Connector;
 
 /// Reaches each address through a link of its own.
-fn far(round_trip: Duration) -> Connector {
+fn far_connector(round_trip: Duration) -> Connector {
     let links: Mutex<BTreeMap<String, String>> = Mutex::default();
     Connector::new(move |address| {
         let mut links = links.lock();
@@ -43,8 +43,8 @@ fn link(to: String, one_way: Duration) -> String {
                 let (from_near, to_near) = near.into_split();
                 let (from_far, to_far) = far.into_split();
                 tokio::join!(
-                    late(from_near, to_far, one_way),
-                    late(from_far, to_near, one_way)
+                    delay_bytes(from_near, to_far, one_way),
+                    delay_bytes(from_far, to_near, one_way)
                 );
             });
         }
@@ -52,7 +52,7 @@ fn link(to: String, one_way: Duration) -> String {
     address
 }
 
-async fn late(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
+async fn delay_bytes(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
     let (under_way, mut arriving) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
     let read = async move {
         let mut bytes = vec![0; 64 * 1024];
@@ -77,9 +77,9 @@ async fn late(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) 
 /// An idle leader is acknowledged as long as its heartbeats are answered, however late.
 async fn stays_acknowledged(round_trip: Duration) {
     let usual = RaftSettings::default();
-    let raft = usual.fitting(round_trip).unwrap_or(usual);
+    let raft = usual.for_round_trip(round_trip).unwrap_or(usual);
     let lease = raft.election_timeout_max;
-    let cluster = Cluster::start_over(3, raft, far(round_trip)).await;
+    let cluster = Cluster::start_via(3, raft, far_connector(round_trip)).await;
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
     let mut acknowledged = 0;
@@ -106,7 +106,7 @@ async fn an_idle_leader_far_from_the_others_stays_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn with_settings_for_less_the_managers_work_and_the_leader_says_what_to_set() {
     let round_trip = Duration::from_millis(200);
-    let cluster = Cluster::start_over(3, RaftSettings::default(), far(round_trip)).await;
+    let cluster = Cluster::start_via(3, RaftSettings::default(), far_connector(round_trip)).await;
     cluster.put(1, 1).await;
     sleep(10 * RaftSettings::default().election_timeout_max).await;
     cluster.put(2, 2).await;

@@ -1,8 +1,7 @@
 //! Managers of other versions: rejection below the cluster's feature level, and stopping at an unknown level.
 
-use super::TIMEOUT;
-use super::group::Cluster;
-use crate::raft::ManagerNode;
+use super::group::{Cluster, commit};
+use super::{TIMEOUT, node_at};
 use tokio::net::TcpListener;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
@@ -18,10 +17,10 @@ use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{Command, Envelope};
 
 /// A mock of manager 2 of the first release that waits to be added. Its greeting has no feature level.
-struct Older;
+struct OlderManager;
 
 #[tonic::async_trait]
-impl Raft for Older {
+impl Raft for OlderManager {
     async fn call(&self, _: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         Err(Status::unavailable("it is only greeted"))
     }
@@ -43,7 +42,7 @@ impl Raft for Older {
     async fn greet(&self, _: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
         Ok(Response::new(GreetResponse {
             manager: 2,
-            folder: "folder of 2".to_string(),
+            folder: "directory of 2".to_string(),
             ..GreetResponse::default()
         }))
     }
@@ -66,18 +65,11 @@ fn raise(to: FeatureLevel) -> Envelope {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_is_below_the_feature_level_is_not_added() {
     let cluster = Cluster::start(1).await;
-    let risen = cluster
-        .group(1)
-        .propose(raise(FeatureLevel::KNOWN), TIMEOUT)
-        .await;
-    risen.unwrap().unwrap();
+    commit(cluster.group(1), raise(FeatureLevel::KNOWN)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let node = ManagerNode {
-        internal_address: listener.local_addr().unwrap().to_string(),
-        public_address: String::new(),
-    };
+    let node = node_at(&listener.local_addr().unwrap().to_string());
     let serving = Server::builder()
-        .add_service(RaftServer::new(Older))
+        .add_service(RaftServer::new(OlderManager))
         .serve_with_incoming(TcpIncoming::from(listener));
     let serving = tokio::spawn(serving);
     let refused = cluster.group(1).add_manager(2, node, TIMEOUT).await;

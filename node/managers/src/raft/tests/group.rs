@@ -1,8 +1,8 @@
 //! Groups of managers in one process, over loopback: elections, crashes, snapshots, changes of members, reads.
 
-use super::{TIMEOUT, bind, copy_folder};
+use super::{TIMEOUT, bind, copy_dir, envelope};
 use crate::raft::server::dispatch;
-use crate::raft::{Group, GroupConfig, ManagerNode, RaftServer, RaftSettings};
+use crate::raft::{Exclusion, Group, GroupConfig, ManagerNode, RaftServer, RaftSettings};
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,8 +16,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use understudy_ports::connector::Connector;
-use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::ClusterId;
 use understudy_proto::failure::Reason;
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
@@ -25,48 +23,50 @@ use understudy_proto::v1::RaftRequest;
 use understudy_proto::v1::raft_request::Kind;
 use understudy_proto::v1::raft_server::RaftServer as RaftService;
 use understudy_protocol::tables::{Answer, Command, Envelope, Tables};
+use understudy_runtime::connector::Connector;
+use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
 /// A manager with its server on a loopback port.
-pub(super) struct Running {
+pub(super) struct RunningManager {
     pub(super) group: Group,
-    shut: oneshot::Sender<()>,
-    served: JoinHandle<()>,
+    shutdown: oneshot::Sender<()>,
+    server: JoinHandle<()>,
 }
 
-impl Running {
-    pub(super) async fn start(config: GroupConfig, listener: TcpListener) -> Running {
+impl RunningManager {
+    pub(super) async fn start(config: GroupConfig, listener: TcpListener) -> RunningManager {
         let group = Group::start(config).await.unwrap();
         let service = RaftService::new(RaftServer::new(group.clone()))
             .max_decoding_message_size(INTERNAL_MESSAGE_BYTES_MAX);
-        let (shut, until_shut) = oneshot::channel::<()>();
+        let (shutdown, until_shut) = oneshot::channel::<()>();
         let serving = Server::builder()
             .add_service(service)
             .serve_with_incoming_shutdown(TcpIncoming::from(listener), async {
                 drop(until_shut.await)
             });
-        let served = tokio::spawn(async move { serving.await.unwrap() });
-        Running {
+        let server = tokio::spawn(async move { serving.await.unwrap() });
+        RunningManager {
             group,
-            shut,
-            served,
+            shutdown,
+            server,
         }
     }
 
     /// Stops the manager without a leadership transfer.
     pub(super) async fn kill(self) {
         self.group.stop(TIMEOUT).await;
-        drop(self.shut);
+        drop(self.shutdown);
         drop(self.group);
-        let _ = tokio::time::timeout(TIMEOUT, self.served).await;
+        let _ = tokio::time::timeout(TIMEOUT, self.server).await;
     }
 }
 
 /// Managers 1 to n, with their data directories and addresses.
 pub(super) struct Cluster {
-    pub(super) folders: BTreeMap<u64, Arc<TempDir>>,
+    pub(super) dirs: BTreeMap<u64, Arc<TempDir>>,
     initial: BTreeMap<u64, ManagerNode>,
     addresses: BTreeMap<u64, String>,
-    pub(super) running: BTreeMap<u64, Running>,
+    pub(super) running: BTreeMap<u64, RunningManager>,
     pub(super) raft: RaftSettings,
     connector: Connector,
 }
@@ -77,12 +77,12 @@ impl Cluster {
     }
 
     pub(super) async fn start_with(size: u64, raft: RaftSettings) -> Cluster {
-        Cluster::start_over(size, raft, Connector::plain()).await
+        Cluster::start_via(size, raft, Connector::plain()).await
     }
 
-    pub(super) async fn start_over(size: u64, raft: RaftSettings, connector: Connector) -> Cluster {
+    pub(super) async fn start_via(size: u64, raft: RaftSettings, connector: Connector) -> Cluster {
         let mut cluster = Cluster {
-            folders: BTreeMap::new(),
+            dirs: BTreeMap::new(),
             initial: BTreeMap::new(),
             addresses: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -99,30 +99,30 @@ impl Cluster {
             cluster.run(id, listener).await;
         }
         if size == 1 {
-            cluster.found().await;
+            cluster.found_cluster().await;
         }
         cluster
     }
 
     /// Founds the cluster as its first leader would. Until then a sole initial manager rejects all calls.
-    async fn found(&self) {
+    async fn found_cluster(&self) {
         let cluster = ClusterId(rand::random());
-        let command = Command::Found { cluster };
-        let command = Envelope {
-            command,
-            ..bind(1_000_000, "", "")
-        };
-        let founded = self.group(self.leader().await).propose(command, TIMEOUT);
-        founded.await.unwrap().unwrap();
+        let found = envelope(1_000_000, Command::Found { cluster });
+        commit(self.group(self.leader().await), found).await;
+    }
+
+    /// Gives the manager a new address.
+    async fn listen(&mut self, id: u64) -> TcpListener {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        self.addresses.insert(id, address);
+        listener
     }
 
     /// Creates a data directory and a port for one more manager.
     pub(super) async fn prepare(&mut self, id: u64) -> TcpListener {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.addresses
-            .insert(id, listener.local_addr().unwrap().to_string());
-        self.folders
-            .insert(id, Arc::new(tempfile::tempdir().unwrap()));
+        let listener = self.listen(id).await;
+        self.dirs.insert(id, Arc::new(tempfile::tempdir().unwrap()));
         listener
     }
 
@@ -138,11 +138,11 @@ impl Cluster {
         }
     }
 
-    pub(super) fn config(&self, id: u64, folder: &Path) -> GroupConfig {
+    pub(super) fn config(&self, id: u64, dir: &Path) -> GroupConfig {
         let member = self.initial.contains_key(&id);
         GroupConfig {
             id,
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             has_cluster: false,
             initial_managers: if member {
                 self.initial.clone()
@@ -156,9 +156,20 @@ impl Cluster {
     }
 
     pub(super) async fn run(&mut self, id: u64, listener: TcpListener) {
-        let config = self.config(id, self.folders[&id].path());
+        let config = self.config(id, self.dirs[&id].path());
         self.running
-            .insert(id, Running::start(config, listener).await);
+            .insert(id, RunningManager::start(config, listener).await);
+    }
+
+    /// Starts one more manager, which waits to be added.
+    pub(super) async fn start_new(&mut self, id: u64) {
+        let listener = self.prepare(id).await;
+        self.run(id, listener).await;
+    }
+
+    /// Adds the manager `id` through the manager `at`.
+    pub(super) async fn add(&self, at: u64, id: u64, node: ManagerNode) {
+        self.group(at).add_manager(id, node, TIMEOUT).await.unwrap();
     }
 
     pub(super) async fn restart(&mut self, id: u64) {
@@ -168,20 +179,16 @@ impl Cluster {
 
     /// Restarts the manager at an address that the group does not know.
     pub(super) async fn restart_elsewhere(&mut self, id: u64) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        self.addresses.insert(id, address);
+        let listener = self.listen(id).await;
         self.run(id, listener).await;
     }
 
     /// Restarts all managers at new addresses, which their configurations list.
     pub(super) async fn restart_all_elsewhere(&mut self) {
-        let ids: Vec<u64> = self.folders.keys().copied().collect();
+        let ids: Vec<u64> = self.dirs.keys().copied().collect();
         let mut listeners = Vec::new();
         for id in ids {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            self.addresses.insert(id, address);
+            let listener = self.listen(id).await;
             self.make_initial(id);
             listeners.push((id, listener));
         }
@@ -216,6 +223,7 @@ impl Cluster {
         *self.running.keys().find(|other| **other != id).unwrap()
     }
 
+    /// Writes the binding `n{sequence}` through the manager `at`.
     pub(super) async fn put(&self, at: u64, sequence: u64) {
         let name = format!("n{sequence}");
         let answer = self
@@ -226,10 +234,20 @@ impl Cluster {
         assert!(matches!(answer, Ok(Answer::Done { .. })), "{answer:?}");
     }
 
+    /// Whether a linearizable read at the manager `at` finds the binding that `put` wrote.
     pub(super) async fn has(&self, at: u64, sequence: u64) -> bool {
         let view = self.group(at).read(TIMEOUT).await.unwrap();
-        view.look(|tables| tables.binding(&format!("n{sequence}")).is_some())
+        view.with(|tables| tables.binding(&format!("n{sequence}")).is_some())
     }
+}
+
+/// Proposes a command that must succeed.
+pub(super) async fn commit(group: &Group, command: Envelope) {
+    group.propose(command, TIMEOUT).await.unwrap().unwrap();
+}
+
+pub(super) fn exclusion(cluster: &Cluster, id: u64) -> Option<Exclusion> {
+    cluster.group(id).exclusion().borrow().clone()
 }
 
 pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -267,15 +285,11 @@ async fn a_crash_at_any_moment_loses_nothing_acknowledged() {
             let more = tokio::spawn(async move {
                 for later in 0..20 {
                     let id = 1_000 * sequence + later;
-                    group
-                        .propose(bind(id, "later", &format!("{id}")), TIMEOUT)
-                        .await
-                        .unwrap()
-                        .unwrap();
+                    commit(&group, bind(id, "later", &format!("{id}"))).await;
                 }
             });
             let copy = tempfile::tempdir().unwrap();
-            copy_folder(cluster.folders[&1].path(), copy.path());
+            copy_dir(cluster.dirs[&1].path(), copy.path());
             copies.push((sequence, copy));
             more.await.unwrap();
         }
@@ -284,7 +298,7 @@ async fn a_crash_at_any_moment_loses_nothing_acknowledged() {
         let group = Group::start(cluster.config(1, copy.path())).await.unwrap();
         let view = group.read(TIMEOUT).await.unwrap();
         let all =
-            view.look(|tables| (1..=sequence).all(|n| tables.binding(&format!("n{n}")).is_some()));
+            view.with(|tables| (1..=sequence).all(|n| tables.binding(&format!("n{n}")).is_some()));
         assert!(all, "the copy made after {sequence}");
         group.stop(TIMEOUT).await;
     }
@@ -338,7 +352,7 @@ async fn nothing_is_answered_before_the_tables_are_recovered() {
     let recovered = cluster.group(leader).recovered();
     until("the tables are recovered", || *recovered.borrow()).await;
     let view = cluster.group(leader).stale().unwrap();
-    assert!(view.look(|tables| tables.binding("n1").is_some()));
+    assert!(view.with(|tables| tables.binding("n1").is_some()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -389,41 +403,23 @@ async fn a_follower_reads_what_was_just_acknowledged() {
 async fn a_command_runs_once_whichever_manager_gets_the_retry() {
     let cluster = Cluster::start(3).await;
     // The leader writes these bindings by itself after the founding.
-    let folders = |tables: &Tables| tables.bindings("understudy/folders").count();
+    let dirs = |tables: &Tables| tables.bindings("understudy/folders").count();
     let leader = cluster.leader().await;
-    until("the managers' folders are bound", || {
-        cluster.group(leader).view.look(folders) == 3
+    until("the managers' directories are bound", || {
+        cluster.group(leader).view.with(dirs) == 3
     })
     .await;
-    let envelope = bind(1, "a", "e");
-    let first = cluster
-        .group(1)
-        .propose(envelope.clone(), TIMEOUT)
-        .await
-        .unwrap();
-    let revision = cluster
-        .group(1)
-        .read(TIMEOUT)
-        .await
-        .unwrap()
-        .look(|tables| tables.revision());
+    let propose = |id| cluster.group(id).propose(bind(1, "a", "e"), TIMEOUT);
+    let revision_at = async |id: u64| {
+        let view = cluster.group(id).read(TIMEOUT).await.unwrap();
+        view.with(|tables| tables.revision())
+    };
+    let first = propose(1).await.unwrap();
+    let revision = revision_at(1).await;
     for id in [1, 2, 3] {
-        assert_eq!(
-            cluster
-                .group(id)
-                .propose(envelope.clone(), TIMEOUT)
-                .await
-                .unwrap(),
-            first
-        );
+        assert_eq!(propose(id).await.unwrap(), first);
     }
-    let after = cluster
-        .group(2)
-        .read(TIMEOUT)
-        .await
-        .unwrap()
-        .look(|tables| tables.revision());
-    assert_eq!(after, revision);
+    assert_eq!(revision_at(2).await, revision);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -434,7 +430,7 @@ async fn a_log_of_few_large_entries_is_compacted_by_its_bytes() {
         ..RaftSettings::default()
     };
     let mut cluster = Cluster::start_with(1, raft).await;
-    let kept = |group: &Group| {
+    let log_length = |group: &Group| {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.last_log_index.unwrap() - metrics.purged.map_or(0, |id| id.index)
@@ -443,10 +439,9 @@ async fn a_log_of_few_large_entries_is_compacted_by_its_bytes() {
     for round in [100, 200] {
         for sequence in round..round + 40 {
             let large = bind(sequence, "name", &"e".repeat(1_000));
-            let bound = cluster.group(1).propose(large, TIMEOUT).await;
-            bound.unwrap().unwrap();
+            commit(cluster.group(1), large).await;
         }
-        until("the log is short", || kept(cluster.group(1)) < 20).await;
+        until("the log is short", || log_length(cluster.group(1)) < 20).await;
         cluster.put(1, round + 50).await;
         cluster.kill(1).await;
         cluster.restart(1).await;
@@ -493,27 +488,17 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
-    let listener = cluster.prepare(4).await;
-    cluster.run(4, listener).await;
+    cluster.start_new(4).await;
     let node = cluster.node(4);
-    let asked = cluster.other_than(leader);
-    cluster
-        .group(asked)
-        .add_manager(4, node.clone(), TIMEOUT)
-        .await
-        .unwrap();
-    cluster
-        .group(asked)
-        .add_manager(4, node.clone(), TIMEOUT)
-        .await
-        .unwrap();
+    let follower_id = cluster.other_than(leader);
+    cluster.add(follower_id, 4, node.clone()).await;
+    cluster.add(follower_id, 4, node.clone()).await;
     assert!(cluster.has(4, 1).await);
 
     let leader = cluster.leader().await;
     let name = format!("{MANAGER_BINDINGS}{leader}");
     let announced = bind(9, &name, "127.0.0.1:7420");
-    let bound = cluster.group(leader).propose(announced, TIMEOUT).await;
-    bound.unwrap().unwrap();
+    commit(cluster.group(leader), announced).await;
     cluster
         .group(4)
         .remove_manager(leader, TIMEOUT)
@@ -531,7 +516,7 @@ async fn managers_are_added_and_removed_and_an_id_is_never_used_again() {
     assert_eq!(left.len(), 3, "{left:?}");
     assert!(!left.contains(&leader));
     let view = cluster.group(second).read(TIMEOUT).await.unwrap();
-    assert!(view.look(|tables| tables.binding(&name).is_none()));
+    assert!(view.with(|tables| tables.binding(&name).is_none()));
     let follower = cluster.group(cluster.other_than(second));
     follower.remove_manager(leader, TIMEOUT).await.unwrap();
     for unknown in [0, 99] {

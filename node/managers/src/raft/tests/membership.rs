@@ -1,7 +1,7 @@
 //! Membership changes: verifying a new manager, promoting it, and finishing interrupted changes.
 
-use super::group::{Cluster, Running, until};
-use super::{TIMEOUT, bind};
+use super::group::{Cluster, RunningManager, until};
+use super::{TIMEOUT, bind, node_at};
 use crate::raft::{GroupConfig, ManagerNode};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{EntryPayload, Membership};
@@ -10,20 +10,13 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use understudy_proto::failure::{Applied, Failure, Reason};
 
-fn at(address: &str) -> ManagerNode {
-    ManagerNode {
-        internal_address: address.to_string(),
-        public_address: String::new(),
-    }
-}
-
 fn voters(cluster: &Cluster, at: u64) -> Vec<u64> {
     let managers = cluster.group(at).managers().into_iter();
     let voters = managers.filter(|manager| manager.voter);
     voters.map(|manager| manager.id).collect()
 }
 
-async fn refused(cluster: &Cluster, id: u64, node: ManagerNode) -> String {
+async fn add_refused(cluster: &Cluster, id: u64, node: ManagerNode) -> String {
     let failure = cluster.group(1).add_manager(id, node, TIMEOUT).await;
     let failure = failure.unwrap_err();
     assert_eq!(failure.reason, Reason::NotAllowed, "{failure}");
@@ -39,40 +32,35 @@ async fn only_the_manager_that_was_meant_can_join() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let nobody = silent.local_addr().unwrap().to_string();
     drop(silent);
-    let why = refused(&cluster, 2, at(&nobody)).await;
+    let why = add_refused(&cluster, 2, node_at(&nobody)).await;
     assert!(
         why.contains("nobody answers") && why.contains(&nobody),
         "{why}"
     );
 
     let itself = cluster.node(1).internal_address;
-    let why = refused(&cluster, 2, at(&itself)).await;
+    let why = add_refused(&cluster, 2, node_at(&itself)).await;
     assert!(why.contains("manager 1 answers"), "{why}");
 
-    let listener = cluster.prepare(3).await;
-    cluster.run(3, listener).await;
+    cluster.start_new(3).await;
     let waiting = cluster.node(3).internal_address;
-    let why = refused(&cluster, 2, at(&waiting)).await;
+    let why = add_refused(&cluster, 2, node_at(&waiting)).await;
     assert!(why.contains("manager 3 answers"), "{why}");
 
     // A manager that starts with an initial list founds its own cluster.
     let listener = cluster.prepare(2).await;
     let address = cluster.node(2).internal_address;
     let alone = GroupConfig {
-        initial_managers: BTreeMap::from([(2, at(&address))]),
-        ..cluster.config(2, cluster.folders[&2].path())
+        initial_managers: BTreeMap::from([(2, node_at(&address))]),
+        ..cluster.config(2, cluster.dirs[&2].path())
     };
-    let foreign = Running::start(alone, listener).await;
-    let why = refused(&cluster, 2, at(&address)).await;
+    let foreign = RunningManager::start(alone, listener).await;
+    let why = add_refused(&cluster, 2, node_at(&address)).await;
     assert!(why.contains("another cluster"), "{why}");
     foreign.kill().await;
 
     cluster.put(1, 2).await;
-    cluster
-        .group(1)
-        .add_manager(3, at(&waiting), TIMEOUT)
-        .await
-        .unwrap();
+    cluster.add(1, 3, node_at(&waiting)).await;
     assert_eq!(voters(&cluster, 1), [1, 3]);
     assert!(cluster.has(3, 2).await);
 }
@@ -81,23 +69,21 @@ async fn only_the_manager_that_was_meant_can_join() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_does_not_catch_up_never_votes_and_may_try_again() {
     let mut cluster = Cluster::start(1).await;
-    let listener = cluster.prepare(2).await;
-    cluster.run(2, listener).await;
-    let node = at(&cluster.node(2).internal_address);
+    cluster.start_new(2).await;
+    let node = node_at(&cluster.node(2).internal_address);
     cluster.group(2).raft.shutdown().await.unwrap();
-    let stalled =
+    let set_timeout =
         |cluster: &Cluster, limit| cluster.group(1).changes.steps.set_stall_timeout(limit);
-    stalled(&cluster, Duration::from_millis(300));
-    let why = refused(&cluster, 2, node.clone()).await;
+    set_timeout(&cluster, Duration::from_millis(300));
+    let why = add_refused(&cluster, 2, node.clone()).await;
     assert!(why.contains("removed again"), "{why}");
     assert_eq!(cluster.group(1).managers().len(), 1);
     cluster.put(1, 1).await;
 
     cluster.kill(2).await;
     cluster.restart(2).await;
-    stalled(&cluster, TIMEOUT);
-    let added = cluster.group(1).add_manager(2, node, TIMEOUT).await;
-    added.unwrap();
+    set_timeout(&cluster, TIMEOUT);
+    cluster.add(1, 2, node).await;
     assert!(cluster.has(2, 1).await);
 }
 
@@ -106,7 +92,7 @@ async fn a_change_continues_when_no_caller_waits_for_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let listener = cluster.prepare(4).await;
-    let node = at(&cluster.node(4).internal_address);
+    let node = node_at(&cluster.node(4).internal_address);
     let soon = Duration::from_millis(50);
     // The manager is not running yet, so the request can only time out.
     let failure = cluster
@@ -118,16 +104,14 @@ async fn a_change_continues_when_no_caller_waits_for_it() {
     cluster.run(4, listener).await;
     until("it votes", || voters(&cluster, leader).contains(&4)).await;
     // A retry succeeds.
-    let again = cluster.group(leader).add_manager(4, node, TIMEOUT).await;
-    again.unwrap();
+    cluster.add(leader, 4, node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_finishes_what_it_finds_half_done() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let listener = cluster.prepare(4).await;
-    cluster.run(4, listener).await;
+    cluster.start_new(4).await;
     let node = cluster.node(4);
     let raft = &cluster.group(leader).raft;
     raft.add_learner(4, node, false).await.unwrap();
@@ -144,14 +128,14 @@ async fn a_leader_finishes_what_it_finds_half_done() {
 }
 
 /// Writes the joint configuration of a removal, and returns the id of the manager being removed.
-async fn leave_half_removed(cluster: &Cluster, whose: impl Fn(u64) -> u64) -> u64 {
+async fn leave_half_removed(cluster: &Cluster, choose: impl Fn(u64) -> u64) -> u64 {
     let all = cluster.running.keys().copied();
     let all: BTreeSet<u64> = all.collect();
     let nodes: BTreeMap<u64, ManagerNode> = all.iter().map(|id| (*id, cluster.node(*id))).collect();
     loop {
         // Refused while the last change is not committed, or leadership moves.
         let leader = cluster.leader().await;
-        let gone = whose(leader);
+        let gone = choose(leader);
         let left = all.iter().copied().filter(|id| *id != gone).collect();
         let joint = Membership::new(vec![all.clone(), left], nodes.clone()).unwrap();
         let raft = &cluster.group(leader).raft;
@@ -212,21 +196,18 @@ async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_directory()
         let leader = cluster.leader().await;
         cluster.put(leader, 1).await;
         let moved = (1..=size).find(|id| *id != leader).unwrap_or(leader);
-        let folder_is_known = || {
+        let dir_is_known = || {
             let admission = cluster.group(leader).admission();
             !admission.bound_dir_id(moved).is_empty()
         };
-        until("its folder is known", folder_is_known).await;
+        until("its directory is known", dir_is_known).await;
         let before = cluster.node(moved).internal_address;
         cluster.kill(moved).await;
         cluster.restart_elsewhere(moved).await;
         let leader = cluster.leader().await;
-        let node = at(&cluster.node(moved).internal_address);
+        let node = node_at(&cluster.node(moved).internal_address);
         assert_ne!(node.internal_address, before);
-        let added = cluster
-            .group(leader)
-            .add_manager(moved, node.clone(), TIMEOUT);
-        added.await.unwrap();
+        cluster.add(leader, moved, node.clone()).await;
         cluster.put(leader, 2).await;
         assert!(cluster.has(moved, 2).await);
         let managers = cluster.group(moved).managers();
@@ -271,10 +252,8 @@ async fn each_of_many_added_managers_votes_while_others_write() {
         }
     });
     for id in 2..12 {
-        let listener = cluster.prepare(id).await;
-        cluster.run(id, listener).await;
-        let added = cluster.group(1).add_manager(id, cluster.node(id), TIMEOUT);
-        added.await.unwrap();
+        cluster.start_new(id).await;
+        cluster.add(1, id, cluster.node(id)).await;
         let managers = cluster.group(1).managers_now(TIMEOUT).await.unwrap();
         assert!(managers.iter().any(|it| it.id == id && it.voter));
         cluster.group(1).remove_manager(id, TIMEOUT).await.unwrap();

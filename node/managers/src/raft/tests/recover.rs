@@ -1,30 +1,23 @@
 //! Recovery of a new group from the data directory of a lost one.
 
-use super::group::{Cluster, until};
-use super::{TIMEOUT, bind, copy_folder};
+use super::group::{Cluster, commit, until};
+use super::{TIMEOUT, bind, copy_dir, node_at};
 use crate::raft::admission::Participation;
 use crate::raft::{Group, GroupConfig, LostManager, ManagerNode, RaftSettings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
-use understudy_ports::connector::Connector;
-use understudy_ports::wire::manager_calls::MANAGER_BINDINGS;
 use understudy_proto::failure::Applied;
 use understudy_proto::{ClientId, ClusterId, RequestId, Sequence};
 use understudy_protocol::tables::recovery::recover;
 use understudy_protocol::tables::{Command, Envelope};
+use understudy_runtime::connector::Connector;
+use understudy_wire::manager_calls::MANAGER_BINDINGS;
 
-fn node(address: &str) -> ManagerNode {
-    ManagerNode {
-        internal_address: address.to_string(),
-        public_address: String::new(),
-    }
-}
-
-fn config(id: u64, folder: &Path, initial_managers: BTreeMap<u64, ManagerNode>) -> GroupConfig {
+fn config(id: u64, dir: &Path, initial_managers: BTreeMap<u64, ManagerNode>) -> GroupConfig {
     GroupConfig {
         id,
-        folder: folder.to_path_buf(),
+        dir: dir.to_path_buf(),
         has_cluster: false,
         initial_managers,
         internal_address: String::new(),
@@ -33,7 +26,7 @@ fn config(id: u64, folder: &Path, initial_managers: BTreeMap<u64, ManagerNode>) 
     }
 }
 
-fn found() -> Envelope {
+fn found_command() -> Envelope {
     Envelope {
         id: RequestId {
             client: ClientId::from_parts(1, 1),
@@ -47,20 +40,16 @@ fn found() -> Envelope {
 
 async fn has(group: &Group, name: &str) -> bool {
     let view = group.read(TIMEOUT).await.unwrap();
-    view.look(|tables| tables.binding(name).is_some())
+    view.with(|tables| tables.binding(name).is_some())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let initial = BTreeMap::from([(1, node("127.0.0.1:1"))]);
+    let initial = BTreeMap::from([(1, node_at("127.0.0.1:1"))]);
     let group = Group::start(config(1, old.path(), initial)).await.unwrap();
-    group.propose(found(), TIMEOUT).await.unwrap().unwrap();
-    group
-        .propose(bind(1, "a", "x"), TIMEOUT)
-        .await
-        .unwrap()
-        .unwrap();
+    commit(&group, found_command()).await;
+    commit(&group, bind(1, "a", "x")).await;
     let term = group.acknowledged().await.unwrap();
     group.stop(TIMEOUT).await;
     drop(group);
@@ -68,7 +57,7 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
     let lost = LostManager::read(old.path(), 1).await.unwrap();
     assert_eq!(lost.managers.keys().copied().collect::<Vec<_>>(), [1]);
     assert!(lost.tables.binding("a").is_some());
-    let there = node("127.0.0.1:2");
+    let there = node_at("127.0.0.1:2");
     let now = 1_795_365_000_000;
     let recovered = recover(lost.tables.clone(), &[], MANAGER_BINDINGS, now).unwrap();
     lost.write_new(new.path(), 4, &there, &recovered.tables)
@@ -76,7 +65,7 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
         .unwrap();
     assert!(
         LostManager::read(old.path(), 1).await.is_ok(),
-        "the old folder stays as it is"
+        "the old directory stays as it is"
     );
 
     for sequence in 2..4 {
@@ -88,8 +77,7 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
         assert!(group.acknowledged().await.unwrap() > term + now);
         let members: Vec<u64> = group.managers().iter().map(|manager| manager.id).collect();
         assert_eq!(members, [4]);
-        let written = group.propose(bind(sequence, "b", "x"), TIMEOUT).await;
-        written.unwrap().unwrap();
+        commit(&group, bind(sequence, "b", "x")).await;
         group.stop(TIMEOUT).await;
     }
     let other = Group::start(config(1, new.path(), BTreeMap::new())).await;
@@ -99,41 +87,40 @@ async fn a_new_manager_continues_alone_with_all_that_the_directory_has() {
 #[tokio::test(flavor = "multi_thread")]
 async fn running_managers_are_found_and_a_probe_admits_none() {
     let mut cluster = Cluster::start(1).await;
-    let founded = cluster.group(1).propose(found(), TIMEOUT).await;
-    founded.unwrap().unwrap();
+    commit(cluster.group(1), found_command()).await;
     until("it keeps the cluster's id", || {
         cluster.group(1).identity.to_wire().len() == 32
     })
     .await;
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(cluster.folders[&1].path(), copy.path());
+    copy_dir(cluster.dirs[&1].path(), copy.path());
     let lost = LostManager::read(copy.path(), 1).await.unwrap();
 
-    let listener = cluster.prepare(2).await;
-    cluster.run(2, listener).await;
+    cluster.start_new(2).await;
     let first = (1_u64, cluster.node(1).internal_address);
     // The old directory does not know manager 2.
-    let heard = BTreeSet::from([(2, cluster.node(2).internal_address)]);
-    let running = lost.that_run(heard.clone(), &Connector::plain()).await;
+    let reported = BTreeSet::from([(2, cluster.node(2).internal_address)]);
+    let running = lost
+        .find_running(reported.clone(), &Connector::plain())
+        .await;
     assert_eq!(running, [first]);
     let part = cluster.group(2).admission().part();
     assert_eq!(part, Participation::None, "it waits to be added");
 
-    let node = cluster.node(2);
-    let added = cluster.group(1).add_manager(2, node, TIMEOUT).await;
-    added.unwrap();
+    cluster.add(1, 2, cluster.node(2)).await;
     cluster.kill(1).await;
-    let running = lost.that_run(heard.clone(), &Connector::plain()).await;
-    assert_eq!(running, Vec::from_iter(heard));
+    let running = lost
+        .find_running(reported.clone(), &Connector::plain())
+        .await;
+    assert_eq!(running, Vec::from_iter(reported));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entries_are_left_out() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    for command in [found(), bind(2, "agreed", "x")] {
-        let written = cluster.group(leader).propose(command, TIMEOUT).await;
-        written.unwrap().unwrap();
+    for command in [found_command(), bind(2, "agreed", "x")] {
+        commit(cluster.group(leader), command).await;
     }
     for other in (1..=3).filter(|id| *id != leader) {
         cluster.kill(other).await;
@@ -146,7 +133,7 @@ async fn uncommitted_entries_are_left_out() {
     assert_eq!(written.await.unwrap_err().applied, Applied::Unknown);
     cluster.kill(leader).await;
 
-    let lost = LostManager::read(cluster.folders[&leader].path(), leader).await;
+    let lost = LostManager::read(cluster.dirs[&leader].path(), leader).await;
     let lost = lost.unwrap();
     assert!(lost.tables.binding("agreed").is_some());
     assert_eq!(lost.tables.binding("alone"), None);

@@ -1,7 +1,7 @@
 //! Rolled-back data directories, and the log and snapshot that a power cut leaves.
 
-use super::group::{Cluster, until};
-use super::{TIMEOUT, bind, copy_folder};
+use super::group::{Cluster, commit, exclusion, until};
+use super::{TIMEOUT, copy_dir, envelope};
 use crate::raft::leader_id::Proposer;
 use crate::raft::log::Log;
 use crate::raft::snapshot::{self, Header, Snapshots};
@@ -14,16 +14,16 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use understudy_proto::{ClusterId, Revision};
 use understudy_protocol::tables::recovery::TablesVersion;
-use understudy_protocol::tables::{Command, Envelope, Tables};
+use understudy_protocol::tables::{Command, Tables};
 
-pub(super) fn exclusion(cluster: &Cluster, id: u64) -> Option<Exclusion> {
-    cluster.group(id).exclusion().borrow().clone()
+fn is_set_back(cluster: &Cluster, id: u64) -> bool {
+    matches!(exclusion(cluster, id), Some(Exclusion::SetBack(_)))
 }
 
-pub(super) fn keep(cluster: &Cluster, id: u64) -> Arc<TempDir> {
-    let kept = tempfile::tempdir().unwrap();
-    copy_folder(cluster.folders[&id].path(), kept.path());
-    Arc::new(kept)
+pub(super) fn copy_data_dir(cluster: &Cluster, id: u64) -> Arc<TempDir> {
+    let backup = tempfile::tempdir().unwrap();
+    copy_dir(cluster.dirs[&id].path(), backup.path());
+    Arc::new(backup)
 }
 
 /// The two rolled-back managers elect a leader that lacks entries which the third has applied.
@@ -33,25 +33,25 @@ async fn a_majority_that_was_rolled_back_does_not_continue() {
     let leader = cluster.leader().await;
     cluster.put(leader, 1).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let kept: Vec<_> = others.iter().map(|id| keep(&cluster, *id)).collect();
+    let backup: Vec<_> = others
+        .iter()
+        .map(|id| copy_data_dir(&cluster, *id))
+        .collect();
     for sequence in 2..40 {
         cluster.put(leader, sequence).await;
     }
     for id in 1..=3 {
         cluster.kill(id).await;
     }
-    for (id, kept) in others.iter().zip(kept) {
-        cluster.folders.insert(*id, kept);
+    for (id, backup) in others.iter().zip(backup) {
+        cluster.dirs.insert(*id, backup);
         cluster.restart(*id).await;
     }
-    let forgot = cluster.leader().await;
-    assert!(!cluster.has(forgot, 39).await);
+    let stale_leader = cluster.leader().await;
+    assert!(!cluster.has(stale_leader, 39).await);
     cluster.restart(leader).await;
-    until("it ends", || exclusion(&cluster, forgot).is_some()).await;
-    assert!(matches!(
-        exclusion(&cluster, forgot),
-        Some(Exclusion::SetBack(_))
-    ));
+    until("it ends", || exclusion(&cluster, stale_leader).is_some()).await;
+    assert!(is_set_back(&cluster, stale_leader));
     assert_eq!(exclusion(&cluster, leader), None);
 }
 
@@ -59,39 +59,32 @@ async fn a_majority_that_was_rolled_back_does_not_continue() {
 async fn a_leader_ends_when_a_node_has_seen_later_tables() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let found = Envelope {
-        command: Command::Found {
-            cluster: ClusterId(7),
-        },
-        ..bind(1_000_000, "", "")
+    let found = Command::Found {
+        cluster: ClusterId(7),
     };
-    let founded = cluster.group(leader).propose(found, TIMEOUT).await;
-    founded.unwrap().unwrap();
+    commit(cluster.group(leader), envelope(1_000_000, found)).await;
     let follower = cluster.other_than(leader);
     // After this read the follower has applied everything.
     cluster.group(follower).read(TIMEOUT).await.unwrap();
-    let own = cluster.group(leader).view.look(Tables::version);
-    let heed = |id: u64, seen: TablesVersion| {
+    let own = cluster.group(leader).view.with(Tables::version);
+    let check = |id: u64, seen: TablesVersion| {
         let group = cluster.group(id).clone();
-        async move { group.heed(seen.into(), "node 7").await }
+        async move { group.check_tables(seen.into(), "node 7").await }
     };
-    heed(leader, own).await.unwrap();
+    check(leader, own).await.unwrap();
     let later = TablesVersion {
         revision: Revision(own.revision.0 + 5),
         ..own
     };
-    heed(follower, later).await.unwrap();
+    check(follower, later).await.unwrap();
     assert_eq!(exclusion(&cluster, follower), None, "it may be behind");
-    heed(leader, later).await.unwrap_err();
-    assert!(matches!(
-        exclusion(&cluster, leader),
-        Some(Exclusion::SetBack(_))
-    ));
+    check(leader, later).await.unwrap_err();
+    assert!(is_set_back(&cluster, leader));
     let recovered = TablesVersion {
         recovery: 1,
         revision: Revision(1),
     };
-    heed(follower, recovered).await.unwrap_err();
+    check(follower, recovered).await.unwrap_err();
     assert!(matches!(
         exclusion(&cluster, follower),
         Some(Exclusion::Removed(_))
@@ -130,12 +123,12 @@ fn write_snapshot(dir: &Path, last: LogId) {
 /// A snapshot is stored before the log is purged.
 #[tokio::test]
 async fn a_log_that_does_not_lead_up_to_its_snapshot_restarts_after_it() {
-    let came = id(2, 5);
+    let snapshot_end = id(2, 5);
     // One log is shorter than the snapshot, and the other has a tail that a leader overwrote.
     for last in [3, 9] {
         let dir = tempfile::tempdir().unwrap();
         write_log(dir.path(), 1, last).await;
-        write_snapshot(dir.path(), came);
+        write_snapshot(dir.path(), snapshot_end);
         for _ in 0..2 {
             let data_dir::Opened {
                 mut log,
@@ -143,15 +136,15 @@ async fn a_log_that_does_not_lead_up_to_its_snapshot_restarts_after_it() {
                 ..
             } = data_dir::open(dir.path()).unwrap();
             let state = log.get_log_state().await.unwrap();
-            assert_eq!(state.last_purged_log_id, Some(came));
-            assert_eq!(state.last_log_id, Some(came));
+            assert_eq!(state.last_purged_log_id, Some(snapshot_end));
+            assert_eq!(state.last_log_id, Some(snapshot_end));
             drop(log);
             let _ = log_closed.await;
         }
     }
     let dir = tempfile::tempdir().unwrap();
     write_log(dir.path(), 2, 9).await;
-    write_snapshot(dir.path(), came);
+    write_snapshot(dir.path(), snapshot_end);
     let mut log = data_dir::open(dir.path()).unwrap().log;
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, None);

@@ -1,6 +1,6 @@
 //! The log store and the state machine alone: openraft's test suite, and cases that the suite does not cover.
 
-use super::{bind, copy_folder};
+use super::{bind, copy_dir};
 use crate::raft::leader_id::{LeaderId, Proposer};
 use crate::raft::log::Log;
 use crate::raft::snapshot::Snapshots;
@@ -49,6 +49,18 @@ fn entries(term: u64, indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
         .collect()
 }
 
+async fn append(log: &mut Log, term: u64, indexes: std::ops::RangeInclusive<u64>) {
+    log.blocking_append(entries(term, indexes)).await.unwrap();
+}
+
+/// Opens a new log with the entries 0 to `last` of term 1.
+async fn log_up_to(last: u64) -> (TempDir, Log) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
+    append(&mut log, 1, 0..=last).await;
+    (dir, log)
+}
+
 fn vote(term: u64) -> Vote {
     Vote::from_leader_id(LeaderId { term, node_id: 1 }, false)
 }
@@ -61,16 +73,14 @@ async fn ids(log: &mut Log) -> Vec<LogId> {
 /// Opens a copy of the log as a crash at this moment would leave it.
 fn after_a_crash(dir: &Path) -> (TempDir, Log) {
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(dir, copy.path());
+    copy_dir(dir, copy.path());
     let log = open(copy.path());
     (copy, log)
 }
 
 #[tokio::test]
 async fn gaps_are_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=3)).await.unwrap();
+    let (_dir, mut log) = log_up_to(3).await;
     assert!(log.blocking_append(entries(1, 5..=6)).await.is_err());
     assert!(
         log.blocking_append(entries(1, 3..=4)).await.is_err(),
@@ -88,41 +98,37 @@ async fn gaps_are_refused() {
         log.blocking_append(entries(1, 5..=5)).await.is_err(),
         "also behind what was purged"
     );
-    log.blocking_append(entries(1, 4..=4)).await.unwrap();
+    append(&mut log, 1, 4..=4).await;
 }
 
 #[tokio::test]
 async fn a_truncation_survives_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=9)).await.unwrap();
+    let (dir, mut log) = log_up_to(9).await;
     log.truncate_after(Some(id(1, 4))).await.unwrap();
-    log.blocking_append(entries(2, 5..=6)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(dir.path());
+    append(&mut log, 2, 5..=6).await;
+    let (_copy, mut reopened) = after_a_crash(dir.path());
     let expected: Vec<LogId> = (0..=4)
         .map(|i| id(1, i))
         .chain((5..=6).map(|i| id(2, i)))
         .collect();
-    assert_eq!(ids(&mut again).await, expected);
+    assert_eq!(ids(&mut reopened).await, expected);
     assert_eq!(
-        again.get_log_state().await.unwrap().last_log_id,
+        reopened.get_log_state().await.unwrap().last_log_id,
         Some(id(2, 6))
     );
 
-    again.truncate_after(None).await.unwrap();
-    assert_eq!(again.get_log_state().await.unwrap().last_log_id, None);
-    again.blocking_append(entries(3, 0..=0)).await.unwrap();
-    assert_eq!(ids(&mut again).await, [id(3, 0)]);
+    reopened.truncate_after(None).await.unwrap();
+    assert_eq!(reopened.get_log_state().await.unwrap().last_log_id, None);
+    append(&mut reopened, 3, 0..=0).await;
+    assert_eq!(ids(&mut reopened).await, [id(3, 0)]);
 }
 
 #[tokio::test]
 async fn a_vote_between_appends_is_kept_with_what_was_before_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=1)).await.unwrap();
+    let (dir, mut log) = log_up_to(1).await;
     log.save_vote(&vote(2)).await.unwrap();
     let (_first, mut crashed) = after_a_crash(dir.path());
-    log.blocking_append(entries(2, 2..=3)).await.unwrap();
+    append(&mut log, 2, 2..=3).await;
     log.save_vote(&vote(3)).await.unwrap();
     log.save_committed(Some(id(2, 3))).await.unwrap();
     let (_second, mut later) = after_a_crash(dir.path());
@@ -137,38 +143,34 @@ async fn a_vote_between_appends_is_kept_with_what_was_before_it() {
 
 #[tokio::test]
 async fn a_purge_survives_a_restart_also_past_the_end() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=9)).await.unwrap();
+    let (dir, mut log) = log_up_to(9).await;
     log.purge(id(1, 5)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(dir.path());
-    let state = again.get_log_state().await.unwrap();
+    let (_copy, mut reopened) = after_a_crash(dir.path());
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(
         (state.last_purged_log_id, state.last_log_id),
         (Some(id(1, 5)), Some(id(1, 9)))
     );
-    again.purge(id(2, 20)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(_copy.path());
-    let state = again.get_log_state().await.unwrap();
+    reopened.purge(id(2, 20)).await.unwrap();
+    let (_copy, mut reopened) = after_a_crash(_copy.path());
+    let state = reopened.get_log_state().await.unwrap();
     assert_eq!(
         (state.last_purged_log_id, state.last_log_id),
         (Some(id(2, 20)), Some(id(2, 20)))
     );
-    assert!(ids(&mut again).await.is_empty());
+    assert!(ids(&mut reopened).await.is_empty());
 }
 
 /// A snapshot of a later term may end before entries of an earlier one.
 #[tokio::test]
 async fn a_purge_in_a_later_term_leaves_what_lies_behind_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=9)).await.unwrap();
+    let (dir, mut log) = log_up_to(9).await;
     log.purge(id(2, 5)).await.unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!(state.last_log_id, Some(id(1, 9)));
-    log.blocking_append(entries(2, 10..=10)).await.unwrap();
-    let (_copy, mut again) = after_a_crash(dir.path());
-    assert_eq!(ids(&mut again).await.len(), 5);
+    append(&mut log, 2, 10..=10).await;
+    let (_copy, mut reopened) = after_a_crash(dir.path());
+    assert_eq!(ids(&mut reopened).await.len(), 5);
 }
 
 #[tokio::test]
@@ -218,7 +220,7 @@ fn write_ahead_log(dir: &Path) -> PathBuf {
 /// Returns a copy of the directory with a modified write-ahead log.
 fn damaged(dir: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    copy_folder(dir, copy.path());
+    copy_dir(dir, copy.path());
     let path = write_ahead_log(copy.path());
     let mut bytes = std::fs::read(&path).unwrap();
     change(&mut bytes);
@@ -231,37 +233,35 @@ async fn after_a_power_cut_only_what_was_not_synced_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path());
     for index in 0..=9 {
-        log.blocking_append(entries(1, index..=index))
-            .await
-            .unwrap();
+        append(&mut log, 1, index..=index).await;
     }
-    let noted = std::fs::read(dir.path().join("raft/REACHED")).unwrap();
+    let reached = std::fs::read(dir.path().join("raft/REACHED")).unwrap();
     let synced = std::fs::read(write_ahead_log(dir.path())).unwrap().len();
     // This write spans several pages, and the copies below pretend that its sync never finished.
-    log.blocking_append(entries(1, 10..=999)).await.unwrap();
+    append(&mut log, 1, 10..=999).await;
     let before_the_sync = |change: &dyn Fn(&mut Vec<u8>)| {
         let copy = damaged(dir.path(), change);
-        std::fs::write(copy.path().join("raft/REACHED"), &noted).unwrap();
+        std::fs::write(copy.path().join("raft/REACHED"), &reached).unwrap();
         copy
     };
-    let whole = std::fs::read(write_ahead_log(dir.path())).unwrap().len();
-    assert!(whole > synced + 4 * 4096);
+    let full = std::fs::read(write_ahead_log(dir.path())).unwrap().len();
+    assert!(full > synced + 4 * 4096);
 
     let later_page = synced / 4096 * 4096 + 4096;
     for (from, to) in [
-        (whole - 5, whole),
+        (full - 5, full),
         (synced, synced + 100),
         (later_page, later_page + 4096),
-        (later_page, whole),
+        (later_page, full),
     ] {
         let torn = before_the_sync(&|bytes| bytes[from..to].fill(0));
-        let mut again = open(torn.path());
-        assert_eq!(ids(&mut again).await.len(), 10, "without {from} to {to}");
+        let mut reopened = open(torn.path());
+        assert_eq!(ids(&mut reopened).await.len(), 10, "without {from} to {to}");
         let next = entries(2, 10..=10);
-        again.blocking_append(next).await.unwrap();
-        assert_eq!(ids(&mut again).await.len(), 11);
+        reopened.blocking_append(next).await.unwrap();
+        assert_eq!(ids(&mut reopened).await.len(), 11);
     }
-    let short = before_the_sync(&|bytes| bytes.truncate(whole - 5));
+    let short = before_the_sync(&|bytes| bytes.truncate(full - 5));
     assert_eq!(ids(&mut open(short.path())).await.len(), 10);
 
     let damage = before_the_sync(&|bytes| bytes[synced / 2] ^= 0xff);
@@ -272,10 +272,8 @@ async fn after_a_power_cut_only_what_was_not_synced_is_gone() {
 
 #[tokio::test]
 async fn a_log_that_lost_its_durable_end_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=0)).await.unwrap();
-    log.blocking_append(entries(1, 1..=9)).await.unwrap();
+    let (dir, mut log) = log_up_to(0).await;
+    append(&mut log, 1, 1..=9).await;
     let short = damaged(dir.path(), |bytes| bytes.truncate(bytes.len() - 5));
     assert!(Log::open(&short.path().join("raft")).is_err());
 }
@@ -297,9 +295,7 @@ async fn the_directory_can_be_opened_again_once_the_last_handle_is_gone() {
 
 #[tokio::test]
 async fn a_log_takes_no_preallocated_space() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut log = open(dir.path());
-    log.blocking_append(entries(1, 0..=99)).await.unwrap();
+    let (dir, _log) = log_up_to(99).await;
     let files = std::fs::read_dir(dir.path().join("raft")).unwrap();
     let blocks = files.map(|file| file.unwrap().metadata().unwrap().blocks());
     let taken = blocks.sum::<u64>() * 512;

@@ -1,7 +1,10 @@
-//! What a copy that follows appends to its log: the records of a message, in order and on its own branch. And the commit point.
+//! Appends replicated records to a follower's log, and advances the follower's commit point.
+//!
+//! A record is accepted only if it directly continues the log. While a full copy or a delta is being received, records
+//! go to the *staged* generation, which later replaces the *live* one.
 
 use super::copy::LocalCopy;
-use super::generation::{GenerationState, not_as_found};
+use super::generation::{GenerationState, object_mismatch};
 use super::received::ReceivedRecord;
 use crate::object::Object;
 use crate::record::sent::SentRecord;
@@ -10,26 +13,27 @@ use crate::store::{CopyProgress, Generation, StoreChange, StoreError, Stored};
 use bytes::Bytes;
 use understudy_proto::{LogPosition, ShardId};
 
-/// What came of the records of a message.
+/// The result of appending the records of one message.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendResult {
-    /// Something of it was new.
-    pub any: bool,
-    /// A record was not the next one, or could not be taken.
+    /// Whether the message brought a new record or a new commit point.
+    pub progressed: bool,
+    /// Whether a record did not continue the log, or was rejected. The follower must then resubscribe.
     pub gap: bool,
-    /// What was sent came to another record here.
+    /// Whether the follower could not reproduce a record from the form in which it was sent.
     pub differs: bool,
 }
 
-/// Where the next records or chunks of a primary have to continue: at the end of what is staged, else of the live contents.
+/// The point from which the primary must continue sending: the end of the staged generation if there is one, and
+/// otherwise the end of the live one.
 #[derive(Debug)]
 pub struct ResumePoint {
     pub position: LogPosition,
-    /// The running checksum there.
+    /// The running checksum at `position`.
     pub checksum: u64,
     pub base: LogPosition,
     pub epoch_starts: Vec<LogPosition>,
-    /// How far what is staged came.
+    /// The progress of the full copy or delta that is being staged, if any.
     pub copying: Option<CopyProgress>,
 }
 
@@ -50,18 +54,20 @@ impl LocalCopy {
         }
     }
 
-    /// The end of the log that records are appended to. The old contents beside a staged one may go further.
+    /// Returns the end of the log that receives records. While a generation is staged, the live log may be longer than
+    /// this.
     pub fn received(&self) -> LogPosition {
         self.staged.as_ref().unwrap_or(&self.live).position
     }
 
-    /// Whether chunks are staged that have to be complete before records can follow.
+    /// Whether a staged transfer needs more chunks before records can follow.
     pub fn awaits_chunks(&self) -> bool {
         let staging = self.meta.staging.as_ref();
         staging.is_some_and(|staging| staging.progress != CopyProgress::Records)
     }
 
-    /// Appends the records that continue the log here, and takes in the commit point as far as the log reaches, in one batch.
+    /// Appends the records that continue the log, and advances the commit point up to the end of the log. Emits at most
+    /// one batch.
     pub fn append_records(
         &mut self,
         context: &Context<'_>,
@@ -71,7 +77,7 @@ impl LocalCopy {
     ) -> Result<AppendResult, StoreError> {
         let batch = self.batches.next();
         let staged = self.is_staging();
-        let before = match &self.meta.staging {
+        let contents = match &self.meta.staging {
             Some(staging) if staged => &staging.contents,
             _ => &self.meta.live,
         };
@@ -79,13 +85,13 @@ impl LocalCopy {
         let mut record_batch = RecordBatch::new(self.shard, state.generation, batch, records.len());
         let (mut gap, mut differs) = (false, None);
         for sent in records {
-            let pair = sent.pair();
-            if pair.version <= state.position.version {
+            let position = sent.position();
+            if position.version <= state.position.version {
                 continue;
             }
             let received = match sent {
                 SentRecord::Record(encoded) => Some(ReceivedRecord::decode(encoded)?),
-                // The subscription says that nothing but records can be taken.
+                // The subscription told the primary that a staged generation accepts only plain records.
                 _ if staged => {
                     gap = true;
                     break;
@@ -94,53 +100,56 @@ impl LocalCopy {
                     ReceivedRecord::decode(encoded)?.with_objects(objects)
                 }
                 SentRecord::Operation(operation) => {
-                    let next = pair.version == state.position.version.next()
-                        && pair.epoch >= state.position.epoch;
-                    if !next {
+                    let is_next = position.version == state.position.version.next()
+                        && position.epoch >= state.position.epoch;
+                    if !is_next {
                         gap = true;
                         break;
                     }
                     let starts = record_batch
                         .epoch_starts
                         .last()
-                        .or(before.epoch_starts.last());
+                        .or(contents.epoch_starts.last());
                     let start = starts.copied().unwrap_or(LogPosition::ZERO);
                     ReceivedRecord::run(&operation, self.shard, state, context.stored, start)?
                 }
             };
             let Some(received) = received else {
-                differs = Some(pair);
+                differs = Some(position);
                 break;
             };
             let record = &received.record;
-            let next =
+            let is_next =
                 record.previous == state.position && record.previous_checksum == state.checksum;
-            if !next {
+            if !is_next {
                 gap = true;
                 break;
             }
             record_batch.apply(state, context.stored, received, staged)?;
         }
-        let mended = std::mem::take(&mut record_batch.mended).into_iter();
-        let mended = mended.map(|(pair, key)| (pair, Difference::Mended(key)));
-        let not_taken = differs.map(|pair| (pair, Difference::NotTaken));
+        let repaired = std::mem::take(&mut record_batch.repaired).into_iter();
+        let repaired = repaired.map(|(position, key)| (position, Difference::Repaired(key)));
+        let rejected = differs.map(|position| (position, Difference::Rejected));
         out.extend(
-            mended
-                .chain(not_taken)
-                .map(|(pair, what)| Effect::Differs { pair, what }),
+            repaired
+                .chain(rejected)
+                .map(|(position, difference)| Effect::Differs {
+                    pair: position,
+                    difference,
+                }),
         );
         if differs.is_some() {
-            // No operation comes any more in this epoch.
-            self.live.uncommitted.forget_states();
+            // The primary sends no more operations in this epoch, so the states for running them are no longer needed.
+            self.live.uncommitted.clear_states();
         }
         Ok(AppendResult {
-            any: self.write_batch(context, record_batch, commit, out)?,
+            progressed: self.write_batch(context, record_batch, commit, out)?,
             gap: gap || differs.is_some(),
             differs: differs.is_some(),
         })
     }
 
-    /// False: there was nothing to write.
+    /// Emits one batch with the records and the new commit point. Returns false if there was nothing to write.
     fn write_batch(
         &mut self,
         context: &Context<'_>,
@@ -148,7 +157,7 @@ impl LocalCopy {
         commit: LogPosition,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let committed = self.learn_commit(context, commit)?;
+        let committed = self.apply_commit(context, commit)?;
         if record_batch.records.is_empty() && committed.is_none() {
             return Ok(false);
         }
@@ -165,7 +174,7 @@ impl LocalCopy {
         }
         let with_meta = committed.is_some() || self.has_delta_staged();
         changes.extend(committed.into_iter().flatten());
-        self.note_staged(&changes);
+        self.count_staged(&changes);
         if with_meta {
             changes.push(self.put_meta());
         }
@@ -174,8 +183,9 @@ impl LocalCopy {
         Ok(true)
     }
 
-    /// in_sync: takes in the commit point, as far as the log reaches. `None`: nothing new. The meta is the caller's to write.
-    fn learn_commit(
+    /// Advances the commit point of an `in_sync` shard, at most to the end of the log. Returns the changes to write, or
+    /// `None` if the commit point did not move. The caller must also write the metadata.
+    fn apply_commit(
         &mut self,
         context: &Context<'_>,
         commit: LogPosition,
@@ -195,17 +205,17 @@ impl LocalCopy {
         Ok(Some(changes))
     }
 
-    /// in_sync: takes in the commit point alone. False: nothing new.
-    pub fn take_commit(
+    /// Advances and persists the commit point of an `in_sync` shard, without new records. Returns whether it moved.
+    pub fn advance_commit(
         &mut self,
         context: &Context<'_>,
         commit: LogPosition,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let Some(mut changes) = self.learn_commit(context, commit)? else {
+        let Some(mut changes) = self.apply_commit(context, commit)? else {
             return Ok(false);
         };
-        self.note_staged(&changes);
+        self.count_staged(&changes);
         changes.push(self.put_meta());
         changes.extend(self.switch_when_consistent());
         self.persist(changes, out);
@@ -213,22 +223,22 @@ impl LocalCopy {
     }
 }
 
-/// Records of one message, gathered into the changes of one batch.
+/// Collects the records of one message into the changes of one batch.
 struct RecordBatch {
     shard: ShardId,
     generation: Generation,
     batch: u64,
     records: Vec<StoreChange>,
-    /// The objects that the records wrote, each once.
+    /// The keys of the objects that the records wrote, without duplicates.
     written: Vec<Bytes>,
     dedup: Vec<StoreChange>,
     epoch_starts: Vec<LogPosition>,
-    /// Objects that were other ones here than at the primary.
-    mended: Vec<(LogPosition, Bytes)>,
+    /// Objects that differed from the primary's and were replaced: the record's position and the key.
+    repaired: Vec<(LogPosition, Bytes)>,
 }
 
 impl RecordBatch {
-    /// `records`: no more than so many come.
+    /// Creates a batch with capacity for `records` records.
     fn new(shard: ShardId, generation: Generation, batch: u64, records: usize) -> RecordBatch {
         RecordBatch {
             shard,
@@ -238,12 +248,15 @@ impl RecordBatch {
             written: Vec::new(),
             dedup: Vec::new(),
             epoch_starts: Vec::new(),
-            mended: Vec::new(),
+            repaired: Vec::new(),
         }
     }
 
-    /// Applies one record. A generation that is being rebuilt was read piece by piece while the primary went on: there a change
-    /// counts only for an object that is as the record found it; the others are newer already or will be gone.
+    /// Applies one record.
+    ///
+    /// A generation that is being rebuilt was read in chunks while the primary kept writing. There, a change applies
+    /// only to an object that is in the state which the record expects. Any other object is already newer, or will be
+    /// deleted.
     fn apply(
         &mut self,
         state: &mut GenerationState,
@@ -255,30 +268,31 @@ impl RecordBatch {
             encoded,
             record,
             mut objects,
-            mut found,
+            objects_before: mut found,
         } = received;
         let id = record.request_id();
-        // in_sync: the objects take it in when it is committed.
+        // In an `in_sync` shard, the objects change only when the record is committed.
         let in_sync = state.applied.is_some();
         let writes = record.changes().iter().filter(|change| change.is_write());
         for change in writes.filter(|_| !in_sync) {
-            let theirs = objects.remove(&change.key);
-            // Where the two are compared, and where the object may be a newer one, it counts what stands here.
-            let is_here = !rebuilding && theirs.is_none();
-            let told = || record.found(change).filter(|_| is_here);
-            let before = match found.remove(&change.key).or_else(told) {
+            let primary_object = objects.remove(&change.key);
+            // The old value in the record can replace a store read, except if the object is compared with the
+            // primary's, or may be newer because of a rebuild.
+            let trusts_record = !rebuilding && primary_object.is_none();
+            let from_record = || record.old_object(change).filter(|_| trusts_record);
+            let before = match found.remove(&change.key).or_else(from_record) {
                 Some(before) => before,
                 None => state.newest(self.shard, stored, &change.key)?,
             };
-            let here = change.apply(
+            let own_result = change.apply(
                 before.clone(),
-                record.pair,
+                record.position,
                 id.expect("only requests change objects"),
             );
-            let after = match object_after(here.ok(), theirs) {
-                Some((after, mended)) => {
-                    let mended = mended.then(|| (record.pair, change.key.clone()));
-                    self.mended.extend(mended);
+            let after = match object_after(own_result.ok(), primary_object) {
+                Some((after, repaired)) => {
+                    let repaired = repaired.then(|| (record.position, change.key.clone()));
+                    self.repaired.extend(repaired);
                     after
                 }
                 None => {
@@ -286,7 +300,7 @@ impl RecordBatch {
                         rebuilding && state.is_rebuilt(self.shard, stored, &change.key)?;
                     match rebuilt {
                         true => continue,
-                        false => return Err(not_as_found(self.shard, record.pair)),
+                        false => return Err(object_mismatch(self.shard, record.position)),
                     }
                 }
             };
@@ -303,9 +317,9 @@ impl RecordBatch {
             self.dedup.push(state.put_dedup(id, entry));
         }
         if record.is_epoch_start() {
-            self.epoch_starts.push(record.pair);
+            self.epoch_starts.push(record.position);
         }
-        state.position = encoded.pair;
+        state.position = encoded.position;
         state.checksum = encoded.checksum;
         if in_sync {
             state.push_uncommitted(self.shard, stored, record)?;
@@ -325,14 +339,15 @@ impl RecordBatch {
     }
 }
 
-/// What a record leaves of an object at a copy: what it comes to here, or, where that is another, what it left at the primary.
-/// `None`: it can be done nothing with.
+/// Returns the object's state after a record, and whether that is a repair. The primary's state (`theirs`) wins if it
+/// was sent and differs from the local result (`ours`). Returns `None` if the change did not apply and the primary sent
+/// no state.
 fn object_after(
-    here: Option<Option<Object>>,
+    ours: Option<Option<Object>>,
     theirs: Option<Option<Object>>,
 ) -> Option<(Option<Object>, bool)> {
     match theirs {
-        Some(theirs) if here.as_ref() != Some(&theirs) => Some((theirs, true)),
-        _ => here.map(|here| (here, false)),
+        Some(theirs) if ours.as_ref() != Some(&theirs) => Some((theirs, true)),
+        _ => ours.map(|ours| (ours, false)),
     }
 }

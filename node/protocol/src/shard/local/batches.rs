@@ -1,76 +1,77 @@
-//! What was emitted for the disk, and how far it is durable.
+//! Tracks the write batches that a replica has emitted, and which of them are durable.
 
 use crate::store::Generation;
 use std::collections::VecDeque;
 use understudy_proto::LogPosition;
 
-/// Where the live log stands with a batch.
+/// The end of the live log after a batch.
 #[derive(Clone, Copy, Debug)]
-pub struct End {
+pub struct LogEnd {
     pub position: LogPosition,
-    /// The running checksum there.
+    /// The running checksum at `position`.
     pub checksum: u64,
-    /// The part of the log that the objects on the disk hold: in_sync the durably learned commit point, lazy all of it.
+    /// The position up to which the objects reflect the log: the commit point for `in_sync`, and `position` for `lazy`.
     pub visible: LogPosition,
 }
 
-/// The batches of one copy. Their numbers rise by one, and they become durable in that order.
+/// The batches of one replica. They are numbered consecutively, and become durable in that order.
 #[derive(Debug)]
 pub struct Batches {
     emitted: u64,
     persisted: u64,
-    /// The end of the live log as far as it is durable.
-    durable: End,
-    /// What becomes durable with each batch that is on its way.
-    ends: VecDeque<(u64, End)>,
-    /// The live generation, as the last batch left it.
+    /// The durable end of the live log.
+    durable: LogEnd,
+    /// The number of each in-flight batch, with the end of the log after it.
+    ends: VecDeque<(u64, LogEnd)>,
+    /// The live generation after the last emitted batch.
     generation: Generation,
-    /// Until this batch is durable, records are leaving the log.
-    leaving_until: u64,
-    /// Until this batch is durable, other contents are becoming the live ones.
+    /// The last batch that removes records from the end of the log, or replaces the log.
+    truncating_until: u64,
+    /// The last batch that replaces the live contents.
     switching_until: u64,
 }
 
 impl Batches {
-    pub fn new(durable: End, generation: Generation) -> Batches {
+    pub fn new(durable: LogEnd, generation: Generation) -> Batches {
         Batches {
             emitted: 0,
             persisted: 0,
             durable,
             ends: VecDeque::new(),
             generation,
-            leaving_until: 0,
+            truncating_until: 0,
             switching_until: 0,
         }
     }
 
-    /// Notes the next batch, and where the live log ends with it. True: with it, records leave the log.
-    pub fn emit(&mut self, end: End, generation: Generation) -> bool {
+    /// Registers the next batch, after which the live log ends at `end`. Returns whether the batch truncates or
+    /// replaces the log.
+    pub fn emit(&mut self, end: LogEnd, generation: Generation) -> bool {
         self.emitted += 1;
-        let back = end.position < self.last_end().position;
+        let truncates = end.position < self.last_end().position;
         let switches = self.generation != generation;
         self.generation = generation;
         if switches {
             self.switching_until = self.emitted;
         }
-        if back || switches {
-            self.leaving_until = self.emitted;
+        if truncates || switches {
+            self.truncating_until = self.emitted;
         }
         self.ends.push_back((self.emitted, end));
-        back || switches
+        truncates || switches
     }
 
-    /// The next batch takes the live generation to another position, by no record.
-    pub fn next_switches(&mut self) {
+    /// Records that the next batch replaces the live contents without changing the generation, as a delta does.
+    pub fn mark_next_as_switch(&mut self) {
         self.switching_until = self.next();
-        self.leaving_until = self.next();
+        self.truncating_until = self.next();
     }
 
-    /// Everything up to this batch is durable.
-    pub fn persist(&mut self, number: u64) {
+    /// Records that all batches up to `number` are durable.
+    pub fn on_persisted(&mut self, number: u64) {
         self.persisted = number;
         while self.ends.front().is_some_and(|(batch, _)| *batch <= number) {
-            (_, self.durable) = self.ends.pop_front().expect("it has a front");
+            (_, self.durable) = self.ends.pop_front().expect("the queue is not empty");
         }
     }
 
@@ -84,27 +85,27 @@ impl Batches {
         self.persisted
     }
 
-    /// The number that the next batch will bear.
+    /// The number of the next batch.
     pub fn next(&self) -> u64 {
         self.emitted + 1
     }
 
-    pub fn durable(&self) -> &End {
+    pub fn durable(&self) -> &LogEnd {
         &self.durable
     }
 
-    /// Where the live log ends with all batches that were emitted.
-    pub fn last_end(&self) -> End {
+    /// Returns the end of the live log after all emitted batches.
+    pub fn last_end(&self) -> LogEnd {
         self.ends.back().map_or(self.durable, |(_, end)| *end)
     }
 
-    /// Whether other contents are live than those on the disk.
+    /// Whether a batch that replaces the live contents is not durable yet.
     pub fn is_switching(&self) -> bool {
         self.persisted < self.switching_until
     }
 
-    /// Whether records left the log that are still in the one on the disk.
-    pub fn is_leaving(&self) -> bool {
-        self.persisted < self.leaving_until
+    /// Whether records that were removed from the log are still on disk.
+    pub fn is_truncating(&self) -> bool {
+        self.persisted < self.truncating_until
     }
 }

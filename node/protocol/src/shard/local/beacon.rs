@@ -1,4 +1,5 @@
-//! Answers to the beacons of a primary, from whichever copy gets one.
+//! Responds to a primary's lease requests (beacons), which arrive in its replication heartbeats (pulses). A response
+//! grants the primary a lease; see `witness.rs`.
 
 use super::copy::LocalCopy;
 use crate::shard::effect::{Context, Effect};
@@ -7,15 +8,17 @@ use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
 
 impl LocalCopy {
-    /// What goes into the answer to a pulse. `None`: it bears no beacon, or its beacon gets no answer.
+    /// Grants the lease that the pulse's beacon requests, and returns the response. Returns `None` if the pulse has no
+    /// beacon, or the replica declines to respond.
     pub fn answer_beacon(&mut self, context: &Context<'_>, pulse: &Pulse) -> Option<BeaconAnswer> {
         let beacon = pulse.beacon.as_ref()?;
-        let able = !self.is_broken() && context.lease.beacon(context.now).is_some();
-        self.witness.answer(pulse.epoch, beacon, able, context.now)
+        let can_grant = !self.is_broken() && context.lease.beacon_lease(context.now).is_some();
+        self.witness
+            .answer(pulse.epoch, beacon, can_grant, context.now)
     }
 
-    /// Answers the beacon of a primary whom this copy does not follow.
-    pub fn answer_unfollowed(
+    /// Responds to the beacon of a primary that this replica does not follow.
+    pub fn answer_beacon_only(
         &mut self,
         context: &Context<'_>,
         from: NodeId,
@@ -23,11 +26,11 @@ impl LocalCopy {
         out: &mut Vec<Effect>,
     ) {
         let answer = self.answer_beacon(context, pulse);
-        self.only_answer(context, from, pulse.epoch, answer, out);
+        self.send_beacon_answer(context, from, pulse.epoch, answer, out);
     }
 
-    /// Answers a beacon and acknowledges nothing: there is nothing that could be acknowledged now.
-    pub fn only_answer(
+    /// Sends the response to a beacon, if there is one, in an `Ack` that acknowledges no records.
+    pub fn send_beacon_answer(
         &self,
         context: &Context<'_>,
         to: NodeId,
@@ -45,7 +48,7 @@ impl LocalCopy {
             position: LogPosition::ZERO,
             sent: context.now,
             beacon,
-            row: None,
+            revision: None,
         };
         out.push(Effect::Send {
             to,
@@ -53,8 +56,9 @@ impl LocalCopy {
         });
     }
 
-    /// Whether the copy, which is no primary, lets itself be sealed for that epoch. `longest`: the longest lease that a beacon ever asked for.
-    pub fn may_be_sealed(&mut self, epoch: Epoch, now: Instant, longest: Duration) -> bool {
-        self.witness.may_be_sealed(epoch, longest, now)
+    /// Returns whether this non-primary replica can be sealed for `epoch` now. If not, the replica may stop renewing
+    /// the lease, so that a later attempt succeeds. `lease_max` is the longest lease that any beacon has requested.
+    pub fn prepare_seal(&mut self, epoch: Epoch, now: Instant, lease_max: Duration) -> bool {
+        self.witness.prepare_seal(epoch, lease_max, now)
     }
 }

@@ -1,16 +1,21 @@
-//! A copy that cannot go on, because what it read is not what was written, or contradicts its log.
+//! Handles a replica that has failed, because a read returned corrupt data or data that contradict the log.
 //!
-//! What is in memory may be half of a step then. So the copy is opened again as its disk has it, and follows like any other: it
-//! gives back what a failover cut off. But what damaged it is still there, and so it counts as damaged until a full copy took the
-//! place of its contents: nobody reads it, and it is promoted only where nobody else can be. The managers hear of it. They mark
-//! it joining when it has nothing that others lack and a sound primary is there, and then it begins anew.
+//! A failed replica is *broken*: its memory may reflect half a step. So it is reopened from disk. It then follows like
+//! any other replica, and resubmits its *orphans* (records that the new primary lacks after a failover).
 //!
-//! in_sync: a copy that is sealed first tries whether it could begin as primary. For a promotion takes those out of the set that are away, and
-//! where one member is enough they are no candidates afterwards. Only they could complete a copy that cannot read what it has to commit.
+//! The cause of the failure is still on disk, so the replica stays *damaged* until a full copy replaces its contents. A
+//! damaged follower serves no reads, and is promoted only if no other replica can be. The managers are notified. They
+//! demote it to a joining replica once a healthy primary exists and the replica has no records that the others lack.
+//! Then it is rebuilt.
 //!
-//! Where the disk no longer tells how the log ends, the copy is opened as its process remembers it: all that it wrote is durable by then. Left
-//! broken it would follow nobody, so it would never be rebuilt, and keep the next damaged copy from its turn. It takes over from no other
-//! copy while its last record cannot be read: a sound one that comes back may lack that record.
+//! In an `in_sync` shard, a sealed replica first checks that it can read the data that a primary needs. The check must
+//! come before the promotion, which removes unreachable replicas from the in-sync set. They may then cease to be
+//! candidates, although only they could repair a new primary that cannot read the records that it must commit.
+//!
+//! If the end of the log cannot be read from disk, the replica is reopened from the state in memory. All its batches
+//! are durable by then. If it stayed broken, it would never follow a primary or be rebuilt, and it would block the
+//! rebuild of the next damaged replica. It does not take over from another replica while its last record is unreadable,
+//! because a healthy replica that returns may lack that record.
 
 use super::copy::{AssignedRole, LocalCopy, storage_failure};
 use crate::record::EncodedRecord;
@@ -21,18 +26,19 @@ use bytes::Bytes;
 use understudy_proto::LogPosition;
 use understudy_proto::failure::Failure;
 
-/// So many intervals after its damage a copy that is asked to promise offers itself: who could take its place would have by then.
-const OFFERS_ITSELF_INTERVALS: u64 = 50;
+/// A damaged replica offers itself for promotion this many heartbeat intervals after the damage. A healthy replica
+/// would have taken over by then.
+const DAMAGED_WAIT_INTERVALS: u64 = 50;
 
 impl LocalCopy {
-    /// It cannot go on; whoever had a role with it has none any more. What the step changed in memory and did not come to write
-    /// is taken back.
-    pub fn breaks(&mut self, error: StoreError, now: Instant) {
-        self.as_last_written();
-        self.damage.broke(error, now);
+    /// Marks the replica as failed, and reverts the in-memory changes of the current step that were not written. The
+    /// caller must end the replica's role.
+    pub fn mark_broken(&mut self, error: StoreError, now: Instant) {
+        self.revert_unwritten();
+        self.damage.on_failure(error, now);
     }
 
-    /// Why a copy that is no primary answers nobody who wants one.
+    /// Returns the error for a request that needs the primary, when this replica is not the primary.
     pub fn refusal(&self) -> Failure {
         match self.damage.error() {
             Some(error) => storage_failure(error),
@@ -40,121 +46,131 @@ impl LocalCopy {
         }
     }
 
+    /// Whether the replica has failed and has not been reopened yet.
     pub fn is_broken(&self) -> bool {
         self.damage.error().is_some()
     }
 
-    /// Whether a full copy has to take the place of its contents.
+    /// Whether the replica's contents must be replaced by a full copy.
     pub fn is_damaged(&self) -> bool {
         self.damage.is_suspect()
     }
 
-    /// Whether its last records cannot be undone one by one.
-    pub fn keeps_tail(&self) -> bool {
-        self.damage.has_kept_tail()
+    /// Whether the last records of the log cannot be undone one by one.
+    pub fn cannot_undo(&self) -> bool {
+        self.damage.cannot_undo()
     }
 
-    /// Whether it has all that its log says.
+    /// Whether the replica is neither damaged nor receiving a full copy or a delta.
     pub fn is_complete(&self) -> bool {
         self.meta.staging.is_none() && !self.is_damaged()
     }
 
-    /// Whether its contents are a whole, of whatever age. What is staged beside them takes nothing from them: a secondary is a candidate with
-    /// them as it was before, and of copies that join a person can choose one when there is no other.
-    pub fn is_whole(&self) -> bool {
+    /// Whether the live contents are a full state of the shard, however old. A staged transfer leaves them intact. So a
+    /// secondary remains a failover candidate, and the operator can choose a joining replica if there is no other.
+    pub fn has_full_contents(&self) -> bool {
         self.meta.staging.is_none() || self.live.position > LogPosition::ZERO
     }
 
-    fn joins(&self) -> bool {
-        let joins = |row| self.assigned_role(row) == AssignedRole::Joining;
-        self.assignment().is_some_and(joins)
+    fn is_joining(&self) -> bool {
+        let joins = |assignment| self.assigned_role(assignment) == AssignedRole::Joining;
+        self.try_assignment().is_some_and(joins)
     }
 
-    /// Whether it begins anew with a full copy: the managers gave its contents up, or it can take no record with them.
-    pub fn begins_anew(&self) -> bool {
-        let is_given_up = self.joins() || self.live.lacks_uncommitted();
-        self.is_damaged() && self.meta.staging.is_none() && is_given_up
+    /// Whether a damaged replica must start a full copy now: the managers have demoted it to joining, or it cannot
+    /// append records because its uncommitted records are unreadable.
+    pub fn needs_rebuild(&self) -> bool {
+        let is_unusable = self.is_joining() || self.live.lacks_uncommitted();
+        self.is_damaged() && self.meta.staging.is_none() && is_unusable
     }
 
-    /// in_sync: one that broke, and still cannot read what comes after its commit point, follows without that. It can neither commit nor
-    /// undo these records, so it saves them like any damaged tail, and begins anew.
+    /// Loads the uncommitted records of an `in_sync` shard before the replica follows a primary. A damaged replica that
+    /// still cannot read them follows without them. It can neither commit nor undo these records, so it salvages them
+    /// and is rebuilt.
     pub fn prepare_to_follow(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         match self.prepare_in_sync(context) {
             Err(StoreError::Corrupt(_)) if self.is_damaged() => {
-                self.damage.keeps_tail();
+                self.damage.mark_cannot_undo();
                 Ok(())
             }
             prepared => prepared,
         }
     }
 
+    /// Whether the assignment lists no other replica that could be promoted.
     fn is_alone(&self) -> bool {
-        self.assignment().is_some_and(|row| match &row.in_sync {
-            Some(set) => set.members.iter().all(|member| *member == self.id()),
-            None => row.secondaries.is_empty(),
-        })
+        self.try_assignment()
+            .is_some_and(|assignment| match &assignment.in_sync {
+                Some(set) => set.members.iter().all(|member| *member == self.id()),
+                None => assignment.secondaries.is_empty(),
+            })
     }
 
-    /// Whether a failover may choose it. A damaged copy is better than none.
+    /// Whether a failover may choose this replica. A damaged replica is better than none.
     pub fn may_be_promoted(&self, now: Instant) -> bool {
         let waited = || {
             self.damage
-                .is_older_than(self.interval().scale(OFFERS_ITSELF_INTERVALS, 1), now)
+                .is_older_than(self.interval().scale(DAMAGED_WAIT_INTERVALS, 1), now)
         };
         let better_than_none = !self.is_broken() && (self.is_alone() || waited());
-        self.is_whole() && (!self.is_damaged() || better_than_none)
+        self.has_full_contents() && (!self.is_damaged() || better_than_none)
     }
 
-    /// Reads what a new primary needs: its last record, which others may lack, and in_sync the records after the commit point and the
-    /// objects that they need.
-    pub fn try_to_lead(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+    /// Checks that the replica can read the data that a new primary needs. A damaged replica needs its last record,
+    /// which other replicas may lack. An `in_sync` replica needs its uncommitted records and the objects that they
+    /// change.
+    pub fn check_can_lead(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         if self.is_damaged() && !self.is_alone() {
             self.record(context, self.position())?;
         }
         self.live.load_uncommitted(self.shard, context.stored)?;
         let replayed = self.live.replay_uncommitted(self.shard, context.stored);
-        self.forget_states();
+        self.clear_object_cache();
         replayed
     }
 
-    /// Whether a primary goes on though it could not read something, and nothing changed. A sound copy, where there is one, took over when this
-    /// one first broke. So whoever is primary in spite of its damage is the only one, and serves what can be read.
-    pub fn endures(&self, error: StoreError) -> Result<(), StoreError> {
+    /// Ignores a corruption error at a primary that is already damaged, and returns any other error. The failed
+    /// operation must not have changed anything.
+    ///
+    /// A healthy replica, if there was one, took over when this one first failed. So a damaged primary is the only
+    /// usable replica, and keeps serving the data that it can read.
+    pub fn ignore_if_damaged(&self, error: StoreError) -> Result<(), StoreError> {
         match error {
             StoreError::Corrupt(_) if self.is_damaged() => Ok(()),
             error => Err(error),
         }
     }
 
-    /// Whether it is to be opened again: it was left alone for long enough, and nothing of it is on its way to the disk.
-    pub fn may_open_again(&self, now: Instant) -> bool {
-        self.is_broken() && self.is_at_rest() && self.damage.is_pause_over(self.interval(), now)
+    /// Whether a broken replica can be reopened: its backoff has elapsed, and all its batches are durable.
+    pub fn may_reopen(&self, now: Instant) -> bool {
+        self.is_broken() && self.is_flushed() && self.damage.is_backoff_over(self.interval(), now)
     }
 
-    /// The copy as its disk has it, in place of this one. False: the disk failed, and may do better the next time.
-    pub fn open_again(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
+    /// Replaces the in-memory state by the state read from disk. Returns false after an I/O error, so that the caller
+    /// retries later.
+    pub fn reopen(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
         let saved = match saved {
             Ok(saved) => saved,
-            Err(StoreError::Corrupt(_)) => self.remembered(),
+            Err(StoreError::Corrupt(_)) => self.saved_from_memory(),
             Err(error) => {
-                self.damage.broke(error, now);
+                self.damage.on_failure(error, now);
                 return false;
             }
         };
-        let again = LocalCopy::open(self.shard, self.me, saved, self.settings.clone(), now);
-        let before = std::mem::replace(self, again);
-        // Of the same process: what it drew, answered and saw holds.
-        self.streams = before.streams;
-        self.witness = before.witness;
-        self.damage = before.damage.opened_again();
+        let reopened = LocalCopy::open(self.shard, self.me, saved, self.settings.clone(), now);
+        let old = std::mem::replace(self, reopened);
+        // The process is the same, so its stream numbers, granted leases and known damage stay valid.
+        self.last_stream = old.last_stream;
+        self.witness = old.witness;
+        self.damage = old.damage.reopened();
         true
     }
 
-    /// What the disk would tell of a broken copy that is at rest. Of the last record only its place counts, and nothing of what is staged: a
-    /// damaged copy gives that up.
-    fn remembered(&self) -> Saved {
+    /// Reconstructs the on-disk state of a broken replica from memory. All batches must be durable. Only the position
+    /// and checksum of the last record matter. The staged log is omitted, because a damaged replica discards it.
+    fn saved_from_memory(&self) -> Saved {
         let last = EncodedRecord {
-            pair: self.durable(),
+            position: self.durable(),
             bytes: Bytes::new(),
             checksum: self.durable_checksum(),
         };
@@ -166,14 +182,14 @@ impl LocalCopy {
         }
     }
 
-    /// Takes back what a step changed in memory and did not come to write.
-    fn as_last_written(&mut self) {
+    /// Reverts the in-memory changes that a failed step did not write.
+    fn revert_unwritten(&mut self) {
         let end = self.batches.last_end();
         self.live.position = end.position;
         self.live.checksum = end.checksum;
         self.meta = Meta {
             promise: self.meta.promise,
-            ..self.written.clone()
+            ..self.emitted_meta.clone()
         };
         self.live.applied = self.meta.live.applied;
     }

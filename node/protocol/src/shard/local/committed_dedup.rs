@@ -1,6 +1,7 @@
-//! What a full copy or a delta of this copy is made of: dedup entries as they were at the commit point.
+//! Rolls dedup entries back to the commit point, for sending them in a full copy or a delta.
 //!
-//! in_sync: the entries on the disk go further than the objects; what comes after the commit point comes with its records.
+//! In an `in_sync` shard, the dedup entries on disk include uncommitted records, but the objects do not. The receiver
+//! gets the uncommitted entries later, with their records.
 
 use super::copy::LocalCopy;
 use crate::dedup::DedupEntry;
@@ -8,7 +9,8 @@ use std::collections::BTreeMap;
 use understudy_proto::RequestId;
 
 impl LocalCopy {
-    /// Entries that are all there are after one id and up to another.
+    /// Rolls a page of entries back to the commit point. `entries` must be all entries with ids after `after`, up to
+    /// and including `last`.
     pub fn entries_at_commit(
         &self,
         entries: Vec<(RequestId, DedupEntry)>,
@@ -19,12 +21,12 @@ impl LocalCopy {
             return entries;
         }
         let mut entries: BTreeMap<_, _> = entries.into_iter().collect();
-        let inside = |id: &RequestId| {
+        let in_page = |id: &RequestId| {
             after.is_none_or(|after| *id > after) && last.is_none_or(|last| *id <= last)
         };
         for record in self.live.uncommitted.records().rev() {
             let before = record.dedup_before().into_iter();
-            for (id, before) in before.filter(|(id, _)| inside(id)) {
+            for (id, before) in before.filter(|(id, _)| in_page(id)) {
                 match before {
                     Some(entry) => entries.insert(id, entry),
                     None => entries.remove(&id),
@@ -34,8 +36,8 @@ impl LocalCopy {
         entries.into_iter().collect()
     }
 
-    /// The same for some ids, each with its entry if it has one.
-    pub fn take_back_pending(&self, entries: &mut BTreeMap<RequestId, Option<DedupEntry>>) {
+    /// Rolls the entries of specific ids back to the commit point. `None` means that the id has no entry.
+    pub fn roll_back_to_commit(&self, entries: &mut BTreeMap<RequestId, Option<DedupEntry>>) {
         for record in self.live.uncommitted.records().rev() {
             for (id, before) in record.dedup_before() {
                 if let Some(entry) = entries.get_mut(&id) {

@@ -1,9 +1,14 @@
-//! What this process holds of a shard, whatever its role: contents, promise, the newest row, and what is on its way to the disk.
+//! `LocalCopy`: the state of a replica that does not depend on its role. It consists of the contents, the promised
+//! epoch, the newest assignment, and the numbered write *batches* in flight to the disk.
 //!
-//! These have to agree with each other, so only this folder writes them; the roles ask, and have it changed.
+//! The contents (objects, dedup entries and log) form a *generation*. Besides the *live* generation there is a *staged*
+//! one while a full copy or a delta is being received.
+//!
+//! These parts must stay consistent with each other, so only the module `local` modifies them. The roles call its
+//! methods.
 
 use super::age::Age;
-use super::batches::{Batches, End};
+use super::batches::{Batches, LogEnd};
 use super::damage::Damage;
 use super::generation::GenerationState;
 use super::overlay::Overlay;
@@ -19,33 +24,35 @@ use understudy_proto::{
     ClientId, CopyId, Epoch, LogPosition, ProcessId, RequestId, Sequence, ShardId, limits,
 };
 
-/// What a replica is told once.
+/// The configuration of a replica.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Between two pulses of a primary, and between two tries of anything that is asked again.
+    /// The heartbeat interval: the time between a primary's replication heartbeats (pulses), and between retries.
     pub interval: Duration,
-    /// How much of the log is kept beyond what the copies need, in bytes and in time.
+    /// The size of the log that is retained even if no replica needs it. `log_age` is the corresponding age limit.
     pub log_bytes: u64,
     pub log_age: Duration,
-    /// So many records a copy must be behind before a coalesced delta is thought of.
+    /// The minimum number of records by which a replica must lag before a delta is considered.
     pub delta_records_min: u64,
-    /// So many deltas are made at a time, with those of the other shards that are driven together with this one.
+    /// The maximum number of concurrent delta scans, across all shards of the same driver.
     pub delta_scans_max: usize,
-    /// A copy that nobody waits for may buffer records until the next tick.
+    /// Whether a follower may buffer records until the next tick, if no write is waiting for it.
     pub buffers_records: bool,
     pub steps: Steps,
 }
 
-/// In what portions work on large things is done. Simulated shards are tiny, and get tiny steps: else nothing would happen between two.
+/// The step sizes of incremental work. The simulator's tiny shards use tiny steps, because otherwise no event could
+/// fall between two steps.
 #[derive(Clone, Copy, Debug)]
 pub struct Steps {
-    /// A log is trimmed by about so many bytes at a time.
+    /// The approximate number of bytes by which a log is trimmed at a time.
     pub trim_bytes: u64,
-    /// A chunk of a full copy or a delta has about so many.
+    /// The approximate size of a chunk of a full copy or a delta.
     pub chunk_bytes: usize,
-    /// A stream of records begins with about so many, and so many are read from the store at a time.
+    /// The approximate size of the first message of a record stream, and of each read of records from the store.
     pub records_bytes: usize,
-    /// So many of those from the store may be under way to one node, of all shards that are driven together.
+    /// The maximum bytes of records read from the store that may be in flight to one node, across all shards of the
+    /// same driver.
     pub catch_up_bytes: u64,
 }
 
@@ -60,43 +67,47 @@ impl Default for Steps {
     }
 }
 
-/// One copy of one shard, without its role.
+/// One replica of one shard, without its role.
 #[derive(Debug)]
 pub struct LocalCopy {
     pub(super) shard: ShardId,
     pub(super) me: ProcessId,
     pub(super) settings: Settings,
-    pub(super) row: Option<Assignment>,
-    /// As of the last batch that was emitted, but within a step.
+    /// The newest assignment that the replica has received.
+    pub(super) assignment: Option<Assignment>,
+    /// The metadata, including changes of the current step that have not been emitted yet.
     pub(super) meta: Meta,
-    /// As it was last written. What a step that failed left of `meta` is taken back to it.
-    pub(super) written: Meta,
+    /// The metadata of the last emitted batch. `meta` is reverted to this if a step fails.
+    pub(super) emitted_meta: Meta,
     pub(super) live: GenerationState,
-    /// What `meta` says is staged.
+    /// The generation that a full copy or a delta is filling, as described by `meta.staging`.
     pub(super) staged: Option<GenerationState>,
     pub(super) batches: Batches,
-    /// Records in the orphan log, with all batches that were emitted.
+    /// The number of records in the orphan log after all emitted batches.
     pub(super) orphans: u64,
     /// The last batch that changed the orphan log.
     pub(super) orphans_batch: u64,
-    /// Orphans that were dropped, and may be on the disk until that batch is.
-    pub(super) orphans_leaving: u64,
-    /// As in [`crate::shard::effect::Report`].
+    /// The number of dropped orphans that may stay on disk until `orphans_batch` is durable.
+    pub(super) orphans_dropping: u64,
+    /// The newest epoch in which the log was known to be a prefix of the primary's, with all diverged records moved to
+    /// the orphan log.
     pub(super) followed: Epoch,
-    /// The number of the last subscription. A process never draws one twice, whatever becomes of its copy in between: streams
-    /// of other epochs, of earlier starts and of a copy that was deleted since must not be taken for the newest one. Only a restore
-    /// begins them anew, and the shard then goes on in a higher epoch.
-    pub(super) streams: u64,
+    /// The stream number of the last subscription. A process never reuses a number, even after its replica was deleted.
+    /// Otherwise a stream of another epoch, an earlier process or a deleted replica could be mistaken for the newest
+    /// one. Only a restore resets the numbers, and the shard then continues in a higher epoch.
+    pub(super) last_stream: u64,
     pub(super) damage: Damage,
+    /// The bound on the replica's staleness, for reads.
     pub(super) age: Age,
+    /// The leases that this replica has granted to primaries.
     pub(super) witness: Witness,
 }
 
-/// The role that a row gives this process.
+/// The role that an assignment gives to this process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AssignedRole {
     Primary,
-    /// As primary, but another start of the process.
+    /// The assignment names this replica as primary, but in another incarnation of the process.
     FormerProcess,
     Secondary,
     Joining,
@@ -104,7 +115,7 @@ pub enum AssignedRole {
 }
 
 impl LocalCopy {
-    /// A copy as its disk has it.
+    /// Creates the replica from its state on disk.
     pub fn open(
         shard: ShardId,
         me: ProcessId,
@@ -121,49 +132,49 @@ impl LocalCopy {
             shard,
             me,
             settings,
-            row: None,
-            written: saved.meta.clone(),
+            assignment: None,
+            emitted_meta: saved.meta.clone(),
             meta: saved.meta,
             batches: Batches::new(end_of(&live), live.generation),
             live,
             staged,
             orphans: saved.orphans,
             orphans_batch: 0,
-            orphans_leaving: 0,
+            orphans_dropping: 0,
             followed: Epoch::ZERO,
-            streams: me.incarnation.0 << 32,
+            last_stream: me.incarnation.0 << 32,
             damage: Damage::default(),
             age: Age::default(),
             witness: Witness::new(now),
         }
     }
 
-    /// Forgets the contents. The orphan log stays, and the promise as long as there is such a shard.
+    /// Deletes the contents. The orphan log is kept, and so is the promise as long as the shard exists.
     pub fn delete(&mut self, out: &mut Vec<Effect>) {
         self.meta = Meta {
             promise: self.meta.promise,
             ..Meta::empty()
         };
         self.live = GenerationState::open(&self.meta.live, None);
-        self.live.overlay = Overlay::of_nothing(self.batches.next());
+        self.live.overlay = Overlay::for_deleted(self.batches.next());
         self.staged = None;
-        self.damage.mended();
+        self.damage.on_repaired();
         let changes = vec![StoreChange::DropCopy, self.put_meta()];
         self.persist(changes, out);
-        self.forget_promise(out);
+        self.drop_unneeded_promise(out);
     }
 
-    /// Nobody asks for the promise of a copy that has nothing, once its shard was deleted. Its id comes again only with a backup, and then
-    /// far above all epochs that it had.
-    pub fn forget_promise(&mut self, out: &mut Vec<Effect>) {
-        let is_gone = self.row.as_ref().is_some_and(Assignment::is_of_nobody);
-        if is_gone && !self.is_present() && self.written.promise > Epoch::ZERO {
+    /// Deletes the promise of an empty replica whose shard was deleted, because no seal will need it. The shard's id
+    /// can return only through a restore, which starts far above all earlier epochs.
+    pub fn drop_unneeded_promise(&mut self, out: &mut Vec<Effect>) {
+        let is_gone = self.assignment.as_ref().is_some_and(Assignment::is_deleted);
+        if is_gone && !self.is_present() && self.emitted_meta.promise > Epoch::ZERO {
             self.persist(vec![StoreChange::DropPromise], out);
-            self.written.promise = Epoch::ZERO;
+            self.emitted_meta.promise = Epoch::ZERO;
         }
     }
 
-    // ---- who it is
+    // ---- identity and settings
 
     pub fn shard(&self) -> ShardId {
         self.shard
@@ -185,55 +196,61 @@ impl LocalCopy {
         self.settings.interval = interval;
     }
 
-    // ---- the row
+    // ---- assignment
 
-    /// The newest row that came here.
-    pub fn assignment(&self) -> Option<&Assignment> {
-        self.row.as_ref()
+    /// Returns the newest assignment, or `None` if the replica has not received one.
+    pub fn try_assignment(&self) -> Option<&Assignment> {
+        self.assignment.as_ref()
     }
 
-    pub fn assign(&mut self, row: Assignment) {
-        self.row = Some(row);
+    pub fn set_assignment(&mut self, assignment: Assignment) {
+        self.assignment = Some(assignment);
     }
 
-    /// For whoever has a role.
-    pub fn row(&self) -> &Assignment {
-        self.row.as_ref().expect("a role comes from a row")
+    /// Returns the newest assignment. Panics if there is none, which cannot happen while the replica has a role.
+    pub fn assignment(&self) -> &Assignment {
+        self.assignment
+            .as_ref()
+            .expect("a role implies an assignment")
     }
 
-    pub fn assigned_role(&self, row: &Assignment) -> AssignedRole {
+    pub fn assigned_role(&self, assignment: &Assignment) -> AssignedRole {
         let me = self.id();
-        match row.primary {
+        match assignment.primary {
             Some(primary) if primary == self.me => AssignedRole::Primary,
             Some(primary) if primary.copy() == me => AssignedRole::FormerProcess,
-            _ if row.secondaries.contains(&me) => AssignedRole::Secondary,
-            _ if row.joining.contains(&me) => AssignedRole::Joining,
+            _ if assignment.secondaries.contains(&me) => AssignedRole::Secondary,
+            _ if assignment.joining.contains(&me) => AssignedRole::Joining,
             _ => AssignedRole::Unassigned,
         }
     }
 
-    /// `None`: the shard is lazy.
+    /// Returns the in-sync set, or `None` for a `lazy` shard.
     pub fn in_sync_set(&self) -> Option<&InSyncSet> {
-        self.row.as_ref()?.in_sync.as_ref()
+        self.assignment.as_ref()?.in_sync.as_ref()
     }
 
-    /// Whether the shard can do without a secondary that lacks much. in_sync: who may still be needed to commit, or may be promoted because
-    /// nothing does, stays. It has everything that was committed, whatever it has acknowledged in this epoch.
-    pub fn may_join_anew(&self, copy: CopyId) -> bool {
+    /// Whether a lagging secondary may be demoted to a joining replica.
+    ///
+    /// An `in_sync` shard keeps the members of its set, which commits need. While the set is too small to commit, the
+    /// shard keeps all secondaries, because one may have to be promoted. Such a secondary has all committed records,
+    /// whatever it has acknowledged in this epoch.
+    pub fn may_demote(&self, copy: CopyId) -> bool {
         let set = self.in_sync_set();
-        set.is_none_or(|set| set.commits() && !set.members.contains(&copy))
+        set.is_none_or(|set| set.can_commit() && !set.members.contains(&copy))
     }
 
-    /// Whether the shard is in_sync and its set too small for anything to commit.
+    /// Whether the shard is `in_sync` and its in-sync set is too small to commit.
     pub fn too_few_in_sync(&self) -> bool {
-        self.in_sync_set().is_some_and(|set| !set.commits())
+        self.in_sync_set().is_some_and(|set| !set.can_commit())
     }
 
-    /// Whether there is a copy at all: a row names it or waits for it, or it holds what the managers may let it delete. The
-    /// promise alone is none.
+    /// Whether the replica exists: the assignment lists it or waits for its orphans, or it holds data that only the
+    /// managers may release for deletion. A promise alone does not count.
     pub fn is_present(&self) -> bool {
-        let row = self.row.as_ref();
-        row.is_some_and(|row| row.names(self.id()) || row.open_cut_lists_me)
+        let assignment = self.assignment.as_ref();
+        assignment
+            .is_some_and(|assignment| assignment.lists(self.id()) || assignment.open_cut_lists_me)
             || self.meta.live != Contents::default()
             || self.meta.staging.is_some()
             || self.live.position > LogPosition::ZERO
@@ -243,7 +260,11 @@ impl LocalCopy {
     pub fn not_primary(&self) -> Failure {
         let failure = Failure::no(Reason::NotPrimary, "this node is not the shard's primary")
             .with("shard", self.shard.to_string());
-        match self.row.as_ref().map(|row| (row.epoch, row.primary)) {
+        match self
+            .assignment
+            .as_ref()
+            .map(|assignment| (assignment.epoch, assignment.primary))
+        {
             Some((epoch, Some(primary))) if primary != self.me => failure
                 .with("epoch", epoch.to_string())
                 .with("primary", primary.node.to_string()),
@@ -251,9 +272,9 @@ impl LocalCopy {
         }
     }
 
-    // ---- what it promised and followed
+    // ---- promised and followed epochs
 
-    /// It takes nothing of a lower epoch.
+    /// Returns the promised epoch. The replica rejects all messages of lower epochs.
     pub fn promised(&self) -> Epoch {
         self.meta.promise
     }
@@ -261,7 +282,7 @@ impl LocalCopy {
     pub fn promise(&mut self, epoch: Epoch, out: &mut Vec<Effect>) {
         assert!(
             epoch > self.meta.promise,
-            "{}: a promise only rises",
+            "{}: the promised epoch must increase",
             self.shard
         );
         self.meta.promise = epoch;
@@ -273,18 +294,18 @@ impl LocalCopy {
         self.followed
     }
 
-    /// It is on the branch of that epoch's primary.
-    pub fn follows(&mut self, epoch: Epoch) {
+    /// Records that the replica's log is a prefix of the log of this epoch's primary.
+    pub fn set_followed(&mut self, epoch: Epoch) {
         self.followed = epoch;
     }
 
-    /// Of the next subscription.
+    /// Allocates the stream number for the next subscription.
     pub fn next_stream(&mut self) -> u64 {
-        self.streams += 1;
-        self.streams
+        self.last_stream += 1;
+        self.last_stream
     }
 
-    // ---- the live contents
+    // ---- live contents
 
     pub fn meta(&self) -> &Meta {
         &self.meta
@@ -294,17 +315,17 @@ impl LocalCopy {
         self.live.generation
     }
 
-    /// The end of the log, durable or not.
+    /// Returns the end of the log, including records that are not durable yet.
     pub fn position(&self) -> LogPosition {
         self.live.position
     }
 
-    /// The running checksum there.
+    /// Returns the running checksum at the end of the log.
     pub fn checksum(&self) -> u64 {
         self.live.checksum
     }
 
-    /// The log holds the records after this one.
+    /// Returns the position up to which the log has been trimmed. The log holds the records after it.
     pub fn base(&self) -> LogPosition {
         self.meta.live.base
     }
@@ -313,37 +334,39 @@ impl LocalCopy {
         &self.meta.live.epoch_starts
     }
 
-    /// Those up to a record.
+    /// Returns the epoch starts at or before `end`.
     pub fn starts_upto(&self, end: LogPosition) -> &[LogPosition] {
         let starts = self.epoch_starts();
         &starts[..starts.partition_point(|start| *start <= end)]
     }
 
-    /// in_sync: up to where everything is committed, as far as it is known here. `None`: lazy.
+    /// Returns the commit point as this replica knows it, or `None` for a `lazy` shard. A record is applied to the
+    /// objects when it commits, so both are one position.
     pub fn committed(&self) -> Option<LogPosition> {
         self.live.applied
     }
 
-    /// The newest objects hold the log up to there.
+    /// Returns the position up to which the log is applied to the objects, including in-flight batches.
     pub fn objects_upto(&self) -> LogPosition {
         self.live.applied.unwrap_or(self.live.position)
     }
 
+    /// Whether the shard's mode is `in_sync`, not `lazy`. This says nothing about whether the replica has caught up.
     pub fn is_in_sync(&self) -> bool {
         self.live.applied.is_some()
     }
 
-    /// in_sync: so many records are not committed.
+    /// Returns the number of uncommitted records, which is zero for a `lazy` shard.
     pub fn uncommitted(&self) -> usize {
         self.live.uncommitted.len()
     }
 
-    /// The state that the next write meets.
+    /// Returns the object as the next write sees it, including changes that are not durable or committed yet.
     pub fn newest(&self, context: &Context<'_>, key: &[u8]) -> Result<Option<Object>, StoreError> {
         self.live.newest(self.shard, context.stored, key)
     }
 
-    /// The dedup entry of a request, and the batch that carries it (0: it is durable).
+    /// Returns a request's dedup entry, with the number of the batch that writes it (0 if it is durable).
     pub fn dedup(
         &self,
         context: &Context<'_>,
@@ -352,29 +375,29 @@ impl LocalCopy {
         self.live.dedup(self.shard, context.stored, id)
     }
 
-    /// No dedup entry of the client has a higher number than this.
-    pub fn newest_request(
+    /// Returns an upper bound on the sequence numbers of the client's dedup entries.
+    pub fn newest_sequence(
         &self,
         context: &Context<'_>,
         client: ClientId,
     ) -> Result<Sequence, StoreError> {
         let (stored, generation) = (context.stored, self.live.generation);
         let durable = stored.newest_request(self.shard, generation, client)?;
-        let on_its_way = self.live.overlay.newest_request(client);
-        Ok(on_its_way.unwrap_or_default().max(durable))
+        let in_flight = self.live.overlay.newest_request(client);
+        Ok(in_flight.unwrap_or_default().max(durable))
     }
 
-    /// Whether another entry of the request than the disk's is on its way there.
-    pub fn is_dedup_on_its_way(&self, id: RequestId) -> bool {
+    /// Whether an in-flight batch changes the request's dedup entry.
+    pub fn is_dedup_in_flight(&self, id: RequestId) -> bool {
         self.live.overlay.dedup(id).is_some()
     }
 
-    /// Whether something is staged beside them.
+    /// Whether a full copy or a delta is being staged beside the live contents.
     pub fn is_staging(&self) -> bool {
         self.staged.is_some()
     }
 
-    /// Before a copy of an in_sync shard takes a role: what is not committed is in memory.
+    /// Loads the uncommitted records of an `in_sync` shard into memory. Must be called before the replica takes a role.
     pub fn prepare_in_sync(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
         if self.in_sync_set().is_none() {
             return Ok(());
@@ -386,24 +409,25 @@ impl LocalCopy {
         self.live.load_uncommitted(self.shard, context.stored)
     }
 
-    /// The role ended: whoever evaluates again replays what is not committed then.
-    pub fn forget_states(&mut self) {
-        self.live.uncommitted.forget_states();
+    /// Drops the cached object states of the uncommitted records when a role ends. The next role replays the records if
+    /// it needs the states.
+    pub fn clear_object_cache(&mut self) {
+        self.live.uncommitted.clear_states();
     }
 
-    // ---- the disk
+    // ---- persistence
 
-    /// Emits a batch, and notes where the live log will end with it. The batch's number.
+    /// Emits a batch, records the end of the live log after it, and returns the batch's number.
     pub(super) fn persist(&mut self, changes: Vec<StoreChange>, out: &mut Vec<Effect>) -> u64 {
-        let metas = changes.iter().rev().find_map(|change| match change {
+        let last_meta = changes.iter().rev().find_map(|change| match change {
             StoreChange::PutMeta(meta) => Some(meta),
             _ => None,
         });
-        if let Some(meta) = metas {
-            self.written.clone_from(meta);
+        if let Some(meta) = last_meta {
+            self.emitted_meta.clone_from(meta);
         }
         if self.batches.emit(end_of(&self.live), self.live.generation) {
-            self.age.forget();
+            self.age.reset();
         }
         let number = self.batches.emitted();
         out.push(Effect::Persist(Batch {
@@ -418,7 +442,7 @@ impl LocalCopy {
         StoreChange::PutMeta(Box::new(self.meta.clone()))
     }
 
-    /// The batch of this number, and all before it, are durable. False: that was known.
+    /// Records that all batches up to `number` are durable. Returns false if that was already known.
     pub fn on_persisted(&mut self, number: u64) -> bool {
         assert!(
             number <= self.batches.emitted(),
@@ -428,13 +452,13 @@ impl LocalCopy {
         if number <= self.batches.persisted() {
             return false;
         }
-        self.batches.persist(number);
-        if self.orphan_log_is_settled() {
-            self.orphans_leaving = 0;
+        self.batches.on_persisted(number);
+        if self.is_orphan_log_flushed() {
+            self.orphans_dropping = 0;
         }
-        self.live.overlay.persisted(number);
+        self.live.overlay.on_persisted(number);
         if let Some(staged) = &mut self.staged {
-            staged.overlay.persisted(number);
+            staged.overlay.on_persisted(number);
         }
         true
     }
@@ -444,8 +468,9 @@ impl LocalCopy {
         self.batches.emitted()
     }
 
-    /// The batch after which everything that is logged so far is durable. in_sync: none, for what is committed is that.
-    pub fn batch_of_end(&self) -> u64 {
+    /// Returns the batch that makes the whole current log durable. Returns 0 for an `in_sync` shard, where a commit
+    /// implies durability.
+    pub fn last_log_batch(&self) -> u64 {
         match self.is_in_sync() {
             true => 0,
             false => self.emitted(),
@@ -457,52 +482,54 @@ impl LocalCopy {
         self.batches.persisted()
     }
 
-    /// Whether nothing is on its way to the disk.
-    pub fn is_at_rest(&self) -> bool {
+    /// Whether all emitted batches are durable.
+    pub fn is_flushed(&self) -> bool {
         self.batches.persisted() == self.batches.emitted()
     }
 
-    /// The end of the live log as far as it is durable.
+    /// Returns the durable end of the live log.
     pub fn durable(&self) -> LogPosition {
         self.batches.durable().position
     }
 
-    /// The running checksum there.
+    /// Returns the running checksum at the durable end of the log.
     pub fn durable_checksum(&self) -> u64 {
         self.batches.durable().checksum
     }
 
-    /// The part of it that the objects on the disk hold: in_sync the durably learned commit point, lazy all of it.
+    /// Returns the position up to which the objects on disk reflect the log: the durably known commit point for
+    /// `in_sync`, and the durable end for `lazy`.
     pub fn visible(&self) -> LogPosition {
         self.batches.durable().visible
     }
 
-    /// Whether a record, carried by that batch, may be told of: it is durable, and in_sync committed.
-    pub fn is_settled(&self, batch: u64, pair: LogPosition) -> bool {
-        let committed = self.live.applied.is_none_or(|applied| pair <= applied);
+    /// Whether the record at `position`, which `batch` writes, may be exposed to clients: it is durable and, in an
+    /// `in_sync` shard, committed.
+    pub fn is_settled(&self, batch: u64, position: LogPosition) -> bool {
+        let committed = self.live.applied.is_none_or(|applied| position <= applied);
         batch <= self.batches.persisted() && committed
     }
 
-    /// Whether other contents are live than those on the disk.
+    /// Whether a batch that replaces the live contents is not durable yet.
     pub fn is_switching(&self) -> bool {
         self.batches.is_switching()
     }
 
-    /// Whether records left the log that are still in the one on the disk.
-    pub fn is_leaving(&self) -> bool {
-        self.batches.is_leaving()
+    /// Whether records that were removed from the log are still on disk.
+    pub fn is_truncating(&self) -> bool {
+        self.batches.is_truncating()
     }
 }
 
-fn end_of(live: &GenerationState) -> End {
-    End {
+fn end_of(live: &GenerationState) -> LogEnd {
+    LogEnd {
         position: live.position,
         checksum: live.checksum,
         visible: live.applied.unwrap_or(live.position),
     }
 }
 
-/// A failed read of the store, as a caller is told.
+/// Converts a failed store read into the error for the caller.
 pub fn storage_failure(error: &StoreError) -> Failure {
     let reason = match error {
         StoreError::Io(_) => Reason::StorageFailed,

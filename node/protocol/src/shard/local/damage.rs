@@ -1,38 +1,40 @@
-//! What a process knows of the damage of one of its copies, and how long it leaves it alone.
+//! Tracks the damage of one replica, and the backoff before a failed replica is reopened.
 
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 
 #[derive(Debug, Default)]
 pub struct Damage {
-    /// It cannot go on.
+    /// The error with which the replica failed. Cleared when the replica is reopened.
     error: Option<StoreError>,
-    /// Its contents are those that it could not go on with, though it was opened again.
+    /// Whether the replica still has the contents on which it failed, even if it was reopened.
     suspect: bool,
-    /// Its last records cannot be undone one by one.
-    keeps_tail: bool,
+    /// Whether the last records of the log cannot be undone one by one.
+    cannot_undo: bool,
+    /// The time of the first failure on the current contents.
     since: Instant,
-    /// How often it broke, or could not be opened, since the process started: each time it is left alone for longer.
-    times: u32,
-    last: Instant,
+    /// The number of failures and failed reopens since the process started. Each one doubles the backoff.
+    failures: u32,
+    /// The time of the last failure.
+    last_failure: Instant,
 }
 
-/// How often the time doubles after which a copy is opened again: at last some minutes.
+/// The maximum number of times that the backoff doubles, which caps it at a few minutes.
 const DOUBLINGS_MAX: u32 = 12;
 
 impl Damage {
-    /// It broke, or could not be opened.
-    pub fn broke(&mut self, error: StoreError, now: Instant) {
+    /// Records that the replica failed, or could not be reopened.
+    pub fn on_failure(&mut self, error: StoreError, now: Instant) {
         if !std::mem::replace(&mut self.suspect, true) {
             self.since = now;
         }
-        self.times += 1;
-        self.last = now;
+        self.failures += 1;
+        self.last_failure = now;
         self.error = Some(error);
     }
 
-    /// It can go on, with the same contents.
-    pub fn opened_again(self) -> Damage {
+    /// Returns the state after a successful reopen with the same contents.
+    pub fn reopened(self) -> Damage {
         Damage {
             error: None,
             suspect: self.suspect,
@@ -40,17 +42,17 @@ impl Damage {
         }
     }
 
-    /// Other contents took the place of those that were damaged, or none.
-    pub fn mended(&mut self) {
-        (self.suspect, self.keeps_tail) = (false, false);
+    /// Records that the damaged contents were replaced or deleted.
+    pub fn on_repaired(&mut self) {
+        (self.suspect, self.cannot_undo) = (false, false);
     }
 
-    pub fn keeps_tail(&mut self) {
-        self.keeps_tail = true;
+    pub fn mark_cannot_undo(&mut self) {
+        self.cannot_undo = true;
     }
 
-    pub fn has_kept_tail(&self) -> bool {
-        self.keeps_tail
+    pub fn cannot_undo(&self) -> bool {
+        self.cannot_undo
     }
 
     pub fn error(&self) -> Option<&StoreError> {
@@ -65,9 +67,9 @@ impl Damage {
         now.since(self.since) >= age
     }
 
-    /// Whether it was left alone for long enough.
-    pub fn is_pause_over(&self, interval: Duration, now: Instant) -> bool {
-        let pause = interval.scale(1 << self.times.min(DOUBLINGS_MAX), 2);
-        now.since(self.last) >= pause
+    /// Whether the backoff since the last failure has elapsed.
+    pub fn is_backoff_over(&self, interval: Duration, now: Instant) -> bool {
+        let backoff = interval.scale(1 << self.failures.min(DOUBLINGS_MAX), 2);
+        now.since(self.last_failure) >= backoff
     }
 }

@@ -1,51 +1,64 @@
-//! A coalesced delta at whoever takes it: chunks are staged beside, the records since then bring them to one point, and one write
-//! puts all of it over the live generation.
+//! Receives a *delta*: the latest state of each object that changed since the replica's position, sent instead of the
+//! records. The delta arrives in chunks, which the primary reads at different times. The records that follow make the
+//! chunks consistent.
 //!
-//! A staged delta holds only what it speaks of; everything else is as in the live generation, which stays as it is until the
-//! switch. The log then begins with the records that came after the delta: what lies before them cannot be undone here, as after a full
-//! copy.
+//! A *generation* is one numbered set of a replica's objects, log and dedup entries. The *live* generation is the one
+//! in use. The delta and its records are *staged*: written to the next generation, beside the live one. The *switch*
+//! then merges them into the live generation in one batch.
 //!
-//! Where something of it cannot be read, the copy goes on with a full copy, and is not opened again. So the switch reads everything before it
-//! changes what is known of the live contents: else their log would begin after records that their objects lack.
+//! `self.live` and `self.staged` are the in-memory state of the two generations. `self.meta.live` and
+//! `self.meta.staging` (a `Staging`) are their durable metadata. A `Staged` is one staged object or dedup entry.
+//!
+//! `delta_since` is the position of the live objects to which the delta applies. A `base` is the position after which a
+//! generation's log begins. `delta_base` is not a position, but the number of the live generation under a staged delta.
+//!
+//! A staged delta holds only the changed keys. All other keys are read from the live generation, which is not modified
+//! until the switch. Afterwards the log begins with the records that followed the delta. As after a full copy, earlier
+//! records cannot be undone on this replica.
+//!
+//! If part of the delta is unreadable, the replica falls back to a full copy without being reopened. So the switch does
+//! all its reads before it changes the state of the live contents. Otherwise a failed read could leave the new log with
+//! the old objects, and the changes in between would be missing from both.
 
 use super::copy::LocalCopy;
 use super::generation::GenerationState;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::DeltaChunk;
-use crate::store::{Contents, CopyProgress, Room, Staged, Staging, StoreChange, StoreError};
+use crate::store::{Contents, CopyProgress, DiskSpace, Staged, Staging, StoreChange, StoreError};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::{COPY_CHUNK_BYTES_MAX, DELTA_STAGED_BYTES_MAX};
 
-/// How far a delta that is staged came.
+/// Whether a staged delta is ready for the switch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StagedDelta {
-    /// More of it comes, or none is staged.
-    Open,
+    /// The delta is incomplete, or no delta is staged.
+    Incomplete,
     TooLarge,
-    /// It can be put in.
+    /// The delta can be merged into the live generation.
     Complete,
 }
 
 impl LocalCopy {
-    /// From where on this copy takes a delta, as its subscription tells. `refuses`: it wants none in this epoch.
-    pub fn takes_delta_since(&self, refuses: bool) -> Option<LogPosition> {
+    /// Returns the position from which this replica accepts a delta, for its subscription. `refuses_delta` means that
+    /// it wants no delta in this epoch.
+    pub fn delta_since(&self, refuses_delta: bool) -> Option<LogPosition> {
         if let Some(staging) = &self.meta.staging {
             return staging.delta_since;
         }
-        // Who has orphans gives them first, and follows by the records meanwhile.
-        let willing = self.orphans == 0 && !refuses && !self.is_damaged();
-        willing.then(|| self.objects_upto())
+        // A replica with orphans must resubmit them first, and catches up by records meanwhile.
+        let accepts = self.orphans == 0 && !refuses_delta && !self.is_damaged();
+        accepts.then(|| self.objects_upto())
     }
 
     pub fn has_delta_staged(&self) -> bool {
         self.staged
             .as_ref()
-            .is_some_and(|state| state.over.is_some())
+            .is_some_and(|state| state.delta_base.is_some())
     }
 
-    /// Counts what a batch adds to a staged delta. The meta is the caller's to write.
-    pub(super) fn note_staged(&mut self, changes: &[StoreChange]) {
+    /// Adds a batch's changes to the size of the staged delta. The caller must write the metadata.
+    pub(super) fn count_staged(&mut self, changes: &[StoreChange]) {
         if let Some(staging) = &mut self.meta.staging
             && staging.delta_since.is_some()
         {
@@ -53,32 +66,33 @@ impl LocalCopy {
         }
     }
 
-    /// Stages a chunk, when it is the next one of a delta that this copy takes. The batch that carries it.
-    pub fn take_delta(
+    /// Stages a chunk if it is the next one of a delta that this replica accepts. Returns the number of the batch that
+    /// writes it.
+    pub fn stage_delta_chunk(
         &mut self,
         context: &Context<'_>,
         chunk: DeltaChunk,
-        refuses: bool,
+        refuses_delta: bool,
         out: &mut Vec<Effect>,
     ) -> Option<u64> {
-        if matches!(context.stored.room(), Room::Short { .. }) {
+        if matches!(context.stored.disk_space(), DiskSpace::Short { .. }) {
             return None;
         }
         let mut changes = Vec::with_capacity(chunk.objects.len() + chunk.dedup.len() + 2);
         match &self.meta.staging {
             None => {
-                let first = chunk.continues == CopyProgress::Objects { after: None };
-                let mine = self.takes_delta_since(refuses) == Some(chunk.since);
-                if !first || !mine || chunk.upto <= self.live.position {
+                let is_first = chunk.starts_at == CopyProgress::Objects { after: None };
+                let is_expected = self.delta_since(refuses_delta) == Some(chunk.since);
+                if !is_first || !is_expected || chunk.upto <= self.live.position {
                     return None;
                 }
                 changes.push(self.begin_delta(&chunk));
             }
             Some(staging) => {
-                // A late chunk of a delta that was given up may end before the records begin.
-                let mine =
+                // A late chunk of an abandoned delta may end before the staged log begins.
+                let is_expected =
                     staging.delta_since == Some(chunk.since) && chunk.upto >= staging.contents.base;
-                if !mine || staging.progress != chunk.continues {
+                if !is_expected || staging.progress != chunk.starts_at {
                     return None;
                 }
             }
@@ -87,17 +101,18 @@ impl LocalCopy {
             return None;
         };
         staging.consistent_at = staging.consistent_at.max(chunk.at);
-        staging.progress = chunk.then;
+        staging.progress = chunk.ends_at;
         let objects = chunk.objects.into_iter();
         let dedup = chunk.dedup.into_iter();
         changes.extend(objects.map(|(key, object)| state.put_object(key, object)));
         changes.extend(dedup.map(|(id, entry)| state.put_dedup(id, entry)));
-        self.note_staged(&changes);
+        self.count_staged(&changes);
         changes.push(self.put_meta());
         Some(self.persist(changes, out))
     }
 
-    /// The first chunk: a place beside the live generation. What was left there goes.
+    /// Creates the staged generation for the first chunk. Returns the change that clears any leftovers of that
+    /// generation.
     fn begin_delta(&mut self, chunk: &DeltaChunk) -> StoreChange {
         let contents = Contents {
             generation: self.meta.live.generation + 1,
@@ -110,7 +125,7 @@ impl LocalCopy {
         let staging = Staging {
             contents,
             consistent_at: LogPosition::ZERO,
-            progress: chunk.continues.clone(),
+            progress: chunk.starts_at.clone(),
             delta_since: Some(chunk.since),
             bytes: 0,
         };
@@ -125,10 +140,10 @@ impl LocalCopy {
 
     pub fn staged_delta(&self) -> StagedDelta {
         let (Some(staging), Some(state)) = (&self.meta.staging, &self.staged) else {
-            return StagedDelta::Open;
+            return StagedDelta::Incomplete;
         };
         if staging.delta_since.is_none() {
-            return StagedDelta::Open;
+            return StagedDelta::Incomplete;
         }
         if staging.bytes > DELTA_STAGED_BYTES_MAX as u64 {
             return StagedDelta::TooLarge;
@@ -137,12 +152,13 @@ impl LocalCopy {
         let consistent = reached >= staging.consistent_at;
         match staging.progress == CopyProgress::Records && consistent {
             true => StagedDelta::Complete,
-            false => StagedDelta::Open,
+            false => StagedDelta::Incomplete,
         }
     }
 
-    /// One write puts what is staged over the live generation. Its log begins anew with the staged records, which a candidate may
-    /// lack; in_sync at the commit point.
+    /// Merges the staged delta into the live generation in one batch. The staged records replace the old log. They are
+    /// kept because, after a failover, another replica may need them from this one. In an `in_sync` shard, only those
+    /// after the commit point are kept.
     pub fn switch_delta(
         &mut self,
         context: &Context<'_>,
@@ -150,6 +166,7 @@ impl LocalCopy {
     ) -> Result<(), StoreError> {
         let staging = self.meta.staging.take().expect("a delta is staged");
         let mut state = self.staged.take().expect("a delta is staged");
+        // `staged` is the number of the staged generation, and `generation` that of the live one.
         let (shard, staged) = (self.shard, state.generation);
         let (generation, old_end) = (self.live.generation, self.live.position.version);
         let base = state.applied.unwrap_or(staging.contents.base);
@@ -163,10 +180,12 @@ impl LocalCopy {
             record.ok_or_else(missing)?.checksum
         };
         state.generation = generation;
-        state.over = None;
+        state.delta_base = None;
         let batch = self.batches.next();
         let mut changes = Vec::new();
-        // in_sync: the entries here go further than the objects, from where on the delta speaks of both.
+        // In an `in_sync` shard, the dedup entries are ahead of the objects. Roll them back to the commit point,
+        // because the delta holds the changes since that point, for objects and dedup entries alike. The `overlay`
+        // holds writes in memory until their batch is durable.
         for record in self.live.uncommitted.records().rev() {
             for (id, entry) in record.dedup_before() {
                 state.overlay.put_dedup(batch, id, entry.clone());
@@ -183,11 +202,14 @@ impl LocalCopy {
             )?;
             after = page.items.last().map(Staged::key);
             for item in page.items {
-                // Until the write is durable nobody reads here, and what is evaluated meets it already.
+                // No reads are served until the batch is durable, so the old value is not needed, and the new one also
+                // serves as `before_state`. The overlay makes the new state visible to later records.
                 changes.push(match item {
                     Staged::Object { key, object } => {
-                        let (was, is) = (object.clone(), object.clone());
-                        state.overlay.put_object(batch, key.clone(), was, is);
+                        let (before_state, after_state) = (object.clone(), object.clone());
+                        state
+                            .overlay
+                            .put_object(batch, key.clone(), before_state, after_state);
                         state.put_object(key, object)
                     }
                     Staged::Dedup { id, entry } => {
@@ -211,10 +233,10 @@ impl LocalCopy {
                 .stored
                 .records(shard, staged, from, COPY_CHUNK_BYTES_MAX)?;
             let Some(last) = records.last() else {
-                let what = format!("shard {shard}: version {from} is not staged");
-                return Err(StoreError::Corrupt(what));
+                let message = format!("shard {shard}: version {from} is not staged");
+                return Err(StoreError::Corrupt(message));
             };
-            from = last.pair.version.next();
+            from = last.position.version.next();
             let append = |record| StoreChange::AppendRecord { generation, record };
             log.extend(records.into_iter().map(append));
         }
@@ -229,15 +251,19 @@ impl LocalCopy {
         changes.extend(log);
         changes.push(StoreChange::DropGeneration { generation: staged });
         self.live = state;
-        self.batches.next_switches();
-        self.age.forget();
+        self.batches.mark_next_as_switch();
+        self.age.reset();
         let emitted = self.persist(changes, out);
-        assert_eq!(emitted, batch, "{}: one batch puts a delta in", self.shard);
+        assert_eq!(
+            emitted, batch,
+            "{}: a delta merges in one batch",
+            self.shard
+        );
         Ok(())
     }
 }
 
-/// Of the changes of a batch, what a delta that is staged grows by.
+/// Returns the number of bytes that these changes add to a staged delta.
 fn staged_bytes(changes: &[StoreChange]) -> u64 {
     let bytes = |change: &StoreChange| match change {
         StoreChange::PutStaged { item, .. } => item.key().len() + item.value().len(),

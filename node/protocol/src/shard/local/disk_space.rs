@@ -1,21 +1,23 @@
-//! What a copy takes while its node's disk is nearly full.
+//! Decides which writes a replica accepts while its node's disk is nearly full.
 //!
-//! What frees room goes on: a primary takes requests that only delete, and its log is kept no longer than its copies need it.
-//! A deletion costs room before it gives any, for its record holds what was deleted until the log is trimmed. So it is
-//! taken as long as what is left bears that. A copy takes records on the same terms, and no part of a full copy.
+//! Operations that free space continue: a primary accepts requests that only delete, and retains its log no longer than
+//! its followers need it. A deletion uses space before it frees any, because its record holds the deleted value until
+//! the log is trimmed. So a deletion is accepted only if it fits into the remaining space. A follower accepts records
+//! under the same condition, and accepts no chunks of a full copy.
 
 use crate::outcome::Outcome;
 use crate::record::RequestBody;
 use crate::record::sent::SentRecord;
 use crate::request::Op;
-use crate::store::Room;
+use crate::store::DiskSpace;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::STREAM_CREDIT_BYTES;
 
-/// A record is written to the store's journal, and once more when its memory is flushed.
+/// A record is written twice: to the store's journal, and again when the store flushes its memory.
 const WRITTEN_TWICE: u64 = 2;
 
-fn frees(op: &Op) -> bool {
+/// Whether the operation cannot increase the size of the objects.
+fn frees_space(op: &Op) -> bool {
     matches!(
         op,
         Op::Delete { .. } | Op::RemoveComponent { .. } | Op::Get { .. }
@@ -26,56 +28,57 @@ fn bytes_written(body: &RequestBody) -> u64 {
     body.size() as u64 * WRITTEN_TWICE
 }
 
-/// How much has to be left on a disk that is nearly full for what became of an update that waited for consent. `None`: it is not taken
-/// there. What says that nothing changes ends the update, and is taken like a deletion.
-pub fn room_for_outcome(body: &RequestBody) -> Option<u64> {
-    let ends = matches!(body.outcome, Outcome::Declined(_)) || body.ops.iter().all(frees);
-    ends.then(|| bytes_written(body))
+/// Returns the free space that a nearly full disk needs for the outcome of an update with consent, or `None` if such a
+/// disk cannot accept it. A declined outcome only closes the update, and is treated like a deletion.
+pub fn space_for_outcome(body: &RequestBody) -> Option<u64> {
+    let only_frees =
+        matches!(body.outcome, Outcome::Declined(_)) || body.ops.iter().all(frees_space);
+    only_frees.then(|| bytes_written(body))
 }
 
-/// Why the disk has no room for anything that grows.
-pub fn refused_to_grow(room: Room) -> Option<Failure> {
-    matches!(room, Room::Short { .. }).then(|| {
-        let what =
-            "this node's disk is nearly full: it takes only deletes until there is room on it";
-        Failure::no(Reason::StorageFull, what)
+/// Returns the error for a write that adds data, if the disk is nearly full.
+pub fn reject_growth(space: DiskSpace) -> Option<Failure> {
+    matches!(space, DiskSpace::Short { .. }).then(|| {
+        let message =
+            "this node's disk is nearly full: it accepts only deletes until space is freed";
+        Failure::no(Reason::StorageFull, message)
     })
 }
 
-/// Why the disk has no room for what a request came to.
-pub fn refused_for_room(room: Room, body: &RequestBody) -> Option<Failure> {
-    let Room::Short { left } = room else {
+/// Returns the error for a request whose record does not fit on the disk.
+pub fn reject_if_no_space(space: DiskSpace, body: &RequestBody) -> Option<Failure> {
+    let DiskSpace::Short { left } = space else {
         return None;
     };
-    if !body.ops.iter().all(frees) {
-        return refused_to_grow(room);
+    if !body.ops.iter().all(frees_space) {
+        return reject_growth(space);
     }
     let needed = bytes_written(body);
     (needed > left).then(|| {
-        let what = format!(
-            "this node's disk is full: deleting this takes {needed} bytes for a while, and {left} are left; delete less at \
-             a time, wait until the log is trimmed, or make room on the disk"
+        let message = format!(
+            "this node's disk is full: this deletion temporarily needs {needed} bytes, and {left} are left; delete less at \
+             a time, wait until the log is trimmed, or free disk space"
         );
-        Failure::no(Reason::StorageFull, what)
+        Failure::no(Reason::StorageFull, message)
     })
 }
 
 /// Whether the records fit on the disk.
-pub fn has_room_for(room: Room, records: &[SentRecord]) -> bool {
-    match room {
-        Room::Short { left } => {
+pub fn has_space_for(space: DiskSpace, records: &[SentRecord]) -> bool {
+    match space {
+        DiskSpace::Short { left } => {
             let bytes: usize = records.iter().map(SentRecord::size).sum();
             bytes as u64 * WRITTEN_TWICE <= left
         }
-        Room::Enough | Room::Tight => true,
+        DiskSpace::Enough | DiskSpace::Tight => true,
     }
 }
 
-/// What a copy lets be sent to it: never more than it could write.
-pub fn credit(room: Room) -> u64 {
-    match room {
-        Room::Short { left } => STREAM_CREDIT_BYTES.min(left / WRITTEN_TWICE),
-        Room::Enough | Room::Tight => STREAM_CREDIT_BYTES,
+/// Returns a follower's flow control credit, which never exceeds the bytes that it could write.
+pub fn credit(space: DiskSpace) -> u64 {
+    match space {
+        DiskSpace::Short { left } => STREAM_CREDIT_BYTES.min(left / WRITTEN_TWICE),
+        DiskSpace::Enough | DiskSpace::Tight => STREAM_CREDIT_BYTES,
     }
 }
 
@@ -117,33 +120,33 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_what_frees_and_says_what_it_does_not_take() {
+    fn nearly_full_disk_accepts_only_deletes_that_fit_and_explains_rejections() {
         let key = Bytes::from_static(b"k");
         let delete = Op::Delete { key: key.clone() };
         let put = Op::Put {
             key,
             value: Bytes::from_static(b"v"),
         };
-        let why = |room, ops, old| refused_for_room(room, &body(ops, old)).map(|f| f.message);
-        let short = Room::Short { left: 10_000 };
-        assert_eq!(why(Room::Tight, vec![put.clone()], 9_000), None);
+        let why = |space, ops, old| reject_if_no_space(space, &body(ops, old)).map(|f| f.message);
+        let short = DiskSpace::Short { left: 10_000 };
+        assert_eq!(why(DiskSpace::Tight, vec![put.clone()], 9_000), None);
         assert_eq!(why(short, vec![delete.clone()], 4_000), None);
         let large = why(short, vec![delete.clone()], 6_000).unwrap();
         assert!(large.contains("10000 are left"), "{large}");
         let mixed = why(short, vec![delete.clone(), put.clone()], 1).unwrap();
         assert!(mixed.contains("only deletes"), "{mixed}");
 
-        let applied = |op| room_for_outcome(&body(vec![op], 1_000));
+        let applied = |op| space_for_outcome(&body(vec![op], 1_000));
         assert_eq!(applied(put.clone()), None);
-        assert!(applied(delete).is_some_and(|room| room > 2_000));
+        assert!(applied(delete).is_some_and(|space| space > 2_000));
         let declined = RequestBody {
             outcome: Outcome::Declined(Box::new(Declined {
                 cause: DeclineCause::Cancelled,
                 subscribers: Vec::new(),
-                more: 0,
+                unlisted: 0,
             })),
             ..body(vec![put], 1_000)
         };
-        assert!(room_for_outcome(&declined).is_some_and(|room| room > 2_000));
+        assert!(space_for_outcome(&declined).is_some_and(|room| room > 2_000));
     }
 }

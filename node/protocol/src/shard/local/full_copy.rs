@@ -1,18 +1,18 @@
-//! A full copy at whoever takes it: what arrives is staged beside the live contents and switched in by one write. Until then the
-//! copy is at its old version.
+//! Receives a *full copy*: a transfer of all objects and dedup entries. The chunks are staged beside the live contents,
+//! and one batch switches to them. Until then the replica stays at its old version.
 //!
-//! Nothing is taken from the live contents meanwhile. So the copy can become primary with them under the same conditions as before the
-//! transfer.
+//! The live contents stay intact during the transfer. So the replica can become primary with them under the same
+//! conditions as before.
 
 use super::copy::LocalCopy;
 use super::generation::GenerationState;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::message::CopyChunk;
-use crate::store::{Contents, CopyProgress, Room, Staging, StoreChange, StoreError};
+use crate::store::{Contents, CopyProgress, DiskSpace, Staging, StoreChange, StoreError};
 use understudy_proto::{Epoch, LogPosition};
 
 impl LocalCopy {
-    /// Begins a rebuild beside the live contents. The batch that makes room for it.
+    /// Starts staging a full copy. Returns the number of the batch that clears the staged generation.
     pub fn begin_full_copy(&mut self, out: &mut Vec<Effect>) -> u64 {
         assert!(
             self.staged.is_none(),
@@ -37,27 +37,27 @@ impl LocalCopy {
         self.persist(changes, out)
     }
 
-    /// Stages a chunk, when it is the next one. The batch that carries it.
-    pub fn take_chunk(
+    /// Stages a chunk if it is the next one. Returns the number of the batch that writes it.
+    pub fn stage_copy_chunk(
         &mut self,
         context: &Context<'_>,
         chunk: CopyChunk,
         out: &mut Vec<Effect>,
     ) -> Option<u64> {
-        if matches!(context.stored.room(), Room::Short { .. }) {
+        if matches!(context.stored.disk_space(), DiskSpace::Short { .. }) {
             return None;
         }
         let (Some(staging), Some(state)) = (&mut self.meta.staging, &mut self.staged) else {
             return None;
         };
-        if staging.progress != chunk.continues || staging.delta_since.is_some() {
+        if staging.progress != chunk.starts_at || staging.delta_since.is_some() {
             return None;
         }
-        // It is late, and of a full copy that was given up: no record would bring what it lacks.
+        // The chunk is a late one from an abandoned full copy. No later record would supply the writes that it lacks.
         if chunk.from < staging.contents.base {
             return None;
         }
-        if chunk.continues == (CopyProgress::Objects { after: None }) {
+        if chunk.starts_at == (CopyProgress::Objects { after: None }) {
             staging.contents.base = chunk.from;
             staging.contents.base_checksum = chunk.checksum;
             staging.contents.epoch_starts = chunk.epoch_starts;
@@ -69,7 +69,7 @@ impl LocalCopy {
             }
         }
         staging.consistent_at = staging.consistent_at.max(chunk.at);
-        staging.progress = chunk.then;
+        staging.progress = chunk.ends_at;
         let mut changes = Vec::with_capacity(chunk.objects.len() + chunk.dedup.len() + 1);
         let objects = chunk.objects.into_iter();
         let dedup = chunk.dedup.into_iter();
@@ -80,36 +80,40 @@ impl LocalCopy {
         Some(self.persist(changes, out))
     }
 
-    /// Once the staged contents are at one point, one write makes them the live ones and drops the old.
+    /// Makes the staged contents live once they are consistent. Returns the changes that do so and drop the old
+    /// generation, or no changes if the contents are not ready.
     pub(super) fn switch_when_consistent(&mut self) -> Vec<StoreChange> {
         let (Some(staging), Some(state)) = (&self.meta.staging, &self.staged) else {
             return Vec::new();
         };
         let reached = state.applied.unwrap_or(state.position);
         if staging.delta_since.is_some() {
-            // It goes in once all of it is on the disk.
+            // A delta is merged by `switch_delta`, after all its batches are durable.
             return Vec::new();
         }
         if staging.progress != CopyProgress::Records || reached < staging.consistent_at {
             return Vec::new();
         }
-        // The old contents may be a candidate's, and have acknowledged writes that the chunks lack: these came late, or a new primary does not
-        // know yet what was committed. Its log goes further, if only by its epoch start.
+        // This replica may be a failover candidate whose old contents have acknowledged writes that the chunks lack:
+        // the chunks arrived late, or a new primary does not know the commit point yet. Waiting works, because the
+        // primary's log is longer, at least by its epoch start.
         if state.position < self.live.position {
             return Vec::new();
         }
-        let old = self.meta.live.generation;
+        let old_generation = self.meta.live.generation;
         self.meta.live = staging.contents.clone();
         self.meta.staging = None;
-        self.live = self.staged.take().expect("it was just looked at");
-        self.damage.mended();
+        self.live = self.staged.take().expect("checked above");
+        self.damage.on_repaired();
         vec![
             self.put_meta(),
-            StoreChange::DropGeneration { generation: old },
+            StoreChange::DropGeneration {
+                generation: old_generation,
+            },
         ]
     }
 
-    /// Gives up what is staged.
+    /// Discards the staged full copy or delta.
     pub fn drop_staging(&mut self, out: &mut Vec<Effect>) {
         self.staged = None;
         let Some(staging) = self.meta.staging.take() else {
@@ -120,8 +124,9 @@ impl LocalCopy {
         self.persist(changes, out);
     }
 
-    /// Gives it up where it cannot be gone on with in that epoch: when the copy or it is damaged, or unless a chunk shows that it is of
-    /// that epoch. Else it may hold what a failover cut off since, and so may the contents that it is to replace.
+    /// Discards a staged transfer that cannot be resumed in `epoch`: the replica or the staged data are damaged, or no
+    /// chunk shows that the transfer belongs to this epoch. An older transfer may contain records that a failover has
+    /// since orphaned, and so may the contents that it would replace.
     pub fn drop_stale_staging(
         &mut self,
         context: &Context<'_>,
@@ -130,7 +135,7 @@ impl LocalCopy {
     ) -> Result<(), StoreError> {
         let staging = self.meta.staging.as_ref();
         let stale = staging.is_some_and(|staging| staging.consistent_at.epoch != epoch);
-        // Of a damaged copy it may be what was staged that is damaged.
+        // The damage of a damaged replica may be in the staged data.
         if self.is_damaged() || stale {
             self.drop_staging(out);
         }
@@ -138,7 +143,7 @@ impl LocalCopy {
             && self.live.applied.is_some()
         {
             match staged.load_uncommitted(self.shard, context.stored) {
-                // It can be had again.
+                // The staged data can be transferred again.
                 Err(StoreError::Corrupt(_)) => self.drop_staging(out),
                 loaded => loaded?,
             }

@@ -1,4 +1,6 @@
-//! One generation of a copy's contents, as the process knows it: where its log ends, and what of it is not on the disk yet.
+//! The in-memory state of one *generation* of a replica's contents (objects, dedup entries and log): the end of its
+//! log, and its changes that are not durable or not committed yet. The *overlay* holds the writes that are still in
+//! flight to the disk.
 
 use super::overlay::Overlay;
 use super::uncommitted::Uncommitted;
@@ -9,31 +11,31 @@ use crate::store::{Contents, Generation, Staged, Staging, StoreChange, StoreErro
 use bytes::Bytes;
 use understudy_proto::{LogPosition, RequestId, ShardId};
 
-/// The live generation, or the one that is being rebuilt beside it.
+/// The live generation, or the staged one that a full copy or a delta is filling.
 #[derive(Debug)]
 pub struct GenerationState {
     pub generation: Generation,
-    /// The end of the log, durable or not.
+    /// The end of the log, including records that are not durable yet.
     pub position: LogPosition,
-    /// The running checksum there.
+    /// The running checksum at `position`.
     pub checksum: u64,
     pub overlay: Overlay,
-    /// in_sync: the commit point as far as it is known here; the objects, with what is on its way to the disk, hold the records
-    /// up to it. `None`: lazy.
+    /// The commit point as this replica knows it, or `None` for a `lazy` shard. The objects, including the overlay,
+    /// reflect the log up to this position.
     pub applied: Option<LogPosition>,
-    /// in_sync: the records after it.
+    /// The records after the commit point of an `in_sync` shard.
     pub uncommitted: Uncommitted,
-    /// A staged delta: what it does not speak of is as in this generation.
-    pub over: Option<Generation>,
+    /// For a staged delta, the live generation. Keys that are not in the delta are read from there.
+    pub delta_base: Option<Generation>,
 }
 
-/// Bytes of records that are read at once.
+/// The size of one read when uncommitted records are loaded.
 const UNCOMMITTED_READ_BYTES: usize = 4 * 1024 * 1024;
 
 impl GenerationState {
     pub fn open(contents: &Contents, last: Option<&EncodedRecord>) -> GenerationState {
         let (position, checksum) = last.map_or((contents.base, contents.base_checksum), |record| {
-            (record.pair, record.checksum)
+            (record.position, record.checksum)
         });
         GenerationState {
             generation: contents.generation,
@@ -42,26 +44,26 @@ impl GenerationState {
             overlay: Overlay::default(),
             applied: contents.applied,
             uncommitted: Uncommitted::default(),
-            over: None,
+            delta_base: None,
         }
     }
 
-    /// The generation of a rebuild under way.
+    /// Opens the staged generation of a transfer in progress.
     pub fn open_staging(
         staging: &Staging,
         live: Generation,
         last: Option<&EncodedRecord>,
     ) -> GenerationState {
         GenerationState {
-            over: staging.delta_since.map(|_| live),
+            delta_base: staging.delta_since.map(|_| live),
             ..GenerationState::open(&staging.contents, last)
         }
     }
 
-    /// An object as this generation keeps it.
+    /// Returns the change that writes an object into this generation.
     pub fn put_object(&self, key: Bytes, object: Option<Object>) -> StoreChange {
         let generation = self.generation;
-        match self.over {
+        match self.delta_base {
             None => StoreChange::PutObject {
                 generation,
                 key,
@@ -74,10 +76,10 @@ impl GenerationState {
         }
     }
 
-    /// A dedup entry likewise.
+    /// Returns the change that writes a dedup entry into this generation.
     pub fn put_dedup(&self, id: RequestId, entry: Option<DedupEntry>) -> StoreChange {
         let generation = self.generation;
-        match self.over {
+        match self.delta_base {
             None => StoreChange::PutDedup {
                 generation,
                 id,
@@ -90,7 +92,7 @@ impl GenerationState {
         }
     }
 
-    /// The state that the next write meets.
+    /// Returns the object as the next write sees it, including uncommitted changes.
     pub fn newest(
         &self,
         shard: ShardId,
@@ -103,7 +105,7 @@ impl GenerationState {
         }
     }
 
-    /// in_sync: the state at the commit point. Lazy: the newest.
+    /// Returns the object at the commit point of an `in_sync` shard, or the newest object of a `lazy` shard.
     pub fn committed(
         &self,
         shard: ShardId,
@@ -113,7 +115,7 @@ impl GenerationState {
         if let Some(state) = self.overlay.newest(key) {
             return Ok(state.clone());
         }
-        let Some(live) = self.over else {
+        let Some(live) = self.delta_base else {
             return stored.object(shard, self.generation, key);
         };
         match stored.staged(shard, self.generation, &Staged::object_key(key))? {
@@ -122,22 +124,22 @@ impl GenerationState {
         }
     }
 
-    /// Whether what stands under a key came from the source, at a moment of its own. A delta that does not speak of an object
-    /// leaves it as it is in the live generation.
+    /// Whether the object under `key` came from the transfer, and so may be newer than the log's position. An object
+    /// that a delta does not include stays as it is in the live generation.
     pub fn is_rebuilt(
         &self,
         shard: ShardId,
         stored: &dyn Stored,
         key: &[u8],
     ) -> Result<bool, StoreError> {
-        if self.over.is_none() || self.overlay.newest(key).is_some() {
+        if self.delta_base.is_none() || self.overlay.newest(key).is_some() {
             return Ok(true);
         }
         let staged = stored.staged(shard, self.generation, &Staged::object_key(key))?;
         Ok(staged.is_some())
     }
 
-    /// The state that a read sees.
+    /// Returns the durable state of the object, which is the state that reads see.
     pub fn durable(
         &self,
         shard: ShardId,
@@ -150,7 +152,7 @@ impl GenerationState {
         }
     }
 
-    /// The dedup entry of a request, and the batch that carries it (0: it is durable).
+    /// Returns a request's dedup entry, with the number of the batch that writes it (0 if it is durable).
     pub fn dedup(
         &self,
         shard: ShardId,
@@ -165,30 +167,30 @@ impl GenerationState {
         }
     }
 
-    /// in_sync: whether records after the commit point are not in memory.
+    /// Whether some records after the commit point are not loaded into memory.
     pub fn lacks_uncommitted(&self) -> bool {
         let applied = self.applied.unwrap_or(self.position).version.0;
         applied + (self.uncommitted.len() as u64) < self.position.version.0
     }
 
-    /// After a start: reads what was not committed when the process ended.
+    /// Loads the records after the commit point from the store, as is needed after a restart.
     pub fn load_uncommitted(
         &mut self,
         shard: ShardId,
         stored: &dyn Stored,
     ) -> Result<(), StoreError> {
         let applied = self.applied.unwrap_or(self.position).version.0;
-        let wanted = self.position.version.0.saturating_sub(applied) as usize;
-        if self.uncommitted.len() == wanted {
+        let count = self.position.version.0.saturating_sub(applied) as usize;
+        if self.uncommitted.len() == count {
             return Ok(());
         }
         let corrupt = |what: &str| StoreError::Corrupt(format!("shard {shard}: {what}"));
-        self.uncommitted.forget_states();
-        while self.uncommitted.len() < wanted {
+        self.uncommitted.clear_states();
+        while self.uncommitted.len() < count {
             let next = (applied + self.uncommitted.len() as u64 + 1).into();
             let records = stored.records(shard, self.generation, next, UNCOMMITTED_READ_BYTES)?;
             if records.is_empty() {
-                return Err(corrupt("a record that is not committed is missing"));
+                return Err(corrupt("an uncommitted record is missing"));
             }
             for encoded in records {
                 let decoded = Record::decode(&encoded.bytes);
@@ -199,28 +201,29 @@ impl GenerationState {
         Ok(())
     }
 
-    /// Learns the states that the uncommitted records lead to: for a new primary, and for a copy that is about to run an operation.
+    /// Computes the object states that result from the uncommitted records. A new primary needs them, and so does a
+    /// follower that reruns an operation.
     pub fn replay_uncommitted(
         &mut self,
         shard: ShardId,
         stored: &dyn Stored,
     ) -> Result<(), StoreError> {
-        self.uncommitted.forget_states();
+        self.uncommitted.clear_states();
         let records: Vec<Record> = self.uncommitted.records().cloned().collect();
         for record in records {
             match self.replay(shard, stored, &record) {
                 Ok(true) => {}
                 replayed => {
-                    self.uncommitted.forget_states();
-                    return replayed.and(Err(not_as_found(shard, record.pair)));
+                    self.uncommitted.clear_states();
+                    return replayed.and(Err(object_mismatch(shard, record.position)));
                 }
             }
         }
-        self.uncommitted.knows_states();
+        self.uncommitted.mark_replayed();
         Ok(())
     }
 
-    /// in_sync: a record behind the commit point. Where the states that these lead to are known, it is replayed, too.
+    /// Adds a record after the commit point. If the resulting object states are being tracked, also replays the record.
     pub fn push_uncommitted(
         &mut self,
         shard: ShardId,
@@ -228,14 +231,15 @@ impl GenerationState {
         record: Record,
     ) -> Result<(), StoreError> {
         if self.uncommitted.has_states() && !self.replay(shard, stored, &record)? {
-            // The commit finds out what is wrong with the object.
-            self.uncommitted.forget_states();
+            // The commit will detect and report the mismatched object.
+            self.uncommitted.clear_states();
         }
         self.uncommitted.push(record);
         Ok(())
     }
 
-    /// False: an object is not as the record found it.
+    /// Applies a record to the uncommitted states. Returns false if an object is not in the state that the record
+    /// expects.
     fn replay(
         &mut self,
         shard: ShardId,
@@ -246,22 +250,23 @@ impl GenerationState {
             return Ok(true);
         };
         for change in record.changes().iter().filter(|change| change.is_write()) {
-            // As the commit does: what the record replaces whole need not be readable.
-            let before = match record.found(change) {
+            // As in `commit`, an object that the record replaces entirely need not be readable.
+            let before = match record.old_object(change) {
                 Some(before) => before,
                 None => self.newest(shard, stored, &change.key)?,
             };
-            let Ok(after) = change.apply(before, record.pair, request) else {
+            let Ok(after) = change.apply(before, record.position, request) else {
                 return Ok(false);
             };
             self.uncommitted
-                .put_state(change.key.clone(), record.pair, after);
+                .put_state(change.key.clone(), record.position, after);
         }
         Ok(true)
     }
 
-    /// Moves the commit point: the objects take in the records up to it, in the log's order. What has to be written with it,
-    /// the meta aside. `rebuilding` as in a rebuilt copy: only objects that are as the record found them.
+    /// Advances the commit point to `upto`, and applies the newly committed records to the objects in log order.
+    /// Returns the changes to write, except for the metadata. If `rebuilding` is set, a transferred object that is not
+    /// in the state which a record expects is skipped.
     pub fn commit(
         &mut self,
         shard: ShardId,
@@ -277,22 +282,22 @@ impl GenerationState {
             self.position
         );
         let mut written = Vec::new();
-        while let Some(record) = self.uncommitted.take_upto(upto) {
+        while let Some(record) = self.uncommitted.pop_committed(upto) {
             let Some(id) = record.request_id() else {
                 continue;
             };
             for change in record.changes().iter().filter(|change| change.is_write()) {
-                let before = match record.found(change) {
+                let before = match record.old_object(change) {
                     Some(before) if !rebuilding => before,
                     _ => self.committed(shard, stored, &change.key)?,
                 };
-                let after = match change.apply(before.clone(), record.pair, id) {
+                let after = match change.apply(before.clone(), record.position, id) {
                     Ok(after) => after,
                     Err(_) => {
                         let rebuilt = rebuilding && self.is_rebuilt(shard, stored, &change.key)?;
                         match rebuilt {
                             true => continue,
-                            false => return Err(not_as_found(shard, record.pair)),
+                            false => return Err(object_mismatch(shard, record.position)),
                         }
                     }
                 };
@@ -306,19 +311,20 @@ impl GenerationState {
         Ok(self.put_newest(written).collect())
     }
 
-    /// Objects that the batch under way wrote, in the order of their keys, each in its last state.
+    /// Returns the changes that write the final state of each key in `written`, in key order.
     pub fn put_newest(&self, mut written: Vec<Bytes>) -> impl Iterator<Item = StoreChange> {
         written.sort_unstable();
         written.into_iter().map(move |key| {
             let newest = self.overlay.newest(&key);
-            let object = newest.expect("it is on its way").clone();
+            let object = newest.expect("the overlay has the key").clone();
             self.put_object(key, object)
         })
     }
 }
 
-pub fn not_as_found(shard: ShardId, pair: LogPosition) -> StoreError {
+/// Returns the corruption error for an object that is not in the state which a record expects.
+pub fn object_mismatch(shard: ShardId, position: LogPosition) -> StoreError {
     StoreError::Corrupt(format!(
-        "shard {shard}: an object is not as record {pair} found it"
+        "shard {shard}: an object is not as record {position} found it"
     ))
 }

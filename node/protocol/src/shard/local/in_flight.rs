@@ -1,23 +1,24 @@
-//! Writes that are in flight to the disk, in the order of their batches, each to be found by its key.
+//! A queue of the writes in flight to the disk, in batch order, with lookup by key.
 //!
-//! They stand in a queue. For each key an index has the places of its first and its last write, and each write that of the next
-//! under its key. So it costs one step in a small tree to put one in, and one to take it out.
+//! An index stores the offsets of the first and last write of each key, and each write links to the next write of its
+//! key. So an insertion or a removal costs one operation on a small tree. Offsets count from the first write ever
+//! queued.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 
-/// An empty queue keeps memory for so many writes.
+/// The maximum capacity that an empty queue retains.
 const CAPACITY_KEPT: usize = 64;
 
 #[derive(Debug)]
 pub struct InFlight<K, V> {
     queue: VecDeque<Write<K, V>>,
-    /// So many left the queue: the place of its first.
-    left: u64,
-    /// The places of the first and the last under each key.
-    places: BTreeMap<K, (u64, u64)>,
+    /// The number of writes removed so far, which is the offset of the queue's front.
+    removed: u64,
+    /// The offsets of the first and last write of each key.
+    offsets: BTreeMap<K, (u64, u64)>,
 }
 
 #[derive(Debug)]
@@ -25,7 +26,7 @@ struct Write<K, V> {
     batch: u64,
     key: K,
     value: V,
-    /// The place of the next one under the same key.
+    /// The offset of the next write of the same key.
     next: Option<u64>,
 }
 
@@ -33,30 +34,30 @@ impl<K, V> Default for InFlight<K, V> {
     fn default() -> InFlight<K, V> {
         InFlight {
             queue: VecDeque::new(),
-            left: 0,
-            places: BTreeMap::new(),
+            removed: 0,
+            offsets: BTreeMap::new(),
         }
     }
 }
 
 impl<K: Ord + Clone, V> InFlight<K, V> {
-    /// The oldest under a key, and its batch.
+    /// Returns the batch and value of the key's oldest write.
     pub fn first<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(u64, &V)>
     where
         K: Borrow<Q>,
     {
-        self.places.get(key).map(|(first, _)| self.at(*first))
+        self.offsets.get(key).map(|(first, _)| self.at(*first))
     }
 
-    /// The newest under a key, and its batch.
+    /// Returns the batch and value of the key's newest write.
     pub fn last<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(u64, &V)>
     where
         K: Borrow<Q>,
     {
-        self.places.get(key).map(|(_, last)| self.at(*last))
+        self.offsets.get(key).map(|(_, last)| self.at(*last))
     }
 
-    /// The newest under each key from this one on.
+    /// Returns the newest value of each key at or after `key`.
     pub fn last_from<'a, Q: Ord + ?Sized>(
         &'a self,
         key: &Q,
@@ -64,39 +65,39 @@ impl<K: Ord + Clone, V> InFlight<K, V> {
     where
         K: Borrow<Q>,
     {
-        let places = self.places.range((Bound::Included(key), Bound::Unbounded));
-        places.map(|(key, (_, last))| (key, self.at(*last).1))
+        let offsets = self.offsets.range((Bound::Included(key), Bound::Unbounded));
+        offsets.map(|(key, (_, last))| (key, self.at(*last).1))
     }
 
-    /// The highest key that is not above this one.
+    /// Returns the highest key at or below `key`.
     pub fn highest_upto(&self, key: &K) -> Option<&K> {
-        let mut upto = self.places.range::<K, _>(..=key);
+        let mut upto = self.offsets.range::<K, _>(..=key);
         upto.next_back().map(|(key, _)| key)
     }
 
-    fn at(&self, place: u64) -> (u64, &V) {
-        let thing = &self.queue[(place - self.left) as usize];
-        (thing.batch, &thing.value)
+    fn at(&self, offset: u64) -> (u64, &V) {
+        let write = &self.queue[(offset - self.removed) as usize];
+        (write.batch, &write.value)
     }
 
-    /// Puts a write in. False: the batch has one under that key already, which takes the new one in.
-    pub fn put(&mut self, batch: u64, key: K, value: V, join: impl FnOnce(&mut V, V)) -> bool {
-        let newest = self.queue.back().map_or(0, |thing| thing.batch);
+    /// Adds a write. If the batch already writes this key, combines the two values with `merge` and returns false.
+    pub fn put(&mut self, batch: u64, key: K, value: V, merge: impl FnOnce(&mut V, V)) -> bool {
+        let newest = self.queue.back().map_or(0, |write| write.batch);
         assert!(newest <= batch, "batch {batch} comes after {newest}");
-        let place = self.left + self.queue.len() as u64;
-        match self.places.entry(key.clone()) {
-            Entry::Vacant(places) => {
-                places.insert((place, place));
+        let offset = self.removed + self.queue.len() as u64;
+        match self.offsets.entry(key.clone()) {
+            Entry::Vacant(offsets) => {
+                offsets.insert((offset, offset));
             }
-            Entry::Occupied(mut places) => {
-                let (_, last) = places.get_mut();
-                let known = &mut self.queue[(*last - self.left) as usize];
-                if known.batch == batch {
-                    join(&mut known.value, value);
+            Entry::Occupied(mut offsets) => {
+                let (_, last) = offsets.get_mut();
+                let existing = &mut self.queue[(*last - self.removed) as usize];
+                if existing.batch == batch {
+                    merge(&mut existing.value, value);
                     return false;
                 }
-                known.next = Some(place);
-                *last = place;
+                existing.next = Some(offset);
+                *last = offset;
             }
         }
         self.queue.push_back(Write {
@@ -108,19 +109,19 @@ impl<K: Ord + Clone, V> InFlight<K, V> {
         true
     }
 
-    /// Everything up to this batch is on the disk.
-    pub fn persisted(&mut self, number: u64) {
-        let has = |thing: &Write<K, V>| thing.batch <= number;
-        while self.queue.front().is_some_and(has) {
-            let thing = self.queue.pop_front().expect("it has a front");
-            self.left += 1;
-            match thing.next {
+    /// Removes the writes of all batches up to `number`, which are now durable.
+    pub fn on_persisted(&mut self, number: u64) {
+        let is_durable = |write: &Write<K, V>| write.batch <= number;
+        while self.queue.front().is_some_and(is_durable) {
+            let write = self.queue.pop_front().expect("the queue is not empty");
+            self.removed += 1;
+            match write.next {
                 Some(next) => {
-                    let places = self.places.get_mut(&thing.key);
-                    places.expect("another one is under the key").0 = next;
+                    let offsets = self.offsets.get_mut(&write.key);
+                    offsets.expect("the key has a later write").0 = next;
                 }
                 None => {
-                    self.places.remove(&thing.key);
+                    self.offsets.remove(&write.key);
                 }
             }
         }
@@ -135,42 +136,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_its_first_and_its_last_write_until_they_are_on_the_disk() {
-        let mut way = InFlight::default();
+    fn first_and_last_write_of_a_key_are_kept_until_durable() {
+        let mut writes = InFlight::default();
         let replace = |known: &mut char, new: char| *known = new;
-        assert!(way.put(1, "x", 'a', replace));
-        assert!(way.put(1, "y", 'b', replace));
-        assert!(way.put(2, "x", 'c', replace));
-        assert!(!way.put(2, "x", 'd', replace), "the batch has it already");
-        assert!(way.put(4, "x", 'e', replace));
+        assert!(writes.put(1, "x", 'a', replace));
+        assert!(writes.put(1, "y", 'b', replace));
+        assert!(writes.put(2, "x", 'c', replace));
+        assert!(
+            !writes.put(2, "x", 'd', replace),
+            "the batch has it already"
+        );
+        assert!(writes.put(4, "x", 'e', replace));
         assert_eq!(
-            (way.first("x"), way.last("x")),
+            (writes.first("x"), writes.last("x")),
             (Some((1, &'a')), Some((4, &'e')))
         );
-        way.persisted(1);
+        writes.on_persisted(1);
         assert_eq!(
-            (way.first("x"), way.last("x")),
+            (writes.first("x"), writes.last("x")),
             (Some((2, &'d')), Some((4, &'e')))
         );
-        assert_eq!(way.first("y"), None);
-        way.persisted(3);
+        assert_eq!(writes.first("y"), None);
+        writes.on_persisted(3);
         assert_eq!(
-            (way.first("x"), way.last("x")),
+            (writes.first("x"), writes.last("x")),
             (Some((4, &'e')), Some((4, &'e')))
         );
-        way.persisted(4);
-        assert_eq!(way.last("x"), None);
-        assert!(way.put(5, "y", 'f', replace));
-        assert_eq!(way.last("y"), Some((5, &'f')));
+        writes.on_persisted(4);
+        assert_eq!(writes.last("x"), None);
+        assert!(writes.put(5, "y", 'f', replace));
+        assert_eq!(writes.last("y"), Some((5, &'f')));
     }
 
     #[test]
-    fn many_leave_no_memory_behind() {
-        let mut way = InFlight::default();
+    fn drained_queue_releases_its_memory() {
+        let mut writes = InFlight::default();
         for number in 0..10_000 {
-            way.put(number, number % 100, 'a', |known, new| *known = new);
+            writes.put(number, number % 100, 'a', |known, new| *known = new);
         }
-        way.persisted(9_999);
-        assert!(way.places.is_empty() && way.queue.capacity() <= CAPACITY_KEPT);
+        writes.on_persisted(9_999);
+        assert!(writes.offsets.is_empty() && writes.queue.capacity() <= CAPACITY_KEPT);
     }
 }

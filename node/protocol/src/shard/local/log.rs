@@ -1,4 +1,5 @@
-//! The live log at its two ends: a primary's new records, and what is kept no longer.
+//! Operations on the live log: appending a primary's new records, looking up records and checksums, and trimming the
+//! oldest records.
 
 use super::copy::LocalCopy;
 use crate::evaluate::Written;
@@ -8,19 +9,19 @@ use crate::shard::effect::{Context, Effect};
 use crate::store::{Generation, StoreChange, StoreError};
 use understudy_proto::{Epoch, LogPosition};
 
-/// Where the log of the live generation is, for those who read it from the store.
+/// The bounds of the live log, for code that reads it directly from the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogView {
     pub generation: Generation,
-    /// The log holds the records after this one.
+    /// The position up to which the log has been trimmed.
     pub base: LogPosition,
-    /// Up to here it is durable and visible.
+    /// The last record that is both durable and visible to readers.
     pub durable: LogPosition,
     pub epoch_starts: Vec<LogPosition>,
 }
 
 impl LocalCopy {
-    /// For those who read it from the store.
+    /// Returns the bounds of the live log.
     pub fn log_view(&self) -> LogView {
         LogView {
             generation: self.live.generation,
@@ -30,56 +31,57 @@ impl LocalCopy {
         }
     }
 
-    /// The running checksum after the last record, and after the one before the first. in_sync: also from the commit point on, where a
-    /// full copy begins. These records may be unreadable, and none is committed before the copy is complete.
-    pub fn checksum_at_ends(&self, pair: LogPosition) -> Option<u64> {
-        match pair {
-            _ if pair == self.live.position => Some(self.live.checksum),
-            _ if pair == self.base() => Some(self.meta.live.base_checksum),
-            _ => Some(self.uncommitted_after(pair)?.previous_checksum),
+    /// Returns the running checksum at `position` if it is known without a store read: at the base, at the end, and in
+    /// an `in_sync` shard from the commit point on. A full copy begins at the commit point. These records may be
+    /// unreadable on disk, and none commits before the receiving replica is complete.
+    pub fn checksum_in_memory(&self, position: LogPosition) -> Option<u64> {
+        match position {
+            _ if position == self.live.position => Some(self.live.checksum),
+            _ if position == self.base() => Some(self.meta.live.base_checksum),
+            _ => Some(self.uncommitted_after(position)?.previous_checksum),
         }
     }
 
-    /// The running checksum after a record, as the next one on the disk tells it, if that can be read.
-    pub fn checksum_by_next(&self, context: &Context<'_>, pair: LogPosition) -> Option<u64> {
-        let (generation, version) = (self.live.generation, pair.version.next());
+    /// Returns the running checksum at `position` as stored in the next record on disk, if that record is readable.
+    pub fn checksum_from_next(&self, context: &Context<'_>, position: LogPosition) -> Option<u64> {
+        let (generation, version) = (self.live.generation, position.version.next());
         let encoded = context.stored.record(self.shard, generation, version);
         let (next, _) = Record::decode(&encoded.ok()??.bytes).ok()?;
-        (next.previous == pair).then_some(next.previous_checksum)
+        (next.previous == position).then_some(next.previous_checksum)
     }
 
-    /// in_sync: the record after that one as it was logged, if it is not committed: then it is in memory.
+    /// Re-encodes the record that follows `after`, if that record is uncommitted and therefore in memory.
     pub fn next_from_memory(&self, after: LogPosition) -> Option<EncodedRecord> {
         let next = self.uncommitted_after(after)?.encode();
-        (self.checksum_at_ends(next.pair) == Some(next.checksum)).then_some(next)
+        (self.checksum_in_memory(next.position) == Some(next.checksum)).then_some(next)
     }
 
-    fn uncommitted_after(&self, pair: LogPosition) -> Option<&Record> {
+    fn uncommitted_after(&self, position: LogPosition) -> Option<&Record> {
         let mut records = self.live.uncommitted.records();
-        records.find(|record| record.previous == pair)
+        records.find(|record| record.previous == position)
     }
 
-    /// A record of the log that is durable. `None`: it is not, or was trimmed.
+    /// Reads a durable record from the store. Returns `None` if the record is not durable or was trimmed.
     pub fn record(
         &self,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<EncodedRecord>, StoreError> {
         let stored = context.stored;
-        let record = stored.record(self.shard, self.live.generation, pair.version)?;
-        Ok(record.filter(|record| record.pair == pair))
+        let record = stored.record(self.shard, self.live.generation, position.version)?;
+        Ok(record.filter(|record| record.position == position))
     }
 
-    /// What the next record will be, in that epoch.
-    pub fn next_pair(&self, epoch: Epoch) -> LogPosition {
+    /// Returns the position of the next record, if it is written in `epoch`.
+    pub fn next_position(&self, epoch: Epoch) -> LogPosition {
         LogPosition {
             epoch,
             version: self.live.position.version.next(),
         }
     }
 
-    /// The next record of the log.
-    pub fn form(&self, context: &Context<'_>, epoch: Epoch, body: Body) -> Record {
+    /// Builds the next record of the log, without appending it.
+    pub fn build_record(&self, context: &Context<'_>, epoch: Epoch, body: Body) -> Record {
         let last_start = self.meta.live.epoch_starts.last();
         let format = match context.stored.may_use(Feature::ShortRecords) {
             true => Format::Short,
@@ -88,7 +90,7 @@ impl LocalCopy {
         Record {
             format,
             shard: self.shard,
-            pair: self.next_pair(epoch),
+            position: self.next_position(epoch),
             previous: self.live.position,
             previous_epoch_start: last_start.copied().unwrap_or(LogPosition::ZERO),
             previous_checksum: self.live.checksum,
@@ -97,7 +99,7 @@ impl LocalCopy {
         }
     }
 
-    /// Makes the record that begins an epoch durable. The batch's number.
+    /// Appends the first record of an epoch, and returns the number of the batch that writes it.
     pub fn append_epoch_start(
         &mut self,
         context: &Context<'_>,
@@ -105,9 +107,9 @@ impl LocalCopy {
         encoded: EncodedRecord,
         out: &mut Vec<Effect>,
     ) -> Result<u64, StoreError> {
-        self.live.position = encoded.pair;
+        self.live.position = encoded.position;
         self.live.checksum = encoded.checksum;
-        self.meta.live.epoch_starts.push(encoded.pair);
+        self.meta.live.epoch_starts.push(encoded.position);
         let append = StoreChange::AppendRecord {
             generation: self.live.generation,
             record: encoded,
@@ -121,7 +123,8 @@ impl LocalCopy {
         Ok(batch)
     }
 
-    /// Makes a record, its dedup entry and what it wrote durable in one batch. The batch's number.
+    /// Appends a record. Emits one batch with the record, its dedup entry and the changed objects, and returns the
+    /// batch's number.
     pub fn append(
         &mut self,
         record: Record,
@@ -131,7 +134,7 @@ impl LocalCopy {
     ) -> u64 {
         let (batch, generation) = (self.batches.next(), self.live.generation);
         let mut changes = Vec::with_capacity(2 + written.after.len());
-        let (position, checksum) = (encoded.pair, encoded.checksum);
+        let (position, checksum) = (encoded.position, encoded.checksum);
         changes.push(StoreChange::AppendRecord {
             generation,
             record: encoded,
@@ -139,8 +142,10 @@ impl LocalCopy {
         let in_sync = self.is_in_sync();
         for ((key, object), before) in written.after.into_iter().zip(written.before) {
             if in_sync {
-                // It enters the objects when it is committed.
-                self.live.uncommitted.put_state(key, record.pair, object);
+                // The change reaches the stored objects only when the record is committed.
+                self.live
+                    .uncommitted
+                    .put_state(key, record.position, object);
                 continue;
             }
             let overlay = &mut self.live.overlay;
@@ -168,7 +173,8 @@ impl LocalCopy {
         batch
     }
 
-    /// Removes the log up to and with this record, when this copy has it and something after it. True: it did.
+    /// Trims the log up to and including `upto`, if the replica has that record and a later visible one. Returns
+    /// whether it trimmed.
     pub fn trim_to(
         &mut self,
         context: &Context<'_>,
@@ -178,13 +184,17 @@ impl LocalCopy {
         if upto <= self.base() || upto >= self.visible() || self.is_staging() {
             return Ok(false);
         }
-        let open_cut = self.row.as_ref().and_then(|row| row.oldest_open_cut);
+        let open_cut = self
+            .assignment
+            .as_ref()
+            .and_then(|assignment| assignment.oldest_open_cut);
         if open_cut.is_some_and(|cut| upto > cut) {
             return Ok(false);
         }
         let generation = self.live.generation;
         let record = match self.record(context, upto) {
-            // The next place will do. Nobody needs this record, and the copy may be the only one.
+            // Skip this trim point and use a later one. Failing would not help: the record is not needed, and this may
+            // be the only replica.
             Err(StoreError::Corrupt(_)) => None,
             read => read?,
         };

@@ -1,5 +1,8 @@
-//! Mutant hooks for a replica's local state (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Hooks for the mutants (deliberate bugs) in a replica's local state. Each hook returns its first argument, the
+//! correct value, unless its mutant is active.
+//!
+//! A build with mutants inserts the calls (see [`crate::mutant`]). The comment `in <file>: <code>` above a hook quotes
+//! the place. The part in backticks becomes the hook's arguments, with a semicolon after the first.
 
 use crate::dedup::DedupEntry;
 use crate::mutant::Mutant;
@@ -21,13 +24,13 @@ pub fn fresh_position(acknowledged: LogPosition) -> LogPosition {
     }
 }
 
-// in apply.rs: if `pair.version <= state.position.version` {
+// in apply.rs: if `position.version <= state.position.version` {
 pub fn is_known(is_known: bool) -> bool {
     is_known && !Mutant::ApplyOutOfOrder.on()
 }
 
-// in apply.rs: let next = `pair.version == state.position.version.next() && pair.epoch >= state.position.epoch`;
-// in apply.rs: let next = `record.previous == state.position && record.previous_checksum == state.checksum`;
+// in apply.rs: let is_next = `position.version == state.position.version.next() && position.epoch >= state.position.epoch`;
+// in apply.rs: let is_next = `record.previous == state.position && record.previous_checksum == state.checksum`;
 pub fn is_next(is_next: bool) -> bool {
     is_next || Mutant::ApplyOutOfOrder.on()
 }

@@ -1,15 +1,19 @@
-//! What every role may touch: the copy of a shard that this process holds. It knows no role.
+//! The replica state that both roles share: `LocalCopy`. Nothing here depends on a role.
 //!
-//! - `copy` has the state, `generation` that of one generation of the contents. `overlay` (on `in_flight`) is what is not on the
-//!   disk yet, `uncommitted` what is not committed, and `batches` tells how far the disk is.
-//! - `log` appends records at a primary, `apply` at a copy that follows (`received`: one of them); `undo` takes records back, and
-//!   `orphans` is the log that they go to. `salvage` saves what cannot be undone.
-//! - `full_copy` and `delta` put other contents in place. `committed_dedup` and `scrub` help whoever sends or compares contents.
-//! - `reading` is what readers see, `age` how old that is.
-//! - `beacon` answers the beacons of primaries, and `witness` knows how long the copy stands by that.
-//! - `disk_space` is what is taken while the disk is nearly full, `broken` what becomes of a copy that cannot go on, `damage` how
-//!   long it is left alone.
-//! - `mistakes` are built in on purpose.
+//! - `copy` defines the state. `generation` tracks one *generation*: a set of objects, dedup entries and log. A replica
+//!   has a *live* generation, and a *staged* one while it receives a full copy or a delta.
+//! - `overlay` (built on `in_flight`) holds writes that are not durable yet, and `uncommitted` the records after the
+//!   commit point. `batches` tracks which batches are durable.
+//! - `log` appends records at a primary, and `apply` at a follower (`received` decodes one record).
+//! - `undo` removes records from the end of the log, and `orphans` keeps them until they are reconciled. `salvage`
+//!   saves the records that cannot be undone.
+//! - `full_copy` and `delta` stage new contents and make them live. `committed_dedup` and `scrub` provide data for
+//!   sending and comparing contents.
+//! - `reading` serves reads, and `age` bounds their staleness. `newest_range` reads key ranges for writes.
+//! - `beacon` responds to a primary's lease requests, and `witness` tracks the leases granted.
+//! - `disk_space` decides which writes a nearly full disk accepts. `broken` handles a failed replica, and `damage`
+//!   delays reopening it.
+//! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
 mod age;
 mod apply;
@@ -41,6 +45,6 @@ mod witness;
 pub use copy::{AssignedRole, LocalCopy, Settings, Steps, storage_failure};
 pub use delta::StagedDelta;
 pub use log::LogView;
-pub use newest_range::Allowance;
+pub use newest_range::ReadBudget;
 pub use orphans::OrphanProgress;
 pub use salvage::Salvage;

@@ -1,4 +1,4 @@
-//! A range of objects as the next write meets them: what is on the disk, on its way there, and in_sync not committed yet.
+//! Reads a key range as the next write sees it: the objects on disk, overlaid with in-flight and uncommitted changes.
 
 use super::copy::LocalCopy;
 use crate::object::Object;
@@ -8,20 +8,20 @@ use crate::store::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Of objects that are read at once, first and at most: ranges are mostly small, and what is read beyond one is in vain.
+/// The first and the maximum page size of store reads. Most ranges are small, and reading past their end is wasted.
 const PAGE_BYTES_FIRST: usize = 4 * 1024;
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// How much may be looked at.
+/// The number of objects and bytes that may still be read.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowance {
+pub struct ReadBudget {
     pub objects: usize,
     pub bytes: usize,
 }
 
-impl Allowance {
-    /// Takes one object off it. False: it was used up before.
-    pub fn take(&mut self, key: &[u8], object: Option<&Object>) -> bool {
+impl ReadBudget {
+    /// Charges one object to the budget. Returns false if the object does not fit.
+    pub fn charge(&mut self, key: &[u8], object: Option<&Object>) -> bool {
         let bytes = key.len() + object.map_or(0, Object::size);
         let fits = self.objects > 0 && bytes <= self.bytes;
         self.objects = self.objects.saturating_sub(1);
@@ -30,34 +30,34 @@ impl Allowance {
     }
 }
 
-/// The objects from the first key on and before the end, in the order of their keys.
+/// The objects of a range, in key order.
 #[derive(Debug)]
 pub struct Found {
     pub objects: Vec<(Bytes, Object)>,
-    /// False: the allowance was used up, and more follow.
-    pub are_all: bool,
+    /// False if the budget ran out before the end of the range.
+    pub is_complete: bool,
 }
 
-/// What was found so far, under what is newer.
+/// The objects found so far. Newer states are merged over older ones.
 struct Merged<'a> {
     objects: BTreeMap<Bytes, Object>,
-    /// The first key that is not asked for, or did not fit.
+    /// The exclusive end of the range, lowered to the first key that exceeded the budget.
     end: Option<Bytes>,
-    are_all: bool,
-    allowance: &'a mut Allowance,
+    is_complete: bool,
+    budget: &'a mut ReadBudget,
 }
 
 impl Merged<'_> {
-    fn is_asked(&self, key: &[u8]) -> bool {
+    fn in_range(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| *key < end[..]) && !is_reserved(key)
     }
 
-    /// An object in place of an older one; `None`: it is deleted. If the allowance is used up the range ends before it.
+    /// Sets the state of a key, where `None` means deleted. If the budget is used up, ends the range before this key.
     fn add(&mut self, key: &Bytes, state: Option<Object>) {
-        if !self.objects.contains_key(key) && !self.allowance.take(key, state.as_ref()) {
+        if !self.objects.contains_key(key) && !self.budget.charge(key, state.as_ref()) {
             self.objects.split_off(key);
             self.end = Some(key.clone());
-            self.are_all = false;
+            self.is_complete = false;
             return;
         }
         match state {
@@ -68,19 +68,19 @@ impl Merged<'_> {
 }
 
 impl LocalCopy {
-    /// The objects from the first key on and before the second one.
+    /// Returns the objects from `from` (inclusive) to `to` (exclusive).
     pub fn newest_range(
         &self,
         context: &Context<'_>,
         from: &[u8],
         to: Option<&[u8]>,
-        allowance: &mut Allowance,
+        budget: &mut ReadBudget,
     ) -> Result<Found, StoreError> {
         let mut merged = Merged {
             objects: BTreeMap::new(),
             end: to.map(Bytes::copy_from_slice),
-            are_all: true,
-            allowance,
+            is_complete: true,
+            budget,
         };
         if !self.live.overlay.hides_store() {
             self.add_stored(context, from, &mut merged)?;
@@ -92,7 +92,7 @@ impl LocalCopy {
         ];
         for states in newer {
             for (key, state) in states {
-                if !merged.is_asked(key) {
+                if !merged.in_range(key) {
                     break;
                 }
                 merged.add(key, state.clone());
@@ -100,7 +100,7 @@ impl LocalCopy {
         }
         Ok(Found {
             objects: merged.objects.into_iter().collect(),
-            are_all: merged.are_all,
+            is_complete: merged.is_complete,
         })
     }
 
@@ -113,7 +113,7 @@ impl LocalCopy {
         let (shard, generation) = (self.shard, self.live.generation);
         if let Some(object) = context.stored.object(shard, generation, from)? {
             let key = Bytes::copy_from_slice(from);
-            if merged.is_asked(&key) {
+            if merged.in_range(&key) {
                 merged.add(&key, Some(object));
             }
         }
@@ -124,11 +124,11 @@ impl LocalCopy {
             let page = stored.objects_after(shard, generation, after_key, page_bytes)?;
             let last = page.items.last().map(|(key, _)| key.clone());
             for (key, object) in page.items {
-                if merged.is_asked(&key) {
+                if merged.in_range(&key) {
                     merged.add(&key, Some(object));
                 }
             }
-            match last.filter(|last| merged.is_asked(last)) {
+            match last.filter(|last| merged.in_range(last)) {
                 Some(last) if !page.done => after = last,
                 _ => return Ok(()),
             }

@@ -1,27 +1,37 @@
-//! The orphan log: what a failover cut off here, until its outcome is durable wherever it has to be.
+//! The orphan log. An *orphan* is a record that this replica had, but the new primary lacked after a failover. An
+//! orphan stays in this log until the primary has *reconciled* it (logged its outcome), and that outcome is durable on
+//! all replicas that need it.
 //!
-//! Whoever follows submits it to its primary, and a primary to itself. Nothing of that is remembered across epochs: after a
-//! failover the rest is submitted again.
+//! A follower submits its orphans to its primary, and a primary reconciles its own. The progress is not kept across
+//! epochs: after another failover, the remaining orphans are submitted again.
 //!
-//! # Why nothing is lost on the way back
+//! # Why no acknowledged write is lost (I7)
 //!
-//! **Every acknowledged write has a place (I7).** It is in the log of the primary that answered it.
+//! An acknowledged write starts in the log of the primary that acknowledged it.
 //!
-//! 1. When another copy is promoted that lacks it, the same change of the row lists the old primary's store in an open cut. From then on
-//!    the record is on a listed store.
-//! 2. There it leaves the log only by an undo, and the same batch puts it into the orphan log. A full copy takes the place of the contents
-//!    only when nothing past the cut is left to undo. The next primary may have another cut, so a full copy ends with its epoch.
-//! 3. It leaves the orphan log when the record with its outcome is in the logs of the copy, of the primary and of every secondary. If the
-//!    next primary lacks that record, it is the acknowledged one that a failover cut off, and 1 begins anew.
-//! 4. The cut closes for a store that followed the new primary's log and has no orphans. Both are told in one report, so a store that has
-//!    yet to undo something does not count. One that has begun a full copy does: it has nothing more to give, and may lack the room.
-//!    An orphan counts until it has left the disk. Else a power cut could bring it back when the cut is closed and its outcome forgotten.
+//! 1. If a replica that lacks the record is promoted, the same change of the assignment lists the old primary's store
+//!    in an *open cut*: a failover after which some stores may still have orphans. From then on the record is on a
+//!    listed store.
+//! 2. On that store, only an undo removes the record from the log, and the same batch adds it to the orphan log. A full
+//!    copy replaces the contents only when no record after the divergence point is left to undo. The next primary may
+//!    diverge at another point, so a full copy is abandoned when its epoch ends.
+//! 3. The orphan is dropped when the record with its outcome is in the logs of this replica, the primary and every
+//!    secondary. If the next primary lacks that record, that record is now the acknowledged one, and step 1 applies to
+//!    it.
+//! 4. The cut closes for a store that has followed the new primary's log and has no orphans. One report states both
+//!    facts, so a store that still has records to undo does not qualify. A store that has started a full copy does
+//!    qualify: it has nothing more to submit, and may lack the space to finish. An orphan counts until its removal is
+//!    durable. Otherwise a power failure could bring it back after the cut has closed and its outcome has expired.
 //!
-//! What a copy no longer has as records, because its log begins after the cut or a record cannot be read, it gives back as conflicts: its
-//! dedup entries tell which requests took effect, and its objects what they left (`local/salvage.rs`). Of records of which neither tells
-//! there is a conflict without a request, which names their log position. No promotion leads to that by itself: a copy becomes a secondary
-//! only when all others that go on have what lies before its log. But a person may choose an old copy. So every copy gives back all that it
-//! has after the cut, also one that no cut lists: its store may have been given up by mistake.
+//! A replica may no longer have the records, because its log begins after the divergence point or a record is
+//! unreadable. It then submits conflicts instead: its dedup entries show which requests took effect, and its objects
+//! show the values (`local/salvage.rs`). A record of which neither has a trace becomes a conflict without a request,
+//! which names the log position.
+//!
+//! No automatic promotion causes this, because a replica becomes a secondary only when all other progressing
+//! secondaries have the records before its log. But the operator may promote an old replica. So every replica submits
+//! everything that it has after the divergence point, even if no open cut lists it: its store may have been declared
+//! lost by mistake.
 
 use super::copy::LocalCopy;
 use crate::shard::effect::{Context, Effect};
@@ -32,92 +42,95 @@ use understudy_proto::limits::{ORPHANS_JUDGED_MAX, SUBMIT_BYTES_MAX};
 use understudy_proto::{LogPosition, ShardId};
 
 impl LocalCopy {
-    /// Records in the orphan log, with all batches that were emitted.
+    /// Returns the number of records in the orphan log after all emitted batches.
     pub fn orphans(&self) -> u64 {
         self.orphans
     }
 
-    /// The same with those that a power cut would bring back.
+    /// Returns the number of orphans, including dropped ones that a power failure would bring back.
     pub fn orphans_to_report(&self) -> u64 {
-        self.orphans + self.orphans_leaving
+        self.orphans + self.orphans_dropping
     }
 
-    /// Whether the orphan log on the disk is the one that this copy counts. Until then a page of it may hold what an
-    /// earlier role dropped, and whoever begins with it would drop that twice.
-    pub fn orphan_log_is_settled(&self) -> bool {
+    /// Whether all changes to the orphan log are durable. Until then, a page read from disk may include orphans that an
+    /// earlier role dropped, and the new role would drop them twice.
+    pub fn is_orphan_log_flushed(&self) -> bool {
         self.persisted() >= self.orphans_batch
     }
 
-    /// Takes orphans out of the orphan log, whose outcomes are durable wherever they have to be.
+    /// Removes orphans from the orphan log. Their outcomes must be durable on all replicas that need them.
     pub fn drop_orphans(&mut self, settled: Vec<LogPosition>, out: &mut Vec<Effect>) {
         if settled.is_empty() {
             return;
         }
         assert!(
             self.orphans >= settled.len() as u64,
-            "{}: {} orphans leave, {} are there",
+            "{}: dropping {} orphans, but only {} exist",
             self.shard,
             settled.len(),
             self.orphans
         );
         self.orphans -= settled.len() as u64;
-        self.orphans_leaving += settled.len() as u64;
-        let drop = |pair| StoreChange::DropOrphan { pair };
+        self.orphans_dropping += settled.len() as u64;
+        let drop = |position| StoreChange::DropOrphan { position };
         self.orphans_batch = self.persist(settled.into_iter().map(drop).collect(), out);
     }
 
-    /// Whether the orphan log holds the record: it was cut off before, came back with another branch, and was not dropped yet.
+    /// Whether the orphan log already has this record. A record can be orphaned, return with another branch, and be
+    /// orphaned again.
     pub(super) fn is_orphan(
         &self,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<bool, StoreError> {
-        Ok(self.orphan(context, pair)?.is_some())
+        Ok(self.orphan(context, position)?.is_some())
     }
 
-    /// The record in the orphan log.
+    /// Reads the orphan at `position` from the orphan log.
     pub(super) fn orphan(
         &self,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<Orphan>, StoreError> {
         if self.orphans == 0 {
             return Ok(None);
         }
         let before = LogPosition {
-            epoch: pair.epoch,
-            version: (pair.version.0 - 1).into(),
+            epoch: position.epoch,
+            version: (position.version.0 - 1).into(),
         };
         let page = context.stored.orphans(self.shard, Some(before), 1)?;
         let first = page.items.into_iter().next();
-        Ok(first.filter(|orphan| orphan.record.pair == pair))
+        Ok(first.filter(|orphan| orphan.record.position == position))
     }
 }
 
-/// How far the orphans of a copy came in the epoch in which it acts.
+/// The progress of reconciling a replica's orphans in the current epoch.
 #[derive(Debug, Default)]
 pub struct OrphanProgress {
-    /// Reconciled up to and with this one.
+    /// The last orphan that was reconciled.
     after: Option<LogPosition>,
-    /// Reconciled and still in the orphan log: the orphan, and where its outcome stands. In the order of the orphans.
-    standing: VecDeque<(LogPosition, LogPosition)>,
-    /// All that the orphan log holds was reconciled.
+    /// Reconciled orphans that are still in the orphan log, in order: the orphan's position, and the position of its
+    /// outcome.
+    pending: VecDeque<(LogPosition, LogPosition)>,
+    /// Whether every record in the orphan log has been reconciled.
     all_reconciled: bool,
 }
 
 impl OrphanProgress {
-    /// Whether none was reconciled yet.
+    /// Whether no orphan has been reconciled yet.
     pub fn is_new(&self) -> bool {
         self.after.is_none()
     }
 
-    /// The next orphans to reconcile; none while many wait to leave the orphan log.
-    pub fn next(
+    /// Returns the next page of orphans to reconcile. The page is empty while too many reconciled orphans wait to be
+    /// dropped.
+    pub fn next_page(
         &mut self,
         shard: ShardId,
         context: &Context<'_>,
     ) -> Result<Vec<Orphan>, StoreError> {
-        if self.all_reconciled || self.standing.len() >= ORPHANS_JUDGED_MAX {
+        if self.all_reconciled || self.pending.len() >= ORPHANS_JUDGED_MAX {
             return Ok(Vec::new());
         }
         let page = context
@@ -127,28 +140,28 @@ impl OrphanProgress {
         Ok(page.items)
     }
 
-    /// Notes what was reconciled. False: nothing that was not known.
-    pub fn note(&mut self, reconciled: &[Reconciliation]) -> bool {
-        let known = self.after;
+    /// Records the results of reconciliations. Returns whether any of them was new.
+    pub fn on_reconciled(&mut self, reconciled: &[Reconciliation]) -> bool {
+        let previous = self.after;
         let new = |reconciliation: &&Reconciliation| {
-            known.is_none_or(|known| reconciliation.pair > known)
+            previous.is_none_or(|previous| reconciliation.pair > previous)
         };
         for reconciliation in reconciled.iter().filter(new) {
-            self.standing
-                .push_back((reconciliation.pair, reconciliation.stands));
+            self.pending
+                .push_back((reconciliation.pair, reconciliation.outcome_at));
             self.after = self.after.max(Some(reconciliation.pair));
         }
-        self.after != known
+        self.after != previous
     }
 
-    /// The orphans whose outcome stands at or before this position, from the first on: they may go.
+    /// Removes and returns the leading orphans whose outcomes are at or before `upto`. The caller can drop them.
     pub fn take_settled(&mut self, upto: LogPosition) -> Vec<LogPosition> {
         let mut settled = Vec::new();
-        while let Some((orphan, stands)) = self.standing.front()
-            && *stands <= upto
+        while let Some((orphan, outcome_at)) = self.pending.front()
+            && *outcome_at <= upto
         {
             settled.push(*orphan);
-            self.standing.pop_front();
+            self.pending.pop_front();
         }
         settled
     }

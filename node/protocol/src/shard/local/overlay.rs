@@ -1,7 +1,7 @@
-//! What was written and is not yet reported as durable: the newest state for the next write, the durable one for reads.
+//! An in-memory overlay of the writes that are in flight to the disk.
 //!
-//! For each object on its way to the disk the first write tells the durable state and the last one the newest. A read takes the
-//! one, an evaluation the other, and neither waits for the disk.
+//! For each object, the first in-flight write holds the durable state, and the last one holds the newest state. Reads
+//! use the durable state and new writes use the newest one, so neither waits for the disk.
 
 use super::in_flight::InFlight;
 use crate::dedup::DedupEntry;
@@ -9,16 +9,16 @@ use crate::object::Object;
 use bytes::Bytes;
 use understudy_proto::{ClientId, RequestId, Sequence};
 
-/// Objects and dedup entries on their way.
+/// The objects and dedup entries that are in flight to the disk.
 #[derive(Debug, Default)]
 pub struct Overlay {
     objects: InFlight<Bytes, States>,
     dedup: InFlight<RequestId, Option<DedupEntry>>,
-    /// The batch on its way that deletes all that the store has here.
+    /// The in-flight batch that deletes all stored contents of this generation, if any.
     deleted_by: Option<u64>,
 }
 
-/// Between which a batch takes an object.
+/// An object's state before and after a batch.
 #[derive(Debug)]
 struct States {
     before: Option<Object>,
@@ -26,21 +26,21 @@ struct States {
 }
 
 impl Overlay {
-    /// Over contents that a batch deletes.
-    pub fn of_nothing(deleted_by: u64) -> Overlay {
+    /// Creates the overlay for contents that the batch `deleted_by` deletes.
+    pub fn for_deleted(deleted_by: u64) -> Overlay {
         Overlay {
             deleted_by: Some(deleted_by),
             ..Overlay::default()
         }
     }
 
-    /// The state that the next write meets; `None`: the store has it.
+    /// Returns the object as the next write sees it, or `None` if the caller must read the store.
     pub fn newest(&self, key: &[u8]) -> Option<&Option<Object>> {
         let last = self.objects.last(key).map(|(_, states)| &states.after);
         last.or(self.deleted_by.map(|_| &None))
     }
 
-    /// What is on its way under this key and all after it.
+    /// Returns the newest in-flight state of each key at or after `key`.
     pub fn newest_from<'a>(
         &'a self,
         key: &[u8],
@@ -49,32 +49,34 @@ impl Overlay {
         states.map(|(key, states)| (key, &states.after))
     }
 
-    /// Whether what the store has here is being deleted.
+    /// Whether the stored contents are being deleted, so that writes must ignore them.
     pub fn hides_store(&self) -> bool {
         self.deleted_by.is_some()
     }
 
-    /// The state that a read sees; `None`: the store has it. What a batch deletes is read until it is gone.
+    /// Returns the object as reads see it, or `None` if the caller must read the store. Contents that are being deleted
+    /// stay readable until they are gone.
     pub fn durable(&self, key: &[u8]) -> Option<&Option<Object>> {
         let first = self.objects.first(key).map(|(_, states)| &states.before);
         first.filter(|_| self.deleted_by.is_none())
     }
 
-    /// The entry of a request on its way, and the batch that carries it.
+    /// Returns a request's in-flight dedup entry, with the number of the batch that writes it.
     pub fn dedup(&self, id: RequestId) -> Option<(u64, &Option<DedupEntry>)> {
         self.dedup
             .last(&id)
             .or(self.deleted_by.map(|batch| (batch, &None)))
     }
 
-    /// The highest number of a client under which an entry is on its way, or goes.
+    /// Returns the client's highest sequence number whose entry is being written or deleted.
     pub fn newest_request(&self, client: ClientId) -> Option<Sequence> {
         let sequence = Sequence(u64::MAX);
         let highest = self.dedup.highest_upto(&RequestId { client, sequence })?;
         (highest.client == client).then_some(highest.sequence)
     }
 
-    /// Notes that a batch takes an object from one state to the next. False: it wrote the object before.
+    /// Records that `batch` changes an object from `before` to `after`. Returns false if the batch already writes this
+    /// object.
     pub fn put_object(
         &mut self,
         batch: u64,
@@ -83,19 +85,19 @@ impl Overlay {
         after: Option<Object>,
     ) -> bool {
         let states = States { before, after };
-        // Within a batch the state in between is nobody's.
-        let join = |known: &mut States, new: States| known.after = new.after;
-        self.objects.put(batch, key, states, join)
+        // A batch is atomic, so its intermediate states need not be kept.
+        let merge = |known: &mut States, new: States| known.after = new.after;
+        self.objects.put(batch, key, states, merge)
     }
 
     pub fn put_dedup(&mut self, batch: u64, id: RequestId, entry: Option<DedupEntry>) {
         self.dedup.put(batch, id, entry, |known, new| *known = new);
     }
 
-    /// Everything up to this batch is durable: the store has it.
-    pub fn persisted(&mut self, number: u64) {
-        self.objects.persisted(number);
-        self.dedup.persisted(number);
+    /// Drops the writes of all batches up to `number`, which the store now has.
+    pub fn on_persisted(&mut self, number: u64) {
+        self.objects.on_persisted(number);
+        self.dedup.on_persisted(number);
         self.deleted_by = self.deleted_by.filter(|batch| *batch > number);
     }
 }

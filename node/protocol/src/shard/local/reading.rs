@@ -1,4 +1,4 @@
-//! What readers see of the copy: objects as they are durable or committed, where the log stands for them, and how old that is.
+//! Serves reads of durable or committed objects, together with their log position and their staleness (see `age.rs`).
 
 use super::copy::{LocalCopy, storage_failure};
 use crate::object::Object;
@@ -13,12 +13,13 @@ use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::INTERNAL_MESSAGE_BYTES_MAX;
 
-/// Of objects that are read at once.
+/// The size of one page of objects read from the store.
 const PAGE_BYTES: usize = 1024 * 1024;
 
 impl LocalCopy {
-    /// The objects as they are durable here; in_sync, and `as_primary`: as they are committed, for that is durable everywhere
-    /// in the set, whether or not the objects of this disk hold it yet. `age`: of these objects; who answers as primary lacks nothing.
+    /// Reads the durable state of the objects. An `in_sync` primary (`as_primary`) reads the committed state instead:
+    /// committed records are durable on the whole in-sync set, even if the local objects on disk do not reflect them
+    /// yet. `age` is the staleness of the durable state. A primary's staleness is zero.
     pub fn read_objects(
         &self,
         context: &Context<'_>,
@@ -35,7 +36,7 @@ impl LocalCopy {
                 None => self.live.durable(shard, stored, key),
             };
             let object = object.map_err(|error| storage_failure(&error))?;
-            // A thousand keys may have gigabytes, which no message holds.
+            // The values of a thousand keys can add up to gigabytes, which would not fit into a message.
             bytes += object.as_ref().map_or(0, Object::size);
             match bytes > INTERNAL_MESSAGE_BYTES_MAX {
                 true => Err(too_many_bytes()),
@@ -49,69 +50,70 @@ impl LocalCopy {
         })
     }
 
-    /// All objects whose keys begin so, as they are committed, in the order of their keys.
+    /// Returns the committed objects whose keys start with `prefix`, in key order.
     pub fn committed_with_prefix(
         &self,
         context: &Context<'_>,
         prefix: &[u8],
     ) -> Result<Vec<(Bytes, Object)>, StoreError> {
         let (shard, generation) = (self.shard, self.live.generation);
-        let (mut found, mut after) = (BTreeMap::new(), Bytes::copy_from_slice(prefix));
+        let (mut matches, mut after) = (BTreeMap::new(), Bytes::copy_from_slice(prefix));
         loop {
             let stored = context.stored;
             let page = stored.objects_after(shard, generation, Some(&after), PAGE_BYTES)?;
             let last = page.items.last().map(|(key, _)| key.clone());
-            let begins_so = |(key, _): &(Bytes, Object)| key.starts_with(prefix);
-            let done = page.done || !page.items.last().is_some_and(begins_so);
-            found.extend(page.items.into_iter().filter(begins_so));
+            let has_prefix = |(key, _): &(Bytes, Object)| key.starts_with(prefix);
+            let done = page.done || !page.items.last().is_some_and(has_prefix);
+            matches.extend(page.items.into_iter().filter(has_prefix));
             match last {
                 Some(last) if !done => after = last,
                 _ => break,
             }
         }
-        let on_their_way = self.live.overlay.newest_from(prefix);
-        for (key, newest) in on_their_way.take_while(|(key, _)| key.starts_with(prefix)) {
+        let in_flight = self.live.overlay.newest_from(prefix);
+        for (key, newest) in in_flight.take_while(|(key, _)| key.starts_with(prefix)) {
             match newest {
-                Some(object) => found.insert(key.clone(), object.clone()),
-                None => found.remove(key),
+                Some(object) => matches.insert(key.clone(), object.clone()),
+                None => matches.remove(key),
             };
         }
-        Ok(found.into_iter().collect())
+        Ok(matches.into_iter().collect())
     }
 
-    // ---- how old it is
+    // ---- staleness
 
-    /// It serves as primary under a lease, so it lacks nothing once the objects on its disk hold all that is committed: after a
-    /// hand-over it answers from these.
-    pub fn serves(&mut self, now: Instant) {
+    /// Records that this replica is primary under a lease at `now`. It is fresh as of `now` once its objects on disk
+    /// include everything acknowledged so far. It serves reads from these objects after a hand-over.
+    pub fn mark_fresh(&mut self, now: Instant) {
         let acknowledged = self.live.applied.unwrap_or(self.durable());
-        self.age.answered(now, acknowledged);
+        self.age.on_echo(now, acknowledged);
     }
 
-    /// The answer to an acknowledgement that this very process sent tells how old the copy is.
-    pub fn hear_echo(&mut self, pulse: &Pulse) {
-        // Nothing beyond it was acknowledged.
+    /// Updates the staleness bound from a pulse that echoes an acknowledgement of this process.
+    pub fn on_echo(&mut self, pulse: &Pulse) {
+        // No write after this position had been acknowledged to a client.
         let position = match self.live.applied {
             Some(_) => pulse.commit,
             None => pulse.position,
         };
+        // The upper half of a stream number is the incarnation of the process that chose it.
         let own = |echo: &Echo| echo.stream >> 32 == self.me.incarnation.0;
         if let Some(echo) = pulse.echo.filter(own) {
-            self.age.answered(echo.sent, position);
+            self.age.on_echo(echo.sent, position);
         }
     }
 
-    /// The log is settled up to there.
-    pub fn reach(&mut self, end: LogPosition) {
+    /// Updates the staleness bound, given that the log is visible up to `end`.
+    pub fn advance_freshness(&mut self, end: LogPosition) {
         let starts = &self.meta.live.epoch_starts;
         let starts = &starts[..starts.partition_point(|start| *start <= end)];
         self.age
-            .reach(|position| branch::holds(starts, end, position));
+            .advance(|position| branch::contains(starts, end, position));
     }
 
-    /// What was acknowledged before this is here. `None`: that is not known.
-    pub fn fresh(&self) -> Option<Instant> {
-        self.age.fresh()
+    /// Returns the time before which the replica has all acknowledged writes, or `None` if unknown.
+    pub fn fresh_as_of(&self) -> Option<Instant> {
+        self.age.fresh_as_of()
     }
 }
 

@@ -1,8 +1,8 @@
-//! A record on its way into the log of a copy that follows: as it was sent, or as an operation comes to it here.
+//! Turns a replicated record, in any of its wire forms, into the record that a follower appends.
 //!
-//! The log is the same on every copy, whatever is sent. An operation is run again on the copy's own newest state, and the record
-//! that this gives is taken only when its running checksum is the primary's. A whole object takes the place of one that the
-//! record leads to another state here.
+//! All replicas have the same log, whatever form is sent. If the primary sends an operation, the follower reruns it on
+//! its own newest state, and accepts the resulting record only if the running checksum matches the primary's. If the
+//! primary also sends whole objects, they replace any local result that differs.
 
 use super::generation::GenerationState;
 use crate::evaluate::perform;
@@ -18,46 +18,46 @@ use understudy_proto::{LogPosition, ShardId};
 pub struct ReceivedRecord {
     pub encoded: EncodedRecord,
     pub record: Record,
-    /// What it left at the primary, where that was sent.
+    /// The resulting objects at the primary, if it sent them.
     pub objects: BTreeMap<Bytes, Option<Object>>,
-    /// Objects as it found them here, where they were looked up already.
-    pub found: BTreeMap<Bytes, Option<Object>>,
+    /// The local objects before the record, if they have already been read.
+    pub objects_before: BTreeMap<Bytes, Option<Object>>,
 }
 
 impl ReceivedRecord {
-    /// A record that was sent as it is logged.
+    /// Decodes a record that was sent in its logged form.
     pub fn decode(encoded: EncodedRecord) -> Result<ReceivedRecord, StoreError> {
-        let record = Record::of_checked(&encoded).map_err(|malformed| {
-            StoreError::Corrupt(format!("a record that was sent: {malformed}"))
+        let record = Record::decode_verified(&encoded).map_err(|malformed| {
+            StoreError::Corrupt(format!("malformed replicated record: {malformed}"))
         })?;
         Ok(ReceivedRecord {
             encoded,
             record,
             objects: BTreeMap::new(),
-            found: BTreeMap::new(),
+            objects_before: BTreeMap::new(),
         })
     }
 
-    /// With what it left at the primary. `None`: these are not the objects that it wrote.
+    /// Attaches the primary's resulting objects. Returns `None` if they do not match the record's writes.
     pub fn with_objects(mut self, objects: Objects) -> Option<ReceivedRecord> {
         let record = &self.record;
         let request = record.request_id()?;
         let last = LastWrite {
-            pair: record.pair,
+            pair: record.position,
             request,
         };
         let mut writes = record.changes().iter().filter(|change| change.is_write());
-        let of_write = |(key, object): &(Bytes, Option<Object>)| {
+        let matches_write = |(key, object): &(Bytes, Option<Object>)| {
             let same = writes.next().is_some_and(|change| change.key == *key);
             same && object.as_ref().is_none_or(|object| object.last == last)
         };
-        let all = objects.iter().all(of_write) && writes.next().is_none();
+        let all_match = objects.iter().all(matches_write) && writes.next().is_none();
         self.objects = objects.into_iter().collect();
-        all.then_some(self)
+        all_match.then_some(self)
     }
 
-    /// Runs an operation on what stands here after all records before it, committed or not. `None`: it does not come to the record
-    /// that the primary formed, or cannot be read or run.
+    /// Reruns an operation on the newest local state, including uncommitted records. Returns `None` if the operation
+    /// cannot be decoded or run, or if the resulting record differs from the primary's.
     pub fn run(
         operation: &EncodedOperation,
         shard: ShardId,
@@ -72,13 +72,13 @@ impl ReceivedRecord {
         if in_sync && !state.uncommitted.has_states() {
             match state.replay_uncommitted(shard, stored) {
                 Err(StoreError::Corrupt(_)) => return Ok(None),
-                looked => looked?,
+                result => result?,
             }
         }
-        let mut found = BTreeMap::new();
+        let mut objects_before = BTreeMap::new();
         let performed: Result<_, StoreError> = perform(operation.request, operation.pair, |key| {
             let object = state.newest(shard, stored, key)?;
-            found.insert(key.clone(), object.clone());
+            objects_before.insert(key.clone(), object.clone());
             Ok(object)
         });
         let (body, _) = match performed {
@@ -88,7 +88,7 @@ impl ReceivedRecord {
         let record = Record {
             format: operation.format,
             shard,
-            pair: operation.pair,
+            position: operation.pair,
             previous: state.position,
             previous_epoch_start: epoch_start,
             previous_checksum: state.checksum,
@@ -101,7 +101,7 @@ impl ReceivedRecord {
             encoded,
             record,
             objects: BTreeMap::new(),
-            found,
+            objects_before,
         };
         Ok(same.then_some(received))
     }

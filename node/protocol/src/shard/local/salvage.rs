@@ -1,14 +1,17 @@
-//! Saving a tail that cannot be undone record by record, before a full copy takes the place of the contents. It is given back like
-//! any other.
+//! A *salvage* rescues the records after the divergence point when they cannot be undone one by one, because they are
+//! damaged or already trimmed. It runs before a full copy replaces the contents. The saved records go to the orphan
+//! log, and are submitted to the primary like other orphans.
 //!
-//! - Where something is damaged, the records go into the orphan log as they are, and the objects stay.
-//! - Of records that cannot be read, or that the log no longer has, dedup entries and objects tell: which requests took effect, and
-//!   the last values that they left. Each becomes a conflict, for nobody can tell what it found. If these cannot be read either, the
-//!   contents stay, and the copy is opened again later: nothing else may have what they hold.
-//! - A record that cannot be read, and of which neither tells, becomes a conflict of no request: somebody may have been told of it.
-//! - Of what the log no longer has there may be millions of such records: deletions, and writes that later ones replaced, whose entries
-//!   were forgotten. One conflict of no request stands for all of them. It bears the log position of the last one, and names as the
-//!   record before it the one before the first.
+//! - If data are damaged, the readable records are copied to the orphan log, and the objects are left unchanged.
+//! - For unreadable or trimmed records, the dedup entries show which requests took effect, and the objects show their
+//!   last values. Each such request becomes a conflict, because the state that it read is unknown. If the entries or
+//!   objects are unreadable too, the contents are kept and the replica is reopened later: they may be the only copy of
+//!   the data.
+//! - An unreadable record without a trace in either becomes a conflict without a request, because it may have been
+//!   acknowledged.
+//! - There may be millions of trimmed records without a trace: deletions and overwritten values whose dedup entries
+//!   have expired. One conflict without a request covers them all. It has the position of the last one, and its
+//!   `previous` is the position before the first one.
 
 use super::copy::LocalCopy;
 use crate::dedup::DedupEntry;
@@ -26,47 +29,48 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, LogPosition, RequestId, Version};
 
-/// Bytes that are read in one step, before the disk is waited for.
+/// The number of bytes read in one step, before waiting for the disk.
 const STEP_BYTES: usize = 1024 * 1024;
-/// Records that cannot be read and are saved in one.
+/// The number of unreadable records saved in one step.
 const STEP_RECORDS: usize = 1_024;
 
-/// What is still to be saved.
+/// The progress of a salvage.
 #[derive(Debug)]
 pub struct Salvage {
-    /// Of the records after this one.
+    /// The records after this position must be saved.
     after: LogPosition,
     next: Step,
-    /// The log begins after some of them.
+    /// Whether some of these records have been trimmed from the log.
     trimmed: bool,
-    /// First and last versions of those that cannot be read.
+    /// The ranges of unreadable versions, inclusive.
     unreadable: Vec<(Version, Version)>,
 }
 
+/// The next step of a salvage, with its cursor.
 #[derive(Debug)]
 enum Step {
     Records(Version),
     Entries(Option<RequestId>),
     Objects(Option<Bytes>),
     Trimmed(TrimmedScan),
-    /// What cannot be read, from that version on.
+    /// Saves the unreadable records from this version on.
     Unreadable(Version),
     Done,
 }
 
-/// A look through the orphan log for records that the log no longer has, and of which nothing tells.
+/// A scan of the orphan log for trimmed versions that no orphan covers.
 #[derive(Clone, Copy, Debug)]
 struct TrimmedScan {
-    /// The last orphan that was looked at.
+    /// The last orphan that was scanned.
     upto: LogPosition,
-    /// The next version of which nothing was found yet.
+    /// The first version that the scan has not accounted for yet.
     next: Version,
-    /// The first and the last one of which nothing tells.
-    untold: Option<(Version, Version)>,
+    /// The first and the last version that no orphan covers.
+    uncovered: Option<(Version, Version)>,
 }
 
 impl Salvage {
-    /// `after`: the last record that need not be saved. `base`: the log has those after this one.
+    /// Starts a salvage of the records after `after`. The log has been trimmed up to `base`.
     pub fn new(after: LogPosition, base: LogPosition) -> Salvage {
         Salvage {
             after,
@@ -76,14 +80,14 @@ impl Salvage {
         }
     }
 
-    fn is_unreadable(&mut self, first: Version, last: Version) {
+    fn mark_unreadable(&mut self, first: Version, last: Version) {
         match self.unreadable.last_mut() {
             Some((_, end)) if end.next() == first => *end = last,
             _ => self.unreadable.push((first, last)),
         }
     }
 
-    /// The next versions that cannot be read, from one on.
+    /// Returns the unreadable versions at or after `from`.
     fn unreadable_from(&self, from: Version) -> impl Iterator<Item = Version> {
         let ranges = self.unreadable.iter();
         ranges.flat_map(move |(first, last)| (from.max(*first).0..=last.0).map(Version))
@@ -91,7 +95,7 @@ impl Salvage {
 }
 
 impl LocalCopy {
-    /// Saves a little more. True: that was all.
+    /// Runs one step of a salvage. Returns true when the salvage is complete.
     pub fn salvage(
         &mut self,
         context: &Context<'_>,
@@ -130,34 +134,34 @@ impl LocalCopy {
             .stored
             .records(shard, generation, from, STEP_BYTES)
             .or_else(|error| match error {
-                // One of them: those before it come one by one.
-                StoreError::Corrupt(_) => self.readable(context, from),
+                // One of the records is corrupt, so read them one at a time.
+                StoreError::Corrupt(_) => self.read_if_intact(context, from),
                 StoreError::Io(_) => Err(error),
             })?;
         let mut next = from;
         let mut saved = Vec::new();
         for encoded in records {
-            let version = encoded.pair.version;
+            let version = encoded.position.version;
             if version > next {
-                salvage.is_unreadable(next, Version(version.0 - 1));
+                salvage.mark_unreadable(next, Version(version.0 - 1));
             }
             next = version.next();
             match Record::decode(&encoded.bytes) {
-                Ok((record, _)) if self.has_to_be_kept(&record) => saved.push(encoded),
+                Ok((record, _)) if self.must_keep(&record) => saved.push(encoded),
                 Ok(_) => {}
-                Err(_) => salvage.is_unreadable(version, version),
+                Err(_) => salvage.mark_unreadable(version, version),
             }
         }
         if next == from {
-            salvage.is_unreadable(from, from);
+            salvage.mark_unreadable(from, from);
             next = from.next();
         }
         self.put_orphans(context, saved, out)?;
         Ok(Step::Records(next))
     }
 
-    /// The record of that version, where it can be read.
-    fn readable(
+    /// Reads one record. The result is empty if the record is missing or corrupt.
+    fn read_if_intact(
         &self,
         context: &Context<'_>,
         version: Version,
@@ -170,7 +174,7 @@ impl LocalCopy {
         }
     }
 
-    /// Requests of which no record was saved.
+    /// Saves a conflict for each dedup entry whose record was not saved.
     fn save_entries(
         &mut self,
         context: &Context<'_>,
@@ -185,16 +189,16 @@ impl LocalCopy {
         let last = page.items.last().map(|(id, _)| *id);
         let mut saved = Vec::new();
         for (id, entry) in page.items {
-            // What is kept under the number 0 is no request's.
+            // Sequence number 0 stores client or shard state, not a request.
             if id.sequence.0 == 0
-                || entry.pair <= after
-                || !self.may_be_told_of(entry.pair)
-                || self.saved(context, entry.pair)?.is_some()
+                || entry.position <= after
+                || !self.may_be_acked(entry.position)
+                || self.saved_record(context, entry.position)?.is_some()
             {
                 continue;
             }
-            let conflict = self.lost(context, entry.pair, id, Some(&entry));
-            saved.push(self.conflict_at(context, entry.pair, conflict).encode());
+            let conflict = self.lost_request(context, entry.position, id, Some(&entry));
+            saved.push(self.conflict_at(context, entry.position, conflict).encode());
         }
         self.put_orphans(context, saved, out)?;
         Ok(match page.done {
@@ -203,7 +207,7 @@ impl LocalCopy {
         })
     }
 
-    /// The values that they left.
+    /// Adds the values that the lost records wrote to their conflicts.
     fn save_objects(
         &mut self,
         context: &Context<'_>,
@@ -219,11 +223,11 @@ impl LocalCopy {
         let mut saved: BTreeMap<LogPosition, Record> = BTreeMap::new();
         for (key, object) in page.items {
             for written in writes_after(&object, after) {
-                let known = match saved.remove(&written.pair) {
-                    Some(known) => Some(known),
-                    None => self.saved(context, written.pair)?,
+                let existing = match saved.remove(&written.pair) {
+                    Some(existing) => Some(existing),
+                    None => self.saved_record(context, written.pair)?,
                 };
-                if let Some(record) = self.with_object(context, known, &key, &object, written) {
+                if let Some(record) = self.with_object(context, existing, &key, &object, written) {
                     saved.insert(written.pair, record);
                 }
             }
@@ -234,14 +238,14 @@ impl LocalCopy {
             true => Step::Trimmed(TrimmedScan {
                 upto: after,
                 next: after.version.next(),
-                untold: None,
+                uncovered: None,
             }),
             false => Step::Objects(last),
         })
     }
 
-    /// That there were records which the log no longer has, and of which nothing else tells. What was saved of the others is in the
-    /// orphan log.
+    /// Saves one conflict for all trimmed records that left no trace. The orphan log already covers the other trimmed
+    /// records.
     fn save_trimmed(
         &mut self,
         context: &Context<'_>,
@@ -253,56 +257,57 @@ impl LocalCopy {
             let (shard, upto) = (self.shard(), Some(scan.upto));
             let page = context.stored.orphans(shard, upto, STEP_BYTES)?;
             for orphan in &page.items {
-                scan.upto = orphan.record.pair;
-                if let Some((first, last)) = self.told_by(orphan) {
-                    self.skip(&mut scan, first.min(base.next()), last);
+                scan.upto = orphan.record.position;
+                if let Some((first, last)) = self.covered_by(orphan) {
+                    self.mark_covered(&mut scan, first.min(base.next()), last);
                 }
             }
             if page.done {
-                self.skip(&mut scan, base.next(), base);
+                self.mark_covered(&mut scan, base.next(), base);
             }
             return Ok(Step::Trimmed(scan));
         }
-        if let Some((first, last)) = scan.untold {
-            let pair = self.pair_of(last);
-            let mut conflict = self.lost(context, pair, id_of_unreadable(pair), None);
-            conflict.cut_off.previous = self.pair_of(Version(first.0 - 1));
-            let record = self.conflict_at(context, pair, conflict);
+        if let Some((first, last)) = scan.uncovered {
+            let position = self.position_of(last);
+            let mut conflict =
+                self.lost_request(context, position, id_of_unreadable(position), None);
+            conflict.orphan.previous = self.position_of(Version(first.0 - 1));
+            let record = self.conflict_at(context, position, conflict);
             self.put_orphans(context, vec![record.encode()], out)?;
         }
         Ok(Step::Unreadable(Version::ZERO))
     }
 
-    /// The versions of this log of which an orphan tells.
-    fn told_by(&self, orphan: &Orphan) -> Option<(Version, Version)> {
-        let LogPosition { version, .. } = orphan.record.pair;
-        if self.pair_of(version) != orphan.record.pair {
+    /// Returns the range of this log's versions that an orphan covers.
+    fn covered_by(&self, orphan: &Orphan) -> Option<(Version, Version)> {
+        let LogPosition { version, .. } = orphan.record.position;
+        if self.position_of(version) != orphan.record.position {
             return None;
         }
         let first = match Record::decode(&orphan.record.bytes) {
-            Ok((record, _)) => record.before_lost().map(|before| before.version.next()),
+            Ok((record, _)) => record.lost_after().map(|before| before.version.next()),
             Err(_) => None,
         };
         Some((first.unwrap_or(version), version))
     }
 
-    /// Something tells of these, and nothing of those between them and what was known before.
-    fn skip(&self, scan: &mut TrimmedScan, first: Version, last: Version) {
-        let untold = (scan.next.0..first.0).map(Version);
-        let mut untold = untold.filter(|version| !self.is_start(*version));
-        if let Some(first) = untold.next() {
-            let last = untold.next_back().unwrap_or(first);
-            let first = scan.untold.map_or(first, |(known, _)| known);
-            scan.untold = Some((first, last));
+    /// Marks the versions `first` to `last` as covered, and those between the scan's cursor and `first` as uncovered.
+    fn mark_covered(&self, scan: &mut TrimmedScan, first: Version, last: Version) {
+        let uncovered = (scan.next.0..first.0).map(Version);
+        let mut uncovered = uncovered.filter(|version| !self.is_epoch_start(*version));
+        if let Some(first) = uncovered.next() {
+            let last = uncovered.next_back().unwrap_or(first);
+            let first = scan.uncovered.map_or(first, |(existing, _)| existing);
+            scan.uncovered = Some((first, last));
         }
         scan.next = scan.next.max(last.next());
     }
 
-    fn is_start(&self, version: Version) -> bool {
-        self.epoch_starts().contains(&self.pair_of(version))
+    fn is_epoch_start(&self, version: Version) -> bool {
+        self.epoch_starts().contains(&self.position_of(version))
     }
 
-    /// That there were records of which nothing else tells.
+    /// Saves a conflict for each unreadable record that left no trace.
     fn save_unreadable(
         &mut self,
         context: &Context<'_>,
@@ -317,15 +322,15 @@ impl LocalCopy {
                 next = Some(version);
                 break;
             }
-            let pair = self.pair_of(version);
-            if self.is_start(version)
-                || !self.may_be_told_of(pair)
-                || self.saved(context, pair)?.is_some()
+            let position = self.position_of(version);
+            if self.is_epoch_start(version)
+                || !self.may_be_acked(position)
+                || self.saved_record(context, position)?.is_some()
             {
                 continue;
             }
-            let conflict = self.lost(context, pair, id_of_unreadable(pair), None);
-            saved.push(self.conflict_at(context, pair, conflict).encode());
+            let conflict = self.lost_request(context, position, id_of_unreadable(position), None);
+            saved.push(self.conflict_at(context, position, conflict).encode());
         }
         if !saved.is_empty() {
             self.put_orphans(context, saved, out)?;
@@ -333,8 +338,8 @@ impl LocalCopy {
         Ok(next.map_or(Step::Done, Step::Unreadable))
     }
 
-    /// The log position of a record of this log.
-    fn pair_of(&self, version: Version) -> LogPosition {
+    /// Returns the log position of a version of this log.
+    fn position_of(&self, version: Version) -> LogPosition {
         let starts = self.epoch_starts();
         let upto = starts.partition_point(|start| start.version <= version);
         let start = starts[..upto].last();
@@ -342,53 +347,57 @@ impl LocalCopy {
         LogPosition { epoch, version }
     }
 
-    /// `None`: the record itself was saved, and tells more. Or a primary wrote it for itself, about a subscriber or an open update.
+    /// Returns the conflict record for the write `written`, extended by this object. Returns `None` if the original
+    /// record was saved, or if the object is a primary's own bookkeeping about a subscriber or an open update.
     fn with_object(
         &self,
         context: &Context<'_>,
-        known: Option<Record>,
+        existing: Option<Record>,
         key: &Bytes,
         object: &Object,
         written: LastWrite,
     ) -> Option<Record> {
-        let LastWrite { pair, request } = written;
+        let LastWrite {
+            pair: position,
+            request,
+        } = written;
         if is_conflict_key(key) {
             let conflict = Conflict::of_object(object).ok()?;
-            return Some(self.conflict_at(context, pair, conflict));
+            return Some(self.conflict_at(context, position, conflict));
         }
         if is_reserved(key) {
             return None;
         }
-        let mut conflict = match known.map(|record| record.body) {
-            None => self.lost(context, pair, request, None),
+        let mut conflict = match existing.map(|record| record.body) {
+            None => self.lost_request(context, position, request, None),
             Some(Body::Conflict(body)) => body.conflict,
             Some(_) => return None,
         };
-        let cut_off = &mut conflict.cut_off.body;
-        // After a crash it may have been saved already.
+        let cut_off = &mut conflict.orphan.body;
+        // After a crash, the object may already have been saved.
         if cut_off.changes.iter().all(|change| change.key != *key) {
-            let written = object.components.iter().filter(|it| it.pair == pair);
-            let ops = written.clone().filter_map(|it| written_by(key, object, it));
+            let written = object.components.iter().filter(|it| it.pair == position);
+            let ops = written.clone().filter_map(|it| op_for(key, object, it));
             cut_off.ops.extend(ops);
             cut_off.changes.push(ObjectChange {
                 key: key.clone(),
                 before: None,
-                components: written.map(left).collect(),
+                components: written.map(change_for).collect(),
             });
-            conflict.stands.push(None);
+            conflict.last_writers.push(None);
         }
-        Some(self.conflict_at(context, pair, conflict))
+        Some(self.conflict_at(context, position, conflict))
     }
 
-    // ---- the orphan log
+    // ---- orphan log
 
-    /// What was saved of a record.
-    fn saved(
+    /// Returns the record that was already saved for `position`, if any.
+    fn saved_record(
         &self,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<Record>, StoreError> {
-        let orphan = self.orphan(context, pair)?;
+        let orphan = self.orphan(context, position)?;
         let record = orphan.and_then(|orphan| Record::decode(&orphan.record.bytes).ok());
         Ok(record.map(|(record, _)| record))
     }
@@ -402,11 +411,11 @@ impl LocalCopy {
         let mut changes = Vec::with_capacity(records.len());
         let mut new = 0;
         for record in records {
-            new += u64::from(!self.is_orphan(context, record.pair)?);
+            new += u64::from(!self.is_orphan(context, record.position)?);
             changes.push(StoreChange::MoveToOrphans {
-                // It stays where it is until the contents go.
+                // The record also stays in the log until the contents are replaced.
                 generation: NO_GENERATION,
-                epoch_starts: self.starts_upto(record.pair).to_vec(),
+                epoch_starts: self.starts_upto(record.position).to_vec(),
                 record,
             });
         }
@@ -415,11 +424,11 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// A request of which there is no record. `None`: nor a dedup entry.
-    fn lost(
+    /// Builds the conflict for a request whose record is lost. `entry` is its dedup entry, if one exists.
+    fn lost_request(
         &self,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
         id: RequestId,
         entry: Option<&DedupEntry>,
     ) -> Conflict {
@@ -435,24 +444,29 @@ impl LocalCopy {
             changes: Vec::new(),
             earlier: Vec::new(),
         };
-        let cut_off = self.record_of(context, pair, body);
-        Conflict::new(ConflictReason::CannotBeTold, cut_off, Vec::new())
+        let cut_off = self.record_of(context, position, body);
+        Conflict::new(ConflictReason::Undecidable, cut_off, Vec::new())
     }
 
-    fn conflict_at(&self, context: &Context<'_>, pair: LogPosition, conflict: Conflict) -> Record {
+    fn conflict_at(
+        &self,
+        context: &Context<'_>,
+        position: LogPosition,
+        conflict: Conflict,
+    ) -> Record {
         let body = Body::Conflict(Box::new(ConflictBody::new(conflict, None, None)));
-        self.record_of(context, pair, body)
+        self.record_of(context, position, body)
     }
 
-    fn record_of<B>(&self, context: &Context<'_>, pair: LogPosition, body: B) -> LogEntry<B> {
-        let start = self.starts_upto(pair).last().copied();
+    fn record_of<B>(&self, context: &Context<'_>, position: LogPosition, body: B) -> LogEntry<B> {
+        let start = self.starts_upto(position).last().copied();
         LogEntry {
             format: Format::Whole,
             shard: self.shard(),
-            pair,
+            position,
             previous: LogPosition {
-                epoch: pair.epoch,
-                version: (pair.version.0 - 1).into(),
+                epoch: position.epoch,
+                version: (position.version.0 - 1).into(),
             },
             previous_epoch_start: start.unwrap_or(LogPosition::ZERO),
             previous_checksum: 0,
@@ -462,21 +476,24 @@ impl LocalCopy {
     }
 }
 
-/// The last writes of an object and of its components, after a record. Who wrote a component before the last write is not kept with it.
+/// Returns the last writes of an object and its components that are after `after`. The object stores only the request
+/// id of its last write, so earlier writes get a placeholder id.
 fn writes_after(object: &Object, after: LogPosition) -> Vec<LastWrite> {
     let components = object.components.iter().map(|component| component.pair);
-    let mut pairs: BTreeSet<LogPosition> = components.filter(|pair| *pair > after).collect();
-    pairs.remove(&object.last.pair);
-    let earlier = pairs.into_iter().map(|pair| LastWrite {
-        pair,
-        request: id_of_unreadable(pair),
+    let mut positions: BTreeSet<LogPosition> =
+        components.filter(|position| *position > after).collect();
+    positions.remove(&object.last.pair);
+    let earlier = positions.into_iter().map(|position| LastWrite {
+        pair: position,
+        request: id_of_unreadable(position),
     });
     let last = (object.last.pair > after).then_some(object.last);
     earlier.chain(last).collect()
 }
 
-/// The operation that gives a component the value that it has. Of a counter nobody knows what was added.
-fn written_by(key: &Bytes, object: &Object, component: &Component) -> Option<Op> {
+/// Returns an operation that sets the component to its current value. Returns `None` for a counter, because the amount
+/// that was added is unknown.
+fn op_for(key: &Bytes, object: &Object, component: &Component) -> Option<Op> {
     let Value::Data(value) = &component.value else {
         return None;
     };
@@ -488,7 +505,7 @@ fn written_by(key: &Bytes, object: &Object, component: &Component) -> Option<Op>
     })
 }
 
-fn left(component: &Component) -> ComponentChange {
+fn change_for(component: &Component) -> ComponentChange {
     ComponentChange {
         name: component.name.clone(),
         change: Change::Set {

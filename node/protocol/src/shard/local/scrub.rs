@@ -1,10 +1,10 @@
-//! Objects as copies compare them: by key, last write and digest.
+//! Summarizes objects for a *scrub*, which compares replicas by key, last write and digest.
 
 use crate::object::Object;
 use crate::shard::message::ScrubEntry;
 use bytes::Bytes;
 
-/// With the size of the object.
+/// Returns the object's summary, and the size of its key and value.
 pub fn entry(key: &Bytes, object: &Object) -> (ScrubEntry, usize) {
     let stored = object.encode();
     let entry = ScrubEntry {
@@ -15,7 +15,7 @@ pub fn entry(key: &Bytes, object: &Object) -> (ScrubEntry, usize) {
     (entry, key.len() + stored.len())
 }
 
-/// One number for a page that is the same.
+/// Returns one digest for a whole page, so that equal pages need not be listed.
 pub fn digest(entries: &[ScrubEntry]) -> u64 {
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
     for entry in entries {

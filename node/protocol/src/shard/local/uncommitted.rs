@@ -1,7 +1,8 @@
-//! in_sync: the records of a copy's log that are not committed yet, and, where requests are evaluated, the states that they lead
-//! to: at a primary, and at a copy that gets operations.
+//! The uncommitted records of an `in_sync` replica, and the object states that result from them. The states are tracked
+//! only where requests are run: at a primary, and at a follower that reruns operations.
 //!
-//! They are in the log and in no object. The next write is evaluated on the states after them; a read sees none of them.
+//! These records are in the log, but are not applied to the stored objects yet. The next write sees their changes, but
+//! reads do not.
 
 use crate::object::Object;
 use crate::record::Record;
@@ -14,10 +15,9 @@ use understudy_proto::LogPosition;
 #[derive(Debug, Default)]
 pub struct Uncommitted {
     records: VecDeque<Record>,
-    /// Where the next request is evaluated here: for each object that they write, its state after each of them. A chain is never
-    /// empty.
+    /// For each key that the records write, the object's state after each write, oldest first. A chain is never empty.
     states: BTreeMap<Bytes, VecDeque<(LogPosition, Option<Object>)>>,
-    /// Whether `states` speaks of all of them.
+    /// Whether `states` covers all of `records`.
     has_states: bool,
 }
 
@@ -34,51 +34,59 @@ impl Uncommitted {
         assert!(
             self.records
                 .back()
-                .is_none_or(|last| last.pair < record.pair),
-            "{} comes after what is pending",
-            record.pair
+                .is_none_or(|last| last.position < record.position),
+            "{} must follow the last uncommitted record",
+            record.position
         );
         self.records.push_back(record);
     }
 
-    /// Whether the states that the records lead to are known. They are where requests are evaluated.
+    /// Whether the object states that result from the records are being tracked.
     pub fn has_states(&self) -> bool {
         self.has_states
     }
 
-    /// All records were replayed.
-    pub fn knows_states(&mut self) {
+    /// Records that all records have been replayed into `states`.
+    pub fn mark_replayed(&mut self) {
         self.has_states = true;
     }
 
-    /// Notes what a record makes of an object.
-    pub fn put_state(&mut self, key: Bytes, pair: LogPosition, state: Option<Object>) {
-        self.states.entry(key).or_default().push_back((pair, state));
+    /// Records an object's state after the record at `position`.
+    pub fn put_state(&mut self, key: Bytes, position: LogPosition, state: Option<Object>) {
+        self.states
+            .entry(key)
+            .or_default()
+            .push_back((position, state));
     }
 
-    /// The state that the next write meets; `None`: no uncommitted record writes the object.
+    /// Returns the object as the next write sees it, or `None` if no uncommitted record writes it.
     pub fn newest(&self, key: &[u8]) -> Option<&Option<Object>> {
         self.states
             .get(key)
             .map(|chain| &chain.back().expect("a chain is never empty").1)
     }
 
-    /// The same for this key and all after it, where an uncommitted record writes the object.
+    /// Returns the newest uncommitted state of each key at or after `key`.
     pub fn newest_from(&self, key: &[u8]) -> impl Iterator<Item = (&Bytes, &Option<Object>)> {
         let range = (Bound::Included(key), Bound::Unbounded);
         let chains = self.states.range::<[u8], _>(range);
         chains.map(|(key, chain)| (key, &chain.back().expect("a chain is never empty").1))
     }
 
-    /// The oldest record, when it lies at or before that position: it is committed.
-    pub fn take_upto(&mut self, upto: LogPosition) -> Option<Record> {
-        self.records.front().filter(|front| front.pair <= upto)?;
+    /// Removes and returns the oldest record, if it is at or before the commit point `upto`.
+    pub fn pop_committed(&mut self, upto: LogPosition) -> Option<Record> {
+        self.records
+            .front()
+            .filter(|front| front.position <= upto)?;
         let record = self.records.pop_front()?;
         for change in record.changes() {
             let Some(chain) = self.states.get_mut(&change.key) else {
                 continue;
             };
-            while chain.front().is_some_and(|(pair, _)| *pair <= record.pair) {
+            while chain
+                .front()
+                .is_some_and(|(position, _)| *position <= record.position)
+            {
                 chain.pop_front();
             }
             if chain.is_empty() {
@@ -88,15 +96,15 @@ impl Uncommitted {
         Some(record)
     }
 
-    /// The newest record is undone.
-    pub fn take_back(&mut self, pair: LogPosition) {
-        let last = self.records.pop_back().map(|record| record.pair);
-        assert_eq!(last, Some(pair), "the newest pending record is undone");
-        self.forget_states();
+    /// Removes the newest record, which is being undone.
+    pub fn pop_undone(&mut self, position: LogPosition) {
+        let last = self.records.pop_back().map(|record| record.position);
+        assert_eq!(last, Some(position), "only the newest record can be undone");
+        self.clear_states();
     }
 
-    /// The role of a primary ended, or a record could not be replayed.
-    pub fn forget_states(&mut self) {
+    /// Stops tracking the states, because a role ended or a record could not be replayed.
+    pub fn clear_states(&mut self) {
         self.states.clear();
         self.has_states = false;
     }

@@ -1,14 +1,16 @@
-//! The last record leaves the log again: the objects, dedup entries and epoch starts become what they were before it.
+//! Undoes the last record of the log: restores the objects, dedup entries and epoch starts to their state before the
+//! record. A follower does this for the records that its new primary lacks.
 //!
-//! Nothing acknowledged is dropped here: what was acknowledged and cut off is in the orphan log afterwards (I7). What an
-//! in_sync shard never committed was never acknowledged: it is logged and dropped, and no object changes. After a forced
-//! promotion it may have been, and is kept like in a lazy shard.
+//! An undone record that may have been acknowledged moves to the orphan log (I7). An uncommitted record of an `in_sync`
+//! shard was never acknowledged, so it is reported and dropped, and no object changes. After a forced promotion it may
+//! have been acknowledged, so it is kept as in a `lazy` shard.
 //!
 //! # Why nothing is lost
 //!
-//! **A copy's log goes back only by an undo, or when other contents take its place (I12).** Records are taken back one by one from the end,
-//! each in one batch with the objects, entries and epoch starts as they were before it. A crash leaves a shorter log and a longer orphan
-//! log, and the undo goes on. Full copies and deltas are switched in by one batch, and acknowledgements count only as far as the disk is.
+//! **A replica's log position decreases only through an undo, or when its contents are replaced (I12).** Records are
+//! undone one at a time from the end. Each undo is one batch that also restores the objects, dedup entries and epoch
+//! starts. A crash leaves a shorter log and a longer orphan log, and the undo resumes. Full copies and deltas become
+//! live in one batch, and acknowledgements cover only durable records.
 
 use super::copy::LocalCopy;
 use crate::record::Record;
@@ -18,9 +20,9 @@ use understudy_proto::limits::COPY_CHUNK_BYTES_MAX;
 use understudy_proto::{LogPosition, Version};
 
 impl LocalCopy {
-    /// Whether the last records, from that version on, can be read. An undo takes them from the end, and a copy whose last record is
-    /// damaged cannot be opened by the next process: so it is asked before.
-    pub fn can_undo_from(
+    /// Returns whether all records from version `first` on are readable, and marks the tail as not undoable otherwise.
+    /// The check must precede the undo, because the next process could not open a replica whose last record is corrupt.
+    pub fn check_undo_from(
         &mut self,
         context: &Context<'_>,
         first: Version,
@@ -35,10 +37,12 @@ impl LocalCopy {
                 Err(StoreError::Corrupt(_)) => Vec::new(),
                 records => records?,
             };
-            let is_next = records.first().is_some_and(|it| it.pair.version == next);
+            let is_next = records
+                .first()
+                .is_some_and(|it| it.position.version == next);
             let mut decoded = records.iter().map(|it| Record::decode(&it.bytes));
             if !is_next || decoded.any(|record| record.is_err()) {
-                self.damage.keeps_tail();
+                self.damage.mark_cannot_undo();
                 return Ok(false);
             }
             next = Version(next.0 + records.len() as u64);
@@ -46,8 +50,8 @@ impl LocalCopy {
         Ok(true)
     }
 
-    /// Undoes the last record, which has that version, in one atomic batch. Where that cannot be done the copy is opened again, and
-    /// [`LocalCopy::salvage`] saves what is left.
+    /// Undoes the last record, whose version is `version`, in one atomic batch. If that fails, the replica is reopened,
+    /// and [`LocalCopy::salvage`] saves the remaining records.
     pub fn undo(
         &mut self,
         context: &Context<'_>,
@@ -56,7 +60,7 @@ impl LocalCopy {
     ) -> Result<(), StoreError> {
         let undone = self.undo_one(context, version, out);
         if matches!(undone, Err(StoreError::Corrupt(_))) {
-            self.damage.keeps_tail();
+            self.damage.mark_cannot_undo();
         }
         undone
     }
@@ -79,20 +83,20 @@ impl LocalCopy {
             .map_err(|malformed| corrupt(&format!(": {malformed}")))?;
         let batch = self.batches.next();
         let mut changes = Vec::new();
-        // in_sync: the objects never held what is not committed.
+        // Uncommitted records of an `in_sync` shard were never applied to the objects.
         let applied = self.live.applied;
         let committed = applied.is_none_or(|applied| version <= applied.version);
-        let is_kept = self.has_to_be_kept(&record);
+        let is_kept = self.must_keep(&record);
         if !committed {
-            self.live.uncommitted.take_back(record.pair);
+            self.live.uncommitted.pop_undone(record.position);
         }
         let writes = record.changes().iter().filter(|change| change.is_write());
         for change in writes.filter(|_| committed) {
             let after = self.newest(context, &change.key)?;
-            let before = change.undo(after.clone(), record.pair).map_err(|_| {
+            let before = change.undo(after.clone(), record.position).map_err(|_| {
                 StoreError::Corrupt(format!(
                     "shard {}: an object is not as record {} left it",
-                    self.shard, record.pair
+                    self.shard, record.position
                 ))
             })?;
             let overlay = &mut self.live.overlay;
@@ -126,7 +130,7 @@ impl LocalCopy {
             let popped = self.meta.live.epoch_starts.pop();
             assert_eq!(
                 popped,
-                Some(record.pair),
+                Some(record.position),
                 "{}: the last epoch start is the one undone",
                 self.shard
             );
@@ -134,49 +138,57 @@ impl LocalCopy {
         } else if !is_kept {
             changes.push(remove);
             if let Some(request) = record.request_id()
-                && !(committed || record.is_own())
+                && !(committed || record.is_internal())
             {
-                let pair = record.pair;
-                out.push(Effect::Dropped { pair, request });
+                let position = record.position;
+                out.push(Effect::Dropped {
+                    pair: position,
+                    request,
+                });
             }
         } else {
-            let known = self.is_orphan(context, record.pair)?;
+            let is_duplicate = self.is_orphan(context, record.position)?;
             let epoch_starts = self.meta.live.epoch_starts.clone();
             changes.push(StoreChange::MoveToOrphans {
                 generation,
                 record: encoded,
                 epoch_starts,
             });
-            self.orphans += u64::from(!known);
+            self.orphans += u64::from(!is_duplicate);
         }
         self.orphans_batch = self.persist(changes, out);
         Ok(())
     }
 
-    /// Whether somebody may have been told of writes after the cut, which this copy alone has. The row does not tell: a store that was given
-    /// up by mistake has no role in it when it is taken back, and no open cut lists it. What an in_sync shard did not commit nobody was told
-    /// of, unless a promotion was forced. No failover cuts off what was committed; but if the new primary's disk went back to an earlier
-    /// state, nobody else may know of it.
-    pub fn may_be_alone(&self, cut: LogPosition) -> bool {
-        let is_committed = self.live.applied.is_none_or(|applied| applied > cut);
-        is_committed || self.row().forced.is_some()
+    /// Whether this replica may be the only one with acknowledged writes after the divergence point.
+    ///
+    /// The assignment cannot settle this: a store that was declared lost by mistake returns without a role, and no open
+    /// cut lists it. Uncommitted records of an `in_sync` shard were not acknowledged, unless a promotion was forced. No
+    /// failover loses committed records, but if the new primary's disk was rolled back, no other replica may have them.
+    pub fn may_have_acked_after(&self, diverged_at: LogPosition) -> bool {
+        let is_committed = self
+            .live
+            .applied
+            .is_none_or(|applied| applied > diverged_at);
+        is_committed || self.assignment().forced.is_some()
     }
 
-    /// Whether an undo puts the record into the orphan log.
-    pub(super) fn has_to_be_kept(&self, record: &Record) -> bool {
-        !record.is_own() && self.may_be_told_of(record.pair)
+    /// Whether an undo must move the record to the orphan log.
+    pub(super) fn must_keep(&self, record: &Record) -> bool {
+        !record.is_internal() && self.may_be_acked(record.position)
     }
 
-    /// Whether somebody may have been told of the record.
-    pub(super) fn may_be_told_of(&self, pair: LogPosition) -> bool {
-        let committed = self.live.applied.is_none_or(|applied| pair <= applied);
-        committed || self.may_be_acknowledged(pair)
+    /// Whether the record may have been acknowledged to a client.
+    pub(super) fn may_be_acked(&self, position: LogPosition) -> bool {
+        let committed = self.live.applied.is_none_or(|applied| position <= applied);
+        committed || self.predates_forced_promotion(position)
     }
 
-    /// in_sync: whether the record may have been committed without this copy's learning it: a forced promotion passed over
-    /// copies that had it. Whatever any later failover cuts off was never acknowledged.
-    fn may_be_acknowledged(&self, pair: LogPosition) -> bool {
-        let forced = self.row().forced;
-        forced.is_some_and(|forced| pair.epoch < forced)
+    /// Whether the record is from an epoch before a forced promotion. Such an `in_sync` record may have been committed
+    /// without this replica's knowledge, because the promotion skipped replicas that had it. Records that a later
+    /// failover orphans were never acknowledged.
+    fn predates_forced_promotion(&self, position: LogPosition) -> bool {
+        let forced = self.assignment().forced;
+        forced.is_some_and(|forced| position.epoch < forced)
     }
 }

@@ -1,29 +1,31 @@
-//! A copy as witness: how long it stands by what it answered to the beacons of a primary.
+//! Tracks the leases that a replica has granted to its primary as a *witness*.
 //!
-//! A copy that answered a beacon stands by it for the lease that the beacon asked for and the drift allowance, from when it
-//! answered; until then it does not let itself be sealed. What an earlier process of it answered it does not know, so it waits after
-//! its start, too. Beacons are the pulses of a primary, and the answers the acknowledgements of its copies.
+//! A primary requests a lease with a *beacon* in its replication heartbeat (pulse), and a replica grants it in an
+//! acknowledgement. The replica then refuses to be sealed for a *grace period*: the requested lease plus the allowance
+//! for clock drift, counted from its response. A restarted replica does not know which leases it granted before, so it
+//! also waits after its start.
 
 use crate::shard::message::{Beacon, BeaconAnswer};
 use crate::tables::ClusterSettings;
 use crate::time::{Duration, Instant};
 use understudy_proto::Epoch;
 
-/// How long a copy stands by an answer, from when it gave it.
+/// Returns the time for which a replica must honour a lease, counted from its response.
 fn grace(lease: Duration) -> Duration {
     lease + ClusterSettings::drift_allowance(lease)
 }
 
-/// What a copy remembers of the beacons of its primaries.
+/// The leases that a replica has granted, and the state that its primary's beacons reported.
 #[derive(Debug)]
 pub struct Witness {
-    /// When the process started, as far as this copy knows.
+    /// The time at which this process first opened the replica.
     started: Instant,
-    /// Until then it stands by what it answered.
-    stands_until: Instant,
-    /// Since when, and in which epoch, all beacons said that the primary has no lease, and what the last one asked for.
+    /// The end of the latest grace period.
+    granted_until: Instant,
+    /// Set while all beacons report that the primary has no usable lease: their epoch, the arrival time of the first
+    /// one, and the lease that the last one requested.
     leaseless: Option<(Epoch, Instant, Duration)>,
-    /// Beacons of that epoch are answered no more.
+    /// An epoch whose beacons no longer get a response.
     silent_in: Option<Epoch>,
 }
 
@@ -31,60 +33,63 @@ impl Witness {
     pub fn new(now: Instant) -> Witness {
         Witness {
             started: now,
-            stands_until: Instant::ZERO,
+            granted_until: Instant::ZERO,
             leaseless: None,
             silent_in: None,
         }
     }
 
-    /// `able`: the copy could stand by an answer. `None`: the beacon gets none.
+    /// Grants the requested lease and returns the response. Returns `None` if `can_grant` is false, or the replica has
+    /// stopped responding in this epoch.
     pub fn answer(
         &mut self,
         epoch: Epoch,
         beacon: &Beacon,
-        able: bool,
+        can_grant: bool,
         now: Instant,
     ) -> Option<BeaconAnswer> {
-        self.hear(epoch, beacon, now);
-        if !able || self.silent_in == Some(epoch) {
+        self.on_beacon(epoch, beacon, now);
+        if !can_grant || self.silent_in == Some(epoch) {
             return None;
         }
-        self.stands_until = self.stands_until.max(now + grace(beacon.lease));
+        self.granted_until = self.granted_until.max(now + grace(beacon.lease));
         Some(BeaconAnswer {
             sent: beacon.sent,
             lease: beacon.lease,
         })
     }
 
-    /// Whether it lets itself be sealed for that epoch. `longest`: the longest lease that a beacon ever asked for.
-    pub fn may_be_sealed(&mut self, epoch: Epoch, longest: Duration, now: Instant) -> bool {
-        let over = self.grace_is_over(longest, now);
-        if !over {
-            self.fall_silent(epoch, now);
+    /// Returns whether the replica can be sealed for `epoch` now. If not, it may stop renewing the lease. `lease_max`
+    /// is the longest lease that any beacon has requested.
+    pub fn prepare_seal(&mut self, epoch: Epoch, lease_max: Duration, now: Instant) -> bool {
+        let is_over = self.is_grace_over(lease_max, now);
+        if !is_over {
+            self.stop_renewing(epoch, now);
         }
-        over
+        is_over
     }
 
-    fn hear(&mut self, epoch: Epoch, beacon: &Beacon, now: Instant) {
+    fn on_beacon(&mut self, epoch: Epoch, beacon: &Beacon, now: Instant) {
         if beacon.leased {
             self.leaseless = None;
             return;
         }
         let since = match self.leaseless {
-            Some((known, since, _)) if known == epoch => since,
+            Some((known_epoch, since, _)) if known_epoch == epoch => since,
             _ => now,
         };
         self.leaseless = Some((epoch, since, beacon.lease));
     }
 
-    fn grace_is_over(&self, longest: Duration, now: Instant) -> bool {
-        let earlier = now >= self.started + grace(longest);
-        earlier && now >= self.stands_until
+    fn is_grace_over(&self, lease_max: Duration, now: Instant) -> bool {
+        let restart_over = now >= self.started + grace(lease_max);
+        restart_over && now >= self.granted_until
     }
 
-    /// The managers ask, and for one lease the primary said that it has none: it gets no more answers, so that the grace of
-    /// the last one ends. A seal for the primary's own epoch is late: no failover follows it that would end the silence.
-    fn fall_silent(&mut self, sealed_for: Epoch, now: Instant) {
+    /// Stops responding to a primary that has reported no usable lease for a whole lease duration, so that the last
+    /// grace period can end and the managers' seal can succeed. A seal for the primary's own epoch is stale and is
+    /// ignored, because no failover would follow to end the silence.
+    fn stop_renewing(&mut self, sealed_for: Epoch, now: Instant) {
         if let Some((epoch, since, lease)) = self.leaseless
             && epoch < sealed_for
             && now.since(since) >= lease

@@ -1,6 +1,7 @@
-//! How a primary goes on: something became durable here or at a copy, or time passed.
+//! The primary's reactions to progress: a batch became durable, a follower acknowledged, a tick arrived, or a hand-over
+//! was requested.
 
-use super::hand_over::HandedOver;
+use super::hand_over::HandOverStatus;
 use super::write::refuse;
 use super::{Primary, StepDown};
 use crate::evaluate::Written;
@@ -13,7 +14,7 @@ use understudy_proto::Epoch;
 use understudy_proto::failure::Reason;
 
 impl Primary {
-    /// Something became durable.
+    /// Handles newly durable batches.
     pub fn on_persisted(
         &mut self,
         local: &mut LocalCopy,
@@ -22,29 +23,30 @@ impl Primary {
     ) -> Result<(), StepDown> {
         self.advance_commit(local, context, out)?;
         if !self.serving && self.start_batch <= local.persisted() && !local.is_in_sync() {
-            self.serve(local, context)?;
+            self.start_serving(local, context)?;
         }
-        self.answer(local, context, out);
-        self.feed(local, context, out)?;
+        self.send_answers(local, context, out);
+        self.replicate(local, context, out)?;
         self.reconcile_own(local, context, out)?;
         self.advance_hand_over(local, context, out)
     }
 
-    /// A copy acknowledged, or the row changed: answers that wait for copies, and a hand-over, may go on.
-    pub(super) fn on_copies_moved(
+    /// Handles a follower's acknowledgement or a new assignment. Either may advance the commit point, release
+    /// responses, or complete a hand-over.
+    pub(super) fn on_follower_progress(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         self.advance_commit(local, context, out)?;
-        if local.is_in_sync() || self.answers.wait_for_copies() {
-            self.answer(local, context, out);
+        if local.is_in_sync() || self.answers.is_waiting_for_copies() {
+            self.send_answers(local, context, out);
         }
         self.advance_hand_over(local, context, out)
     }
 
-    /// in_sync: moves the commit point as far as the acknowledgements allow.
+    /// Advances the commit point of an `in_sync` shard as far as the acknowledgements allow.
     fn advance_commit(
         &mut self,
         local: &mut LocalCopy,
@@ -52,46 +54,50 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let start = self.log.start();
-        let Some(upto) = self.members.committed(local, &self.tracker, start) else {
+        let Some(upto) = self.members.commit_target(local, &self.tracker, start) else {
             return Ok(());
         };
-        if !local.take_commit(context, upto, out)? {
+        if !local.advance_commit(context, upto, out)? {
             return Ok(());
         }
         if !self.serving && upto >= start {
-            self.serve(local, context)?;
+            self.start_serving(local, context)?;
         }
         if self.distribution.has_subscribers() {
-            // They follow the copies, and no later record may tell these soon.
-            self.streams.tell_commit(local, self.log.epoch(), out);
+            // Subscribers read from the followers, and there may be no later record soon to carry the commit point.
+            self.streams.send_commit(local, self.log.epoch(), out);
         }
         Ok(())
     }
 
-    fn serve(&mut self, local: &mut LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
+    fn start_serving(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
         let loaded = self.distribution.load(local, context);
-        loaded.or_else(|error| local.endures(error))?;
+        loaded.or_else(|error| local.ignore_if_damaged(error))?;
         self.serving = true;
-        local.follows(self.epoch());
+        local.set_followed(self.epoch());
         Ok(())
     }
 
-    /// As in [`Replica::next_tick`](crate::shard::Replica::next_tick). While nobody waits for anything that is the next pulse, or
-    /// the next scan for what may be forgotten.
+    /// See [`Replica::next_tick`](crate::shard::Replica::next_tick). An idle primary needs a tick only for its next
+    /// heartbeat (pulse), or its next scan for expired data.
     pub fn next_tick(&self, local: &LocalCopy) -> Instant {
-        let rests = self.serving
+        let is_idle = self.serving
             && self.answers.len() == 0
-            && !self.hand_over.is_under_way()
+            && !self.hand_over.is_active()
             && local.orphans() == 0
-            && self.scrubs.are_none()
-            && self.deltas.are_none()
-            && !self.streams.has_waiting();
-        if !rests {
+            && self.scrubs.is_idle()
+            && self.deltas.is_idle()
+            && !self.streams.has_chunk_requests();
+        if !is_idle {
             return Instant::ZERO;
         }
-        let scans = self.expiry.next().min(self.trimming.next());
-        let pulse = self.pulses.due(local);
-        pulse.min(scans).min(self.distribution.next())
+        let scans = self.expiry.next_scan_at().min(self.trimming.next_trim_at());
+        let pulse = self.pulses.next_due(local);
+        pulse.min(scans).min(self.distribution.next_tick())
     }
 
     pub fn on_tick(
@@ -100,7 +106,7 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        self.answer(local, context, out);
+        self.send_answers(local, context, out);
         let reason = match local.too_few_in_sync() {
             true => Reason::InSyncTooFew,
             false => Reason::DeadlinePassed,
@@ -112,7 +118,7 @@ impl Primary {
         self.serve_subscribers(local, context, out)?;
         self.scrubs.finish(context.now, &self.streams, out);
         self.advance_deltas(local, context, out)?;
-        self.pulse(local, context, out);
+        self.pulse_if_due(local, context, out);
         self.send_chunks(local, context, out)?;
         if self.serving {
             let (log, tracker) = (&mut self.log, &self.tracker);
@@ -127,7 +133,7 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if self.hand_over.is_under_way()
+        if self.hand_over.is_active()
             || !self.expiry.is_due(local, context.now)
             || !self.may_answer(local, context)
         {
@@ -136,20 +142,20 @@ impl Primary {
         let body = match self.expiry.scan(local, context) {
             Ok(Some(body)) => body,
             Ok(None) => return Ok(()),
-            Err(error) => return local.endures(error),
+            Err(error) => return local.ignore_if_damaged(error),
         };
         let body = Body::Expiry(Box::new(body));
         let record = self
             .log
             .append_own(local, context, body, Written::default(), out);
-        self.expiry.is_logged(record);
+        self.expiry.on_logged(record);
         if local.is_in_sync() {
-            self.feed(local, context, out)?;
+            self.replicate(local, context, out)?;
         }
         Ok(())
     }
 
-    /// The managers want another copy to be primary. New requests are held until it has everything.
+    /// Starts a hand-over that the managers requested. New writes are held until the target has the whole log.
     pub fn on_hand_over(
         &mut self,
         local: &mut LocalCopy,
@@ -160,13 +166,14 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         self.hand_over.begin(caller, epoch, plan, context.now, out);
-        for copy in &local.row().secondaries {
-            self.streams.hurry(*copy, self.log.epoch(), out);
+        for copy in &local.assignment().secondaries {
+            self.streams.request_flush(*copy, self.log.epoch(), out);
         }
         self.advance_hand_over(local, context, out)
     }
 
-    /// Ends once the target has everything; goes on as before when it does not get there in time.
+    /// Steps down once the target has the whole log. If the hand-over times out, runs the held writes and keeps
+    /// serving.
     fn advance_hand_over(
         &mut self,
         local: &mut LocalCopy,
@@ -174,16 +181,16 @@ impl Primary {
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         match self.hand_over.advance(local, &self.tracker, context, out) {
-            HandedOver::NotYet => {}
-            HandedOver::Done(callers, epoch) => {
-                self.answer(local, context, out);
+            HandOverStatus::NotYet => {}
+            HandOverStatus::Done(callers, epoch) => {
+                self.send_answers(local, context, out);
                 return Err(StepDown::HandedOver(callers, epoch));
             }
-            HandedOver::GivenUp(held) => {
+            HandOverStatus::TimedOut(held) => {
                 let mut held = held.into_iter();
-                let ran = held.try_for_each(|write| self.on_write(local, context, write, out));
-                if let Err(error) = ran {
-                    // Nothing else knows of the rest any more.
+                let result = held.try_for_each(|write| self.on_write(local, context, write, out));
+                if let Err(error) = result {
+                    // The remaining writes are no longer in any queue, so they must be rejected here.
                     held.for_each(|write| refuse(write.caller, local.not_primary(), out));
                     return Err(error.into());
                 }

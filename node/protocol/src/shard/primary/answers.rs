@@ -1,13 +1,18 @@
-//! Answers that are ready but for their conditions.
+//! Queues the responses to writes (*answers*, in the code) until they may be sent.
 //!
-//! An answer needs three things: its record is durable, the lease holds now, and as many copies as were asked for have it
-//! (or the deadline passed). What is durable but has no lease waits; at its deadline it is answered *unknown*.
+//! A response is sent when three conditions hold:
 //!
-//! Only secondaries count. Who asks for as many as there are wants the record to outlive every failover, and waits for those too
-//! that are about to be secondaries. So does who asks that a request never runs.
+//! 1. The record is *settled*: durable on the primary and, in an `in_sync` shard, committed.
+//! 2. The primary holds a lease. Without one the write waits, and gets the outcome *unknown* at its deadline.
+//! 3. As many secondaries as the client requested have acknowledged the record, or the deadline has passed.
 //!
-//! A repeated request may have a record of an earlier epoch. A secondary counts for it only with this epoch's start: without that, a
-//! failover prefers a copy that has an epoch in between, and lacks the record.
+//! Joining replicas never count towards the requested number. But two kinds of write must survive every failover: a
+//! write that requests all secondaries, and a *fence* (a record that prevents a request id from ever running). These
+//! also wait for each joining replica that is about to become a secondary, because a failover could promote it.
+//!
+//! A retried request may have its record in an earlier epoch, say 3, while the current epoch is 5. A secondary then
+//! counts only once it also has the first record of epoch 5. Otherwise a failover could prefer a replica whose log ends
+//! in epoch 4 and lacks the record.
 
 use super::tracker::Tracker;
 use crate::fence::is_fence;
@@ -17,55 +22,57 @@ use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
 use understudy_proto::failure::{Failure, Reason};
 
-/// How late an answer at the deadline may come.
+/// The interval between deadline checks, and so the maximum delay of a timeout response.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// In the order of their batches, until they are durable and the lease holds.
-    waiting: VecDeque<PendingAnswer>,
-    /// Durable ones that still wait for copies.
-    for_copies: Vec<PendingAnswer>,
+    /// Responses that wait for the disk, the commit or the lease, in the order in which their records become durable or
+    /// committed.
+    unsettled: VecDeque<PendingAnswer>,
+    /// Responses whose records are settled, and that may still wait for the secondaries' acknowledgements.
+    awaiting_acks: Vec<PendingAnswer>,
     next_sweep: Instant,
 }
 
-/// An answer, and the batch that carries its record.
+/// A response, with the number of the batch that writes its record.
 pub struct LoggedAnswer {
     pub batch: u64,
     pub answer: WriteAnswer,
 }
 
-/// On whose disks a record has to be beside the primary's.
+/// The replicas besides the primary that must have a record on disk before the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wanted {
-    Nobodys,
+enum AckPolicy {
+    PrimaryOnly,
     Secondaries(u32),
+    /// Every replica that a failover could promote.
     AllCandidates,
 }
 
-/// Who waits for a write, and for what.
+/// The caller of a write, with the acknowledgements that it requires and its deadline.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyTo {
     caller: Caller,
-    wanted: Wanted,
+    acks: AckPolicy,
     deadline: Instant,
 }
 
 impl ReplyTo {
-    pub fn of(write: &Write) -> ReplyTo {
+    pub fn for_write(write: &Write) -> ReplyTo {
         ReplyTo {
             caller: write.caller,
-            wanted: match write.copies {
-                _ if is_fence(&write.request) => Wanted::AllCandidates,
-                0 => Wanted::Nobodys,
-                copies => Wanted::Secondaries(copies),
+            acks: match write.copies {
+                _ if is_fence(&write.request) => AckPolicy::AllCandidates,
+                0 => AckPolicy::PrimaryOnly,
+                copies => AckPolicy::Secondaries(copies),
             },
             deadline: write.deadline,
         }
     }
 
-    /// False: its time is over, and it is told so.
-    pub fn keep_until(
+    /// Returns true before the deadline. Afterwards, responds with `failure` and returns false.
+    pub fn keep_or_expire(
         &self,
         now: Instant,
         failure: impl FnOnce() -> Failure,
@@ -91,22 +98,23 @@ struct PendingAnswer {
     batch: u64,
     caller: Caller,
     answer: WriteAnswer,
-    wanted: Wanted,
-    /// It was answered when every member of the in-sync set had it.
+    acks: AckPolicy,
+    /// Whether the shard is `in_sync`, so that every member of the in-sync set has the record before the response.
     in_sync: bool,
     deadline: Instant,
 }
 
 impl Answers {
     pub fn len(&self) -> usize {
-        self.waiting.len() + self.for_copies.len()
+        self.unsettled.len() + self.awaiting_acks.len()
     }
 
-    pub fn wait_for_copies(&self) -> bool {
-        !self.for_copies.is_empty()
+    pub fn is_waiting_for_copies(&self) -> bool {
+        !self.awaiting_acks.is_empty()
     }
 
-    /// The answer to a write whose record that batch carries. True: it may go at once.
+    /// Queues the response to a write whose record is in `batch`. Returns true if the record is already durable
+    /// (`in_sync`: committed).
     pub fn push(
         &mut self,
         local: &LocalCopy,
@@ -116,75 +124,76 @@ impl Answers {
     ) -> bool {
         let in_sync = local.is_in_sync();
         let settled = local.is_settled(batch, answer.pair);
-        let waiting = PendingAnswer {
+        let pending = PendingAnswer {
             batch,
             caller: reply_to.caller,
             answer,
-            wanted: reply_to.wanted,
+            acks: reply_to.acks,
             in_sync,
             deadline: reply_to.deadline,
         };
         if settled {
-            self.for_copies.push(waiting);
+            self.awaiting_acks.push(pending);
         } else {
-            // A duplicate of something under way may stand behind later ones: kept in the order in which they are settled.
-            let at = self.waiting.partition_point(|other| match in_sync {
-                true => other.answer.pair <= waiting.answer.pair,
+            // A retry of an in-flight write may arrive after later writes. Keep the queue in the order in which the
+            // records settle.
+            let index = self.unsettled.partition_point(|other| match in_sync {
+                true => other.answer.pair <= pending.answer.pair,
                 false => other.batch <= batch,
             });
-            self.waiting.insert(at, waiting);
+            self.unsettled.insert(index, pending);
         }
         settled
     }
 
-    /// Gives the answers whose conditions are met; the lease holds.
-    pub fn give(
+    /// Sends the responses whose conditions are met. The caller must hold the lease.
+    pub fn send_ready(
         &mut self,
         local: &LocalCopy,
         tracker: &Tracker,
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let settled = |front: &PendingAnswer| local.is_settled(front.batch, front.answer.pair);
-        while self.waiting.front().is_some_and(settled) {
-            let waiting = self.waiting.pop_front().expect("it has a front");
-            match waiting.wanted {
-                Wanted::Nobodys => out.push(waiting.done(local, tracker, true)),
-                _ => self.for_copies.push(waiting),
+        let is_settled = |front: &PendingAnswer| local.is_settled(front.batch, front.answer.pair);
+        while self.unsettled.front().is_some_and(is_settled) {
+            let pending = self.unsettled.pop_front().expect("the queue is not empty");
+            match pending.acks {
+                AckPolicy::PrimaryOnly => out.push(pending.into_reply(local, tracker, true)),
+                _ => self.awaiting_acks.push(pending),
             }
         }
-        for waiting in std::mem::take(&mut self.for_copies) {
-            let is_there = waiting.is_where_wanted(local, tracker);
-            if is_there || now >= waiting.deadline {
-                out.push(waiting.done(local, tracker, is_there));
+        for pending in std::mem::take(&mut self.awaiting_acks) {
+            let has_acks = pending.has_required_acks(local, tracker);
+            if has_acks || now >= pending.deadline {
+                out.push(pending.into_reply(local, tracker, has_acks));
             } else {
-                self.for_copies.push(waiting);
+                self.awaiting_acks.push(pending);
             }
         }
     }
 
-    /// Answers *unknown* what waited past its deadline for the disk or the lease.
+    /// Responds with the outcome *unknown* to writes whose deadline passed while they waited for the disk or the lease.
     pub fn expire(&mut self, reason: Reason, now: Instant, out: &mut Vec<Effect>) {
         if now < self.next_sweep {
             return;
         }
         self.next_sweep = now + SWEEP_EVERY;
-        self.waiting
-            .retain(|waiting| waiting.keep_until(now, reason, out));
-        // Durable and with a lease they were answered before; these have none.
-        self.for_copies
-            .retain(|waiting| waiting.keep_until(now, reason, out));
+        self.unsettled
+            .retain(|pending| pending.keep_or_expire(now, reason, out));
+        // With a lease, `send_ready` would have responded to these at their deadline. So the primary has no lease.
+        self.awaiting_acks
+            .retain(|pending| pending.keep_or_expire(now, reason, out));
     }
 
-    /// The role ends: whoever waits is told what is known of his request.
-    pub fn dismiss(self, out: &mut Vec<Effect>) {
-        for waiting in self.waiting.into_iter().chain(self.for_copies) {
+    /// Fails all pending writes with the outcome *unknown*, because the primary is stepping down.
+    pub fn abort(self, out: &mut Vec<Effect>) {
+        for pending in self.unsettled.into_iter().chain(self.awaiting_acks) {
             let failure = Failure::unknown(
                 Reason::NoLease,
-                "the primary was replaced; ask again under the same id",
+                "the primary was replaced; retry with the same request id",
             );
             out.push(Effect::Reply {
-                caller: waiting.caller,
+                caller: pending.caller,
                 answer: Err(failure),
             });
         }
@@ -192,26 +201,29 @@ impl Answers {
 }
 
 impl PendingAnswer {
-    fn is_where_wanted(&self, local: &LocalCopy, tracker: &Tracker) -> bool {
-        let pair = self.answer.pair;
-        match self.wanted {
-            Wanted::Nobodys => true,
-            Wanted::Secondaries(copies) => {
-                let secondaries = local.row().secondaries.len() as u32;
+    fn has_required_acks(&self, local: &LocalCopy, tracker: &Tracker) -> bool {
+        let position = self.answer.pair;
+        match self.acks {
+            AckPolicy::PrimaryOnly => true,
+            AckPolicy::Secondaries(copies) => {
+                let secondaries = local.assignment().secondaries.len() as u32;
+                // `start` is the first record of the current epoch. The header explains why it is required.
                 let start = local.epoch_starts().last().copied().unwrap_or_default();
-                tracker.secondaries_at(local, pair.max(start)) >= copies
-                    && (copies < secondaries || tracker.is_at_all_candidates(local, pair))
+                tracker.secondaries_at(local, position.max(start)) >= copies
+                    && (copies < secondaries || tracker.is_at_all_candidates(local, position))
             }
-            // What is committed every candidate has.
-            Wanted::AllCandidates => self.in_sync || tracker.is_at_all_candidates(local, pair),
+            // In an `in_sync` shard the record is committed by now, so every candidate has it.
+            AckPolicy::AllCandidates => {
+                self.in_sync || tracker.is_at_all_candidates(local, position)
+            }
         }
     }
 
-    fn done(mut self, local: &LocalCopy, tracker: &Tracker, is_there: bool) -> Effect {
+    fn into_reply(mut self, local: &LocalCopy, tracker: &Tracker, has_acks: bool) -> Effect {
         self.answer.copies_durable = tracker.secondaries_at(local, self.answer.pair);
         self.answer.level = match self.in_sync {
             true => DurabilityLevel::InSync,
-            false if is_there && self.wanted != Wanted::Nobodys => DurabilityLevel::Copies,
+            false if has_acks && self.acks != AckPolicy::PrimaryOnly => DurabilityLevel::Copies,
             false => DurabilityLevel::Primary,
         };
         Effect::Reply {
@@ -220,7 +232,8 @@ impl PendingAnswer {
         }
     }
 
-    fn keep_until(&self, now: Instant, reason: Reason, out: &mut Vec<Effect>) -> bool {
+    /// Returns true before the deadline. Afterwards, responds with the outcome *unknown* and returns false.
+    fn keep_or_expire(&self, now: Instant, reason: Reason, out: &mut Vec<Effect>) -> bool {
         let keep = now < self.deadline;
         if !keep {
             let failure = Failure::unknown(

@@ -1,4 +1,4 @@
-//! Records that are kept in memory for sending, and the forms in which they are sent, by the namespace's setting.
+//! Records cached in memory for replication, and their wire forms, which the namespace's replication format selects.
 
 use crate::policy::ReplicationFormat;
 use crate::record::sent::{EncodedOperation, Objects, SentRecord, size_of};
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 
-/// A record that is kept in memory for sending.
+/// A record that is cached in memory for replication.
 #[derive(Clone, Debug)]
 pub struct CachedRecord {
     pub record: EncodedRecord,
-    /// What it left, where whole objects are sent.
+    /// The objects after the record, if the namespace replicates whole objects.
     objects: Objects,
 }
 
@@ -23,41 +23,44 @@ impl CachedRecord {
         }
     }
 
-    /// Of a lazy shard that sends whole objects. Only a request that ran here bears them.
+    /// Caches a record of a `lazy` shard that replicates whole objects. The objects are attached only if the request
+    /// ran on this primary, and they fit into the record size limit.
     pub fn with_objects(
         record: &Record,
         encoded: EncodedRecord,
         written: &Objects,
     ) -> CachedRecord {
-        let ran = matches!(&record.body, Body::Request(body) if body.earlier.is_empty());
+        let ran_here = matches!(&record.body, Body::Request(body) if body.earlier.is_empty());
         let fits = encoded.bytes.len() + size_of(written) <= RECORD_BYTES_MAX;
         let mut cached = CachedRecord::new(encoded);
-        if ran && fits {
+        if ran_here && fits {
             cached.objects.clone_from(written);
         }
         cached
     }
 
-    /// No form of it that is sent takes more.
+    /// Returns an upper bound on the size of any wire form of the record.
     pub fn size(&self) -> u64 {
         (self.record.bytes.len() + size_of(&self.objects)) as u64
     }
 }
 
-/// The forms of records for one round of feeding: copies that stand together get the same.
+/// Caches the operation form of records during one round of sending, so that followers at the same position share one
+/// encoding.
 #[derive(Debug, Default)]
-pub struct SentForms {
-    short: BTreeMap<LogPosition, Option<EncodedOperation>>,
+pub struct WireEncoder {
+    operations: BTreeMap<LogPosition, Option<EncodedOperation>>,
 }
 
-impl SentForms {
-    pub fn of(&mut self, cached: CachedRecord, format: ReplicationFormat) -> SentRecord {
+impl WireEncoder {
+    /// Converts a record to the form in which `format` sends it.
+    pub fn encode(&mut self, cached: CachedRecord, format: ReplicationFormat) -> SentRecord {
         let CachedRecord { record, objects } = cached;
         match format {
             ReplicationFormat::Operation => {
-                let short = self.short.entry(record.pair);
-                let short = short.or_insert_with(|| EncodedOperation::of(&record));
-                match short.clone() {
+                let cached_op = self.operations.entry(record.position);
+                let cached_op = cached_op.or_insert_with(|| EncodedOperation::of(&record));
+                match cached_op.clone() {
                     Some(operation) => SentRecord::Operation(operation),
                     None => SentRecord::Record(record),
                 }

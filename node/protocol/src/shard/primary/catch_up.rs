@@ -1,14 +1,15 @@
-//! Copies that subscribe: where their logs part from this one, and by what each of them catches up.
+//! Handles subscriptions: finds where a follower's log diverges from the primary's, and chooses how the follower
+//! catches up.
 //!
-//! A copy subscribes with the end of its log, the checksum there, and the first log position of each epoch. From these the primary finds
-//! the cut (`branch.rs`).
+//! A follower subscribes with the end of its log, the checksum there, and the first position of each epoch. From these
+//! the primary computes the divergence point (`branch.rs`).
 //!
-//! | the two logs | the copy |
+//! | situation | the follower |
 //! |---|---|
-//! | the copy's log is a part of the primary's | gets the records after its end, or a delta |
-//! | the copy has records after the cut | undoes them, the last one first, and keeps them as orphans. Then it subscribes again |
-//! | the primary's log begins after the cut, or the checksums differ | undoes its records, too, and then gets a full copy |
-//! | the copy cannot undo its records, because an object is damaged | still keeps them as orphans, and gets a full copy |
+//! | its log is a prefix of the primary's | receives the following records, or a delta (the latest state of the changed objects) |
+//! | it has records after the divergence point | undoes them, newest first, keeps them as orphans, and resubscribes |
+//! | the primary's log begins after the divergence point, or the checksums differ | undoes such records too, and then receives a full copy |
+//! | it cannot undo its records, because an object is damaged | still keeps them as orphans, and receives a full copy |
 
 use super::delta::Offer;
 use super::replication::Feed;
@@ -38,30 +39,34 @@ impl Primary {
             });
             return Ok(());
         }
-        let open = self.serving || local.is_in_sync();
-        // A subscription that was overtaken must not take the place of the one that the copy listens to.
-        let overtaken = self.streams.is_overtaken(copy, subscribe.stream);
-        if subscribe.epoch > epoch || !local.row().has_follower(copy) || !open || overtaken {
+        let is_ready = self.serving || local.is_in_sync();
+        // A reordered, older subscription must not replace the one that the follower is listening to.
+        let is_stale = self.streams.is_stale(copy, subscribe.stream);
+        if subscribe.epoch > epoch
+            || !local.assignment().has_follower(copy)
+            || !is_ready
+            || is_stale
+        {
             return Ok(());
         }
         let progress = match &subscribe.copying {
             None | Some(CopyProgress::Records) => {
                 return self.answer_subscription(local, context, subscribe, true, out);
             }
-            Some(_) if is_in_vain(local, &subscribe) => {
+            Some(_) if is_copy_outdated(local, &subscribe) => {
                 return self.answer_subscription(local, context, subscribe, true, out);
             }
             Some(progress) => progress.clone(),
         };
         let since = subscribe.delta_since;
-        self.scrubs.is_to_begin_anew(copy, since.is_none());
+        self.scrubs.update_rebuild(copy, since.is_none());
         self.register(local, &subscribe, Feed::Chunks);
         let Some(since) = since else {
-            self.joining.begins_anew(local, copy, out);
+            self.joining.on_rebuild(local, copy, out);
             let sent = self.streams.sent_chunk(copy);
             let answered = self.tracker.answered_beacon(copy);
             if !sent.is_some_and(|it| it.is_in_flight(local, context, answered, &progress)) {
-                self.streams.wait_for_chunk(copy, progress);
+                self.streams.request_chunk(copy, progress);
             }
             return Ok(self.send_chunks(local, context, out)?);
         };
@@ -79,26 +84,27 @@ impl Primary {
         self.tracker.on_subscribe(subscribe, feed);
     }
 
-    /// Tells a copy how its log relates to this one, and feeds it. `delta`: a coalesced delta is possible.
+    /// Sends a follower the divergence point and the catch-up mode, and starts sending data. `allow_delta` permits a
+    /// delta instead of records.
     fn answer_subscription(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         subscribe: Subscribe,
-        delta: bool,
+        allow_delta: bool,
         out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         let copy = subscribe.copy;
-        let (cut, mut mode) = self.log.branch_of(local, context, &subscribe)?;
-        // What differs is no base for a delta either.
-        let begins = subscribe.copying.is_some() && subscribe.delta_since.is_none();
-        // A member goes on with what it has until the managers can spare it.
-        let may_begin = local.row().joining.contains(&copy) || local.may_join_anew(copy);
-        let records = mode == BranchMode::Records;
-        if records && self.scrubs.is_to_begin_anew(copy, begins) && may_begin {
+        let (cut, mut mode) = self.log.compare_logs(local, context, &subscribe)?;
+        // A follower that failed a scrub must be rebuilt: its objects are no base for records or a delta.
+        let is_rebuilding = subscribe.copying.is_some() && subscribe.delta_since.is_none();
+        // A member of the in-sync set keeps its contents until the managers can do without it.
+        let may_rebuild = local.assignment().joining.contains(&copy) || local.may_demote(copy);
+        let sends_records = mode == BranchMode::Records;
+        if sends_records && self.scrubs.update_rebuild(copy, is_rebuilding) && may_rebuild {
             mode = BranchMode::Rebuild;
         }
-        let offer = match delta && mode == BranchMode::Records && self.serving {
+        let offer = match allow_delta && mode == BranchMode::Records && self.serving {
             true => {
                 let (log, tracker) = (&self.log, &self.tracker);
                 self.deltas
@@ -119,8 +125,8 @@ impl Primary {
             self.register(local, &subscribe, feed);
         }
         if mode == BranchMode::Rebuild {
-            self.tracker.on_begins_anew(copy);
-            self.joining.begins_anew(local, copy, out);
+            self.tracker.on_rebuild(copy);
+            self.joining.on_rebuild(local, copy, out);
         }
         let branch = Branch {
             epoch: self.epoch(),
@@ -132,11 +138,11 @@ impl Primary {
             to: copy.node,
             message: Message::Branch(branch),
         });
-        self.feed(local, context, out)?;
-        self.on_copies_moved(local, context, out)
+        self.replicate(local, context, out)?;
+        self.on_follower_progress(local, context, out)
     }
 
-    // ---- copies that are far behind
+    // ---- followers that are far behind
 
     pub(super) fn send_chunks(
         &mut self,
@@ -144,15 +150,15 @@ impl Primary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if self.streams.has_waiting() && !self.log.trim_points().tell_of(local.base()) {
-            // A new primary has not looked at its log yet, and a full copy may need all of it.
-            self.log.look_back(local, context)?;
+        if self.streams.has_chunk_requests() && !self.log.trim_points().can_estimate(local.base()) {
+            // A new primary has not sampled the size of its log yet, and a full copy may need the whole log.
+            self.log.sample_inherited(local, context)?;
         }
         let (log, tracker) = (&self.log, &self.tracker);
         full_copy::send_chunks(local, context, log, tracker, &mut self.streams, out)
     }
 
-    /// A step of each delta that is being made.
+    /// Runs one step of each delta in progress.
     pub(super) fn advance_deltas(
         &mut self,
         local: &mut LocalCopy,
@@ -162,7 +168,7 @@ impl Primary {
         for copy in self.deltas.copies() {
             self.advance_delta(local, context, copy, out)?;
         }
-        self.deltas.unask(local, out);
+        self.deltas.withdraw_demotions(local, out);
         Ok(())
     }
 
@@ -184,9 +190,9 @@ impl Primary {
     }
 }
 
-/// Whether the log no longer has the records that a full copy needs after its chunks. It would be told to begin again after the last
-/// chunk, for the log never reaches further back than now; so it is told before the next one. The first chunk says where its records begin.
-fn is_in_vain(local: &LocalCopy, subscribe: &Subscribe) -> bool {
+/// Whether the records that a full copy needs after its chunks have already been trimmed. The follower would have to
+/// restart after the last chunk, so it is restarted now. The first chunk determines where these records begin.
+fn is_copy_outdated(local: &LocalCopy, subscribe: &Subscribe) -> bool {
     let has_begun = subscribe.copying != Some(CopyProgress::Objects { after: None });
     has_begun && subscribe.delta_since.is_none() && subscribe.position < local.base()
 }

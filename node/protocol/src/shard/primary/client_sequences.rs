@@ -1,7 +1,8 @@
-//! The request numbers of each client: at or below its floor nothing runs any more, and above its newest there is no dedup entry.
+//! Caches two sequence numbers per client: its *floor*, at or below which no request may run any more, and its *newest*
+//! number, above which no dedup entry exists.
 //!
-//! Both are looked up once for each client and remembered. So the store is asked for the entry of a request only where there may be
-//! one, and not for each new request in vain.
+//! Both are read from the store once per client. A new request, with a number above the newest, then needs no store
+//! lookup for its dedup entry.
 
 use crate::record::expiry::{ClientState, client_state_id};
 use crate::shard::effect::Context;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use understudy_proto::{ClientId, RequestId, Sequence};
 
-/// Clients that are remembered. With one more all are looked up anew.
+/// The maximum number of cached clients. The cache is cleared when it overflows.
 const CLIENTS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
@@ -22,21 +23,21 @@ pub struct ClientSequences {
 #[derive(Debug)]
 struct SequenceRange {
     floor: Sequence,
-    /// No entry has a higher number.
+    /// An upper bound on the sequence numbers of the client's dedup entries.
     newest: Sequence,
 }
 
 impl ClientSequences {
-    /// Whether the request may have an entry. It is taken to have one from now on.
-    pub fn may_have_entry(
+    /// Returns whether the request may already have a dedup entry, and assumes from now on that it has one.
+    pub fn observe(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
-        let known = self.known(local, context, id.client)?;
-        let may_have = id.sequence <= known.newest;
-        known.newest = known.newest.max(id.sequence);
+        let range = self.load(local, context, id.client)?;
+        let may_have = id.sequence <= range.newest;
+        range.newest = range.newest.max(id.sequence);
         Ok(may_have)
     }
 
@@ -46,34 +47,34 @@ impl ClientSequences {
         context: &Context<'_>,
         client: ClientId,
     ) -> Result<Sequence, StoreError> {
-        Ok(self.known(local, context, client)?.floor)
+        Ok(self.load(local, context, client)?.floor)
     }
 
-    /// The floor of a client rises with a record that is about to be logged.
+    /// Raises a client's floor, for an expiry record that is about to be logged.
     pub fn raise_floor(&mut self, client: ClientId, floor: Sequence) {
-        if let Some(known) = self.clients.get_mut(&client) {
-            known.floor = floor;
+        if let Some(range) = self.clients.get_mut(&client) {
+            range.floor = floor;
         }
     }
 
-    /// Nothing stays of the client.
+    /// Removes a client whose dedup state has expired completely.
     pub fn forget(&mut self, client: ClientId) {
         self.clients.remove(&client);
     }
 
-    /// The request gets an entry, and perhaps nobody asked for it here.
-    pub fn has_entry(&mut self, id: RequestId) {
-        if let Some(known) = self.clients.get_mut(&id.client) {
-            known.newest = known.newest.max(id.sequence);
+    /// Records that the request is getting a dedup entry, possibly without having passed through `observe`.
+    pub fn on_entry(&mut self, id: RequestId) {
+        if let Some(range) = self.clients.get_mut(&id.client) {
+            range.newest = range.newest.max(id.sequence);
         }
     }
 
-    /// Requests of any clients got entries, and not because they were asked for here.
-    pub fn forget_all(&mut self) {
+    /// Clears the cache, because requests of any clients got dedup entries without passing through `observe`.
+    pub fn clear(&mut self) {
         self.clients.clear();
     }
 
-    fn known(
+    fn load(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -83,12 +84,14 @@ impl ClientSequences {
             self.clients.clear();
         }
         match self.clients.entry(client) {
-            Entry::Occupied(known) => Ok(known.into_mut()),
-            Entry::Vacant(place) => {
+            Entry::Occupied(range) => Ok(range.into_mut()),
+            Entry::Vacant(slot) => {
                 let state = local.dedup(context, client_state_id(client))?;
-                let floor = state.map_or(Sequence(0), |(_, entry)| ClientState::of(&entry).floor);
-                let newest = local.newest_request(context, client)?;
-                Ok(place.insert(SequenceRange { floor, newest }))
+                let floor = state.map_or(Sequence(0), |(_, entry)| {
+                    ClientState::from_entry(&entry).floor
+                });
+                let newest = local.newest_sequence(context, client)?;
+                Ok(slot.insert(SequenceRange { floor, newest }))
             }
         }
     }

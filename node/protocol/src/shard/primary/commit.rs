@@ -1,77 +1,80 @@
-//! in_sync: how far everything is committed, and who the primary asks to enter or leave the set.
+//! Computes the commit point of an `in_sync` shard, and requests changes to its in-sync set.
 //!
-//! A record is committed when every copy that is demanded has it durable: the members of the set in the newest row, and a copy
-//! that this primary asked to add, from before it asked. Acknowledgements count on this epoch's streams only. Nothing commits
-//! while the row's set is below its minimum, and nothing of an earlier epoch before this epoch's start. Only then the values
-//! enter the objects, in the log's order, in the batch that moves the commit point.
+//! A record is committed when it is durable on every *required* replica: the members of the set in the newest
+//! assignment, and each replica that this primary wants to add. Such a replica is required even before the primary
+//! sends the request to add it. Only acknowledgements from this epoch count. Nothing commits while the set is below its
+//! minimum size, and no record of an earlier epoch commits before this epoch's first record. The batch that advances
+//! the commit point applies the records to the objects, in log order.
 
-use super::asking::Asking;
+use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::InSyncSet;
-use crate::shard::effect::{Ask, Context, Effect};
+use crate::shard::effect::{AssignmentRequest, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::time::Instant;
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, LogPosition, Revision};
 
-/// What a primary knows of its in-sync set beyond the row.
+/// The primary's pending changes to the in-sync set.
 #[derive(Debug, Default)]
-pub struct Members {
-    /// Asked to be added.
-    adding: Asking,
-    /// Asked to be dropped, upon this row.
+pub struct InSyncChanges {
+    /// The replicas that are being added.
+    adding: PendingAdditions,
+    /// The members whose removal was requested under the current assignment.
     dropping: BTreeSet<CopyId>,
-    /// What a new member had to have when the last pulse went.
-    everything: LogPosition,
+    /// The position that a new member had to reach at the last heartbeat (pulse).
+    last_target: LogPosition,
 }
 
-impl Members {
-    /// Up to where everything is committed by now, as far as it may be counted. `start`: the epoch's first record.
-    pub fn committed(
+impl InSyncChanges {
+    /// Returns the position up to which the log can be committed now, or `None` if nothing can be. `start` is the
+    /// epoch's first record.
+    pub fn commit_target(
         &self,
         local: &LocalCopy,
         tracker: &Tracker,
         start: LogPosition,
     ) -> Option<LogPosition> {
         let set = local.in_sync_set()?;
-        if !set.commits() {
+        if !set.can_commit() {
             return None;
         }
-        let demanded = self.demanded(local, set).into_iter();
-        let there = demanded.map(|copy| tracker.durable(copy));
-        let upto = there.fold(local.durable(), LogPosition::min);
+        let required = self.required(local, set).into_iter();
+        let acked = required.map(|copy| tracker.durable(copy));
+        let upto = acked.fold(local.durable(), LogPosition::min);
         (upto >= start).then_some(upto)
     }
 
-    /// Whose acknowledgements are needed, this copy's own aside.
-    fn demanded(&self, local: &LocalCopy, set: &InSyncSet) -> BTreeSet<CopyId> {
-        let mut demanded = set.members.clone();
-        demanded.extend(self.adding.copies());
-        demanded.remove(&local.id());
-        demanded
+    /// Returns the other replicas whose acknowledgements a commit requires.
+    fn required(&self, local: &LocalCopy, set: &InSyncSet) -> BTreeSet<CopyId> {
+        let mut required = set.members.clone();
+        required.extend(self.adding.copies());
+        required.remove(&local.id());
+        required
     }
 
-    /// Whether nothing more is committed before the managers let somebody in, or go. If they do not hear this primary, it stands in the way
-    /// of another one.
+    /// Whether commits are blocked until the managers add or remove a member. If such a primary cannot reach the
+    /// managers, it is useless, and its lease only prevents another replica from taking over.
     pub fn needs_managers(&self, local: &LocalCopy, tracker: &Tracker, now: Instant) -> bool {
         let Some(set) = local.in_sync_set() else {
             return false;
         };
-        let demanded = self.demanded(local, set);
-        !set.commits()
-            || demanded
+        let required = self.required(local, set);
+        !set.can_commit()
+            || required
                 .iter()
                 .any(|copy| tracker.is_stuck(local, *copy, now))
     }
 
-    /// A newer row answers what was asked at an older revision: the copy is a member now, or never becomes one upon that.
-    pub fn on_row(&mut self, set: &InSyncSet, revision: Revision) {
-        self.adding.on_row(&set.members, revision);
+    /// Settles the requests that were based on an older assignment. Each was either applied, or never will be.
+    pub fn on_assignment(&mut self, set: &InSyncSet, revision: Revision) {
+        self.adding.on_assignment(&set.members, revision);
         self.dropping.clear();
     }
 
-    /// Once an interval: asks to drop who is stuck, and to add who has everything. `start`: the epoch's first record.
-    pub fn keep(
+    /// Requests the removal of stuck members, and the addition of replicas that have caught up. Called once per
+    /// heartbeat interval. `start` is the epoch's first record.
+    pub fn maintain(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -83,20 +86,20 @@ impl Members {
             return;
         };
         self.drop_stuck(local, context, start, tracker, out);
-        // An earlier primary may have committed more than this one knows of, but nothing that lies behind the epoch start.
-        let everything = local.committed().map_or(start, |at| at.max(start));
-        let earlier = std::mem::replace(&mut self.everything, everything).max(start);
-        let comes = |copy| tracker.goes_on(local, copy, context.now);
-        // While others write, a copy that is a little slower never has everything. It is nearly there, and once it is demanded nothing is
-        // committed that it lacks.
+        // An earlier primary may have committed more than this one knows, but nothing after the epoch start.
+        let target = local.committed().map_or(start, |at| at.max(start));
+        let previous = std::mem::replace(&mut self.last_target, target).max(start);
+        let progresses = |copy| tracker.is_progressing(local, copy, context.now);
+        // Under load, a slightly slower replica never catches up completely. So it becomes required when it is close,
+        // and from then on no commit can pass it.
         let is_near = |copy: &CopyId| {
-            !set.members.contains(copy) && comes(*copy) && tracker.durable(*copy) >= earlier
+            !set.members.contains(copy) && progresses(*copy) && tracker.durable(*copy) >= previous
         };
         self.adding.begin(local, context, start.epoch, is_near);
-        let (epoch, revision) = (start.epoch, local.row().revision);
-        let is_there = |copy| tracker.durable(copy) >= everything;
-        for copy in self.adding.tell(is_there, comes) {
-            out.push(Effect::Ask(Ask::AddInSync {
+        let (epoch, revision) = (start.epoch, local.assignment().revision);
+        let caught_up = |copy| tracker.durable(copy) >= target;
+        for copy in self.adding.poll_requests(caught_up, progresses) {
+            out.push(Effect::Request(AssignmentRequest::AddInSync {
                 epoch,
                 revision,
                 copy,
@@ -113,18 +116,18 @@ impl Members {
         out: &mut Vec<Effect>,
     ) {
         let members = local.in_sync_set().map(|set| &set.members);
-        let (epoch, revision) = (start.epoch, local.row().revision);
+        let (epoch, revision) = (start.epoch, local.assignment().revision);
         for copy in members.into_iter().flatten().copied() {
-            let ask = Ask::DropInSync {
+            let request = AssignmentRequest::DropInSync {
                 epoch,
                 revision,
                 copy,
             };
             if copy != local.id() && tracker.is_stuck(local, copy, context.now) {
                 self.dropping.insert(copy);
-                out.push(Effect::Ask(ask));
+                out.push(Effect::Request(request));
             } else {
-                out.extend(self.dropping.take(&copy).map(|_| Effect::Unask(ask)));
+                out.extend(self.dropping.take(&copy).map(|_| Effect::Withdraw(request)));
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Requests that name a function: the primary calls it with the newest state, and gets what the record will hold.
+//! Runs a request that names a function instead of operations. The primary calls the function on the newest state, and
+//! logs the operations that it returns.
 //!
-//! What the function looked at by its key and does not write becomes a condition, which holds. So the record says what the request
-//! depends on, and one that a failover cut off is applied again only where that is the same.
+//! Each key that the function reads but does not write becomes a precondition of the record. The record thus states its
+//! dependencies, so that after a failover it is reapplied only if these objects are unchanged.
 
 use super::log::Log;
 use crate::computed::{Call, Computed, State};
@@ -9,7 +10,7 @@ use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::request::{Op, Precondition, Request};
 use crate::shard::effect::Context;
-use crate::shard::local::{Allowance, LocalCopy, storage_failure};
+use crate::shard::local::{LocalCopy, ReadBudget, storage_failure};
 use crate::store::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -21,79 +22,85 @@ use understudy_proto::limits::{
     COMPUTED_OBJECTS_MAX, KEY_BYTES_MAX, OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
 };
 
-/// What came of a call: the answer, and the objects as they were looked at, so that nobody reads them twice.
-pub struct Worked {
+/// The result of a function call: its return value, and the objects that it read, so that they need not be read again.
+pub struct CallResult {
     pub answer: Bytes,
-    pub seen: BTreeMap<Bytes, Option<Object>>,
+    pub read_objects: BTreeMap<Bytes, Option<Object>>,
 }
 
-/// The state as a function sees it.
-struct Newest<'a> {
+/// The newest state of the shard, as presented to a function.
+struct NewestState<'a> {
     local: &'a LocalCopy,
     context: &'a Context<'a>,
     next: LogPosition,
-    allowance: Allowance,
-    /// Asked for by its key: the record will name these.
-    asked: Vec<Bytes>,
-    seen: BTreeMap<Bytes, Option<Object>>,
-    /// A read failed: whatever the function makes of that, the copy cannot go on.
-    broken: Option<StoreError>,
+    budget: ReadBudget,
+    /// The keys that the function read individually. They become preconditions.
+    read_keys: Vec<Bytes>,
+    read_objects: BTreeMap<Bytes, Option<Object>>,
+    /// The error of a failed store read. It fails the replica, even if the function ignores it.
+    store_error: Option<StoreError>,
 }
 
-/// Has the function work out the request, which then has its operations like any other.
+/// Calls the function, and fills in the request's operations and preconditions. The request can then run like any
+/// other.
 pub fn compute(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     call: &Call,
     request: &mut Request,
-) -> Result<Result<Worked, Failure>, StoreError> {
-    let mut state = Newest {
+) -> Result<Result<CallResult, Failure>, StoreError> {
+    let mut state = NewestState {
         local,
         context,
-        next: log.next_pair(local),
-        allowance: Allowance {
+        next: log.next_position(local),
+        budget: ReadBudget {
             objects: COMPUTED_OBJECTS_MAX,
             bytes: COMPUTED_BYTES_MAX,
         },
-        asked: Vec::new(),
-        seen: BTreeMap::new(),
-        broken: None,
+        read_keys: Vec::new(),
+        read_objects: BTreeMap::new(),
+        store_error: None,
     };
     let functions = context.functions;
-    // The state is given up with the failure, so nobody sees it half changed.
+    // After a panic the state is discarded, so a partial change is never observed.
     let computed = catch_unwind(AssertUnwindSafe(|| {
         functions.call(&call.function, &call.input, &mut state)
     }));
-    if let Some(error) = state.broken {
+    if let Some(error) = state.store_error {
         return Err(error);
     }
-    let computed = computed.unwrap_or_else(|_| Err(failed(&call.function)));
-    let checked = computed.and_then(|computed| check(&computed).map(|()| computed));
+    let computed = computed.unwrap_or_else(|_| Err(panicked(&call.function)));
+    let checked = computed.and_then(|computed| check_result(&computed).map(|()| computed));
     let Computed { ops, answer } = match checked {
         Ok(computed) => computed,
         Err(failure) => return Ok(Err(failure)),
     };
-    let preconditions = conditions(state.asked, &state.seen, &ops);
+    let preconditions = conditions(state.read_keys, &state.read_objects, &ops);
     if let Err(failure) = check_content(&ops, &preconditions) {
         return Ok(Err(failure));
     }
     request.preconditions = preconditions;
     request.ops = ops;
-    let seen = state.seen;
-    Ok(Ok(Worked { answer, seen }))
+    let read_objects = state.read_objects;
+    Ok(Ok(CallResult {
+        answer,
+        read_objects,
+    }))
 }
 
-/// It would end the next primary as well if it ended this one.
-fn failed(function: &str) -> Failure {
+/// Returns the error for a function that panicked. The panic must not crash the primary, because a retry would crash
+/// the next primary too.
+fn panicked(function: &str) -> Failure {
     let why = format!(
-        "the function {function} failed on this input, and nothing changed; the node's log says where"
+        "the function {function} failed on this input, and nothing changed; see the node's log for details"
     );
     Failure::no(Reason::Internal, why)
 }
 
-/// As narrow as for what clients ask, but for the number of operations.
-fn check(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
+/// Applies the size limits of client requests to the function's result, with a separate limit on the number of
+/// operations.
+fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
     let bytes = ops.iter().map(Op::size).sum();
     for (what, size, limit) in [
         ("the result's operations", ops.len(), COMPUTED_OBJECTS_MAX),
@@ -109,7 +116,7 @@ fn check(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
         if key.is_empty() || is_reserved(key) || matches!(op, Op::Get { .. }) {
             return Err(Failure::no(
                 Reason::Internal,
-                "a function wrote what none may",
+                "a function returned a forbidden operation",
             ));
         }
         if key.len() > KEY_BYTES_MAX {
@@ -122,7 +129,8 @@ fn check(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The record holds the conditions, too. Leaving some out would hide conflicts after a failover, so the request is refused.
+/// Checks the combined size of operations and preconditions, since the record holds both. Omitting preconditions would
+/// hide conflicts after a failover, so an oversized request is rejected.
 fn check_content(ops: &[Op], conditions: &[Precondition]) -> Result<(), Failure> {
     let conditions = conditions.iter().map(Precondition::size);
     let bytes = ops.iter().map(Op::size).chain(conditions).sum();
@@ -133,10 +141,10 @@ fn check_content(ops: &[Op], conditions: &[Precondition]) -> Result<(), Failure>
     Ok(())
 }
 
-/// What was asked for by key and is not written, as it was found: as many as a request may have.
+/// Returns a precondition for each key that was read but is not written, up to the per-request limit.
 fn conditions(
-    mut asked: Vec<Bytes>,
-    seen: &BTreeMap<Bytes, Option<Object>>,
+    mut read_keys: Vec<Bytes>,
+    read_objects: &BTreeMap<Bytes, Option<Object>>,
     ops: &[Op],
 ) -> Vec<Precondition> {
     if ops.is_empty() {
@@ -144,62 +152,62 @@ fn conditions(
     }
     let mut written: Vec<&Bytes> = ops.iter().map(Op::key).collect();
     written.sort_unstable();
-    asked.sort_unstable();
-    asked.dedup();
-    asked.retain(|key| written.binary_search(&key).is_err());
-    asked.truncate(OPS_PER_REQUEST_MAX);
-    let found = |key: Bytes| match &seen[&key] {
+    read_keys.sort_unstable();
+    read_keys.dedup();
+    read_keys.retain(|key| written.binary_search(&key).is_err());
+    read_keys.truncate(OPS_PER_REQUEST_MAX);
+    let to_condition = |key: Bytes| match &read_objects[&key] {
         Some(object) => Precondition::WrittenAt {
             key,
-            pair: object.last.pair,
+            position: object.last.pair,
         },
         None => Precondition::Absent { key, absent: true },
     };
-    asked.into_iter().map(found).collect()
+    read_keys.into_iter().map(to_condition).collect()
 }
 
-impl Newest<'_> {
-    fn read<T>(&mut self, read: Result<T, StoreError>) -> Result<T, Failure> {
+impl NewestState<'_> {
+    fn record_error<T>(&mut self, read: Result<T, StoreError>) -> Result<T, Failure> {
         read.map_err(|error| {
             let failure = storage_failure(&error);
-            self.broken = Some(error);
+            self.store_error = Some(error);
             failure
         })
     }
 }
 
-fn too_much() -> Failure {
+fn budget_exceeded() -> Failure {
     let why = format!(
-        "the request would look at more than {COMPUTED_OBJECTS_MAX} objects or {COMPUTED_BYTES_MAX} bytes in one shard"
+        "the request would read more than {COMPUTED_OBJECTS_MAX} objects or {COMPUTED_BYTES_MAX} bytes in one shard"
     );
     Failure::no(Reason::TooLarge, why).with("limit", COMPUTED_OBJECTS_MAX.to_string())
 }
 
-impl State for Newest<'_> {
+impl State for NewestState<'_> {
     fn next(&self) -> LogPosition {
         self.next
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<Object>, Failure> {
-        if let Some(seen) = self.seen.get(key) {
-            self.asked.push(key.clone());
+        if let Some(seen) = self.read_objects.get(key) {
+            self.read_keys.push(key.clone());
             return Ok(seen.clone());
         }
-        let found = self.local.newest(self.context, key);
-        let found = self.read(found)?;
-        if !self.allowance.take(key, found.as_ref()) {
-            return Err(too_much());
+        let object = self.local.newest(self.context, key);
+        let object = self.record_error(object)?;
+        if !self.budget.charge(key, object.as_ref()) {
+            return Err(budget_exceeded());
         }
         // Only a key that was read becomes a condition: a function may continue after a failed read.
-        self.asked.push(key.clone());
-        self.seen.insert(key.clone(), found.clone());
-        Ok(found)
+        self.read_keys.push(key.clone());
+        self.read_objects.insert(key.clone(), object.clone());
+        Ok(object)
     }
 
     fn range(&mut self, from: &[u8], to: Option<&[u8]>) -> Result<Vec<(Bytes, Object)>, Failure> {
         match self.first(from, to, usize::MAX, usize::MAX)? {
-            (found, true) => Ok(found),
-            (_, false) => Err(too_much()),
+            (range, true) => Ok(range),
+            (_, false) => Err(budget_exceeded()),
         }
     }
 
@@ -210,18 +218,18 @@ impl State for Newest<'_> {
         objects: usize,
         bytes: usize,
     ) -> Result<(Vec<(Bytes, Object)>, bool), Failure> {
-        let may_take = Allowance {
-            objects: objects.min(self.allowance.objects),
-            bytes: bytes.min(self.allowance.bytes),
+        let granted = ReadBudget {
+            objects: objects.min(self.budget.objects),
+            bytes: bytes.min(self.budget.bytes),
         };
-        let mut left = may_take;
-        let found = self.local.newest_range(self.context, from, to, &mut left);
-        let found = self.read(found)?;
-        self.allowance.objects -= may_take.objects - left.objects;
-        self.allowance.bytes -= may_take.bytes - left.bytes;
-        let seen = found.objects.iter();
-        self.seen
+        let mut left = granted;
+        let range = self.local.newest_range(self.context, from, to, &mut left);
+        let range = self.record_error(range)?;
+        self.budget.objects -= granted.objects - left.objects;
+        self.budget.bytes -= granted.bytes - left.bytes;
+        let seen = range.objects.iter();
+        self.read_objects
             .extend(seen.map(|(key, object)| (key.clone(), Some(object.clone()))));
-        Ok((found.objects, found.are_all))
+        Ok((range.objects, range.is_complete))
     }
 }

@@ -1,13 +1,17 @@
-//! The lifetime of dedup entries: which of them a primary lets go, a little at a time, each as part of a logged record.
+//! Expires dedup entries, which let the primary recognise retried requests. Entries expire incrementally, and each
+//! expiry is a log record.
 //!
-//! What the client marked as answered goes, then the lowest numbers beyond the namespace's count, then what is older than
-//! its age, and everything of a client whose session ended. A floor rises over what went: at or below it a request without
-//! an entry is refused as expired, never run. Nothing goes that was logged after the oldest open cut, or is not yet visible:
-//! what a failover cut off is judged by these entries.
+//! An entry expires if the client has *marked* it (confirmed that it has the response), if the client has more entries
+//! than the namespace keeps (lowest numbers first), if it is older than the namespace's age limit, or if the client's
+//! session has ended. The client's *floor* rises to the last expired number: at or below it, a request without an entry
+//! is rejected as expired and never runs.
 //!
-//! Between two scans of a client its entries are counted in memory. The count may be too low, which only delays an expiry. It
-//! must never be too high, because then young outcomes would be forgotten. So a request counts when its entry is logged: a refused
-//! write and a read leave no entry, and do not count.
+//! An entry does not expire while it is not yet visible to readers, or if it was logged after the oldest *open cut*
+//! (the divergence point of a failover whose orphans may still return). Orphans are reconciled against these entries.
+//!
+//! Between two scans of a client, its entries are counted in memory. The count may be too low, which only delays an
+//! expiry. It must never be too high, because recent outcomes would then expire. So a request is counted when its entry
+//! is logged. Rejected writes and reads leave no entry, and are not counted.
 
 use super::client_sequences::ClientSequences;
 use crate::dedup::DedupEntry;
@@ -23,70 +27,77 @@ use std::collections::{BTreeMap, VecDeque};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence};
 
-/// Bytes of entries that are read in an interval; the record that comes of them is not much larger.
+/// The bytes of entries scanned per heartbeat interval. The resulting record is not much larger.
 const SCAN_BYTES: usize = 512 * 1024;
-/// Of the first page of a client, most of whom have few, and of the others.
+/// The size of a client's first page, which is small because most clients have few entries, and of later pages.
 const FIRST_PAGE_BYTES: usize = 4 * 1024;
 const PAGE_BYTES: usize = 64 * 1024;
-/// What the scan of a client costs at least.
-const SCAN_COSTS: usize = 1024;
-/// A client is scanned when it marked, or wrote, this part of what is kept of it, but not for less than one entry and at
-/// the latest for so many.
-const DUE_PART: u32 = 16;
+/// The minimum charge against the scan budget for each client.
+const CLIENT_SCAN_COST: usize = 1024;
+/// A client is due for a scan after it has written and marked 1/`DUE_DIVISOR` of the retained number of entries. That
+/// threshold is at least 1 and at most `DUE_MAX`.
+const DUE_DIVISOR: u32 = 16;
 const DUE_MAX: u32 = 32;
-/// Who marks nothing is scanned when it wrote this part: so much more than the namespace says may be kept of it.
-const OVER_PART: u32 = 8;
-/// All clients are scanned so many times while an entry grows old.
+/// A client that marks nothing is due after it has written 1/`EXCESS_DIVISOR` of the retained number. It may exceed the
+/// namespace's limit by that much.
+const EXCESS_DIVISOR: u32 = 8;
+/// The number of sweeps over all clients per retention age.
 const SWEEPS_PER_AGE: u64 = 24;
-/// Clients that are remembered as having written. With more all are scanned anew.
+/// The maximum number of clients whose activity is tracked. On overflow the counts are cleared, and a sweep starts.
 const ACTIVE_MAX: usize = 65_536;
 
-/// What a primary knows of its clients beyond the store.
+/// The primary's in-memory state for looking up and expiring dedup entries.
 #[derive(Debug)]
 pub struct DedupExpiry {
     activity: BTreeMap<ClientId, ClientActivity>,
-    /// Each at most once.
+    /// The clients that are due for a scan, each listed at most once.
     due: VecDeque<ClientId>,
     scan: Option<ClientScan>,
-    /// Where the sweep over all clients is; `None`: it rests until then.
+    /// The cursor of the sweep over all clients: the last client visited, or `Some(None)` at the start. `None` while
+    /// waiting for `next_sweep`.
     sweep: Option<Option<ClientId>>,
     next_sweep: Instant,
-    /// The sweep and those that are due take turns.
+    /// Whether the sweep supplied the last client. The sweep and the due clients alternate.
     swept_last: bool,
-    /// (a record, when it was the newest), the oldest first: what lies at or before it is older.
+    /// Samples of the newest position and the time of sampling, oldest first. A record at or before a sampled position
+    /// is at least that old.
     ages: VecDeque<(LogPosition, Instant)>,
-    /// The newest expiry record. The next one waits until it is visible: what is forgotten and not committed has to be
-    /// put back for a copy that is made meanwhile.
-    newest: LogPosition,
+    /// The newest expiry record. The next one waits until this one is visible, because an uncommitted expiry must be
+    /// rolled back in the data of a full copy.
+    last_expiry: LogPosition,
     sequences: ClientSequences,
+    /// The cached expiry state of the whole shard.
     shard: Option<ShardState>,
     retention: DedupRetention,
+    /// The earliest time of the next scan.
     next: Instant,
 }
 
-/// What a client wrote and marked since it was last scanned.
+/// A client's writes and marks since its last scan.
 #[derive(Clone, Copy, Default, Debug)]
 struct ClientActivity {
     entries: u32,
     mark: Sequence,
-    /// The mark as it was then.
+    /// The client's mark at the last scan.
     scanned_upto: Sequence,
-    /// The entries that it left; `None`: they were not counted yet.
-    left: Option<u64>,
+    /// The number of entries that remained after the last scan, or `None` if they have not been counted yet.
+    remaining: Option<u64>,
     due: bool,
 }
 
-/// One client's entries, from the lowest number on. What goes is always a first part of them.
+/// A scan of one client's entries, in sequence order. It first counts the entries, and then expires a prefix of them.
 #[derive(Debug)]
 struct ClientScan {
     client: ClientId,
     mark: Sequence,
+    /// Whether the client's session has ended.
     ended: bool,
+    /// The sequence number of the last entry that was visited.
     after: Sequence,
-    /// Entries so far; all, when they are being taken.
+    /// The number of entries counted so far, which is the total once expiry has started.
     count: u64,
-    /// `None`: they are being counted. Else how many went already.
-    taken: Option<u64>,
+    /// The number of entries expired so far, or `None` while still counting.
+    expired: Option<u64>,
 }
 
 impl DedupExpiry {
@@ -99,7 +110,7 @@ impl DedupExpiry {
             next_sweep: now,
             swept_last: false,
             ages: VecDeque::from([(position, now)]),
-            newest: LogPosition::ZERO,
+            last_expiry: LogPosition::ZERO,
             sequences: ClientSequences::default(),
             shard: None,
             retention,
@@ -109,36 +120,38 @@ impl DedupExpiry {
 
     // ---- new requests
 
-    /// The dedup entry of a request, and the batch that carries it.
+    /// Returns a request's dedup entry, with the number of the batch that writes it.
     pub fn entry(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
-        match self.sequences.may_have_entry(local, context, id)? {
+        match self.sequences.observe(local, context, id)? {
             true => local.dedup(context, id),
             false => Ok(None),
         }
     }
 
-    /// What failovers cut off was recorded again, under the ids of any clients.
+    /// Invalidates the cached sequence numbers, because orphans of any clients were logged again.
     pub fn on_reconciled(&mut self) {
-        self.sequences.forget_all();
+        self.sequences.clear();
     }
 
-    /// An update that waited for consent got its entry. It may have been opened by another primary, and nobody asked for it here.
+    /// Counts the new entry of an update that waited for consent. Another primary may have opened the update, so its id
+    /// may be new here.
     pub fn on_decided(&mut self, update: RequestId) {
-        self.sequences.has_entry(update);
+        self.sequences.on_entry(update);
         self.on_entry(update.client);
     }
 
-    /// A request of the client was logged with a new dedup entry.
+    /// Counts a request of the client that was logged with a new dedup entry.
     pub fn on_entry(&mut self, client: ClientId) {
-        self.note(client, 1, Sequence(0));
+        self.track(client, 1, Sequence(0));
     }
 
-    /// A request that is in no entry: whether it may run, or may have run and been forgotten. Notes what its client marks.
+    /// Checks that a request without a dedup entry may run. It may not if it could have run before and its entry
+    /// expired. Also records the client's mark.
     pub fn check(
         &mut self,
         local: &LocalCopy,
@@ -150,27 +163,27 @@ impl DedupExpiry {
         if id.sequence <= floor {
             let failure = Failure::unknown(
                 Reason::RequestExpired,
-                "what became of this number is no longer kept; it does not run again",
+                "the outcome for this sequence number has expired; the request will not run again",
             );
             return Ok(Err(failure.with("floor", floor.to_string())));
         }
-        let needed = self.shard_state(local, context)?.sessions;
-        if needed > Revision::ZERO && context.clients.revision() < needed {
+        let expired_at = self.shard_state(local, context)?.sessions;
+        if expired_at > Revision::ZERO && context.clients.revision() < expired_at {
             let failure = Failure::no(
                 Reason::Starting,
-                "this node's table of sessions is older than what the shard forgot by; ask again",
+                "this node's session table is older than the one by which the shard expired sessions; retry",
             );
             return Ok(Err(failure));
         }
         let ended = || context.clients.session(id.client) == ClientSession::Ended;
-        if needed > Revision::ZERO && ended() {
+        if expired_at > Revision::ZERO && ended() {
             let failure = Failure::unknown(
                 Reason::RequestExpired,
                 "the session of this client id ended; use another id",
             );
             return Ok(Err(failure));
         }
-        self.note(id.client, 0, mark);
+        self.track(id.client, 0, mark);
         Ok(Ok(()))
     }
 
@@ -187,10 +200,10 @@ impl DedupExpiry {
         Ok(state)
     }
 
-    // ---- what goes
+    // ---- expiry
 
-    /// When entries are scanned again at the earliest.
-    pub fn next(&self) -> Instant {
+    /// Returns the earliest time of the next scan.
+    pub fn next_scan_at(&self) -> Instant {
         let has_work = self.scan.is_some() || self.sweep.is_some() || !self.due.is_empty();
         match has_work {
             true => self.next,
@@ -198,12 +211,12 @@ impl DedupExpiry {
         }
     }
 
-    /// Whether it is time to scan entries again, and what was forgotten last is visible.
+    /// Whether a scan is due, and the last expiry record is visible.
     pub fn is_due(&self, local: &LocalCopy, now: Instant) -> bool {
-        self.newest <= local.visible() && now >= self.next()
+        self.last_expiry <= local.visible() && now >= self.next_scan_at()
     }
 
-    /// Scans some entries, and tells which of them go. `None`: none do.
+    /// Scans some entries, and returns the body of a record that expires them, or `None` if none expire.
     pub fn scan(
         &mut self,
         local: &LocalCopy,
@@ -211,58 +224,58 @@ impl DedupExpiry {
     ) -> Result<Option<ExpiryBody>, StoreError> {
         self.next = context.now.next_beat(local.interval());
         self.retention = context.clients.dedup_retention(local.shard());
-        self.note_age(local.visible(), context.now);
-        let mut gone: Vec<ClientExpiry> = Vec::new();
+        self.sample_age(local.visible(), context.now);
+        let mut expired: Vec<ClientExpiry> = Vec::new();
         let mut budget = SCAN_BYTES;
         while budget > 0 {
             let Some(scan) = self.next_scan(local, context, &mut budget)? else {
                 break;
             };
-            if gone.iter().any(|client| client.client == scan.client) {
-                // Its state is on its way to the log: not twice in one record.
+            if expired.iter().any(|client| client.client == scan.client) {
+                // A client may appear only once per record, because its new state is not logged yet.
                 self.scan = Some(scan);
                 break;
             }
-            gone.extend(self.continue_scan(local, context, scan, &mut budget)?);
+            expired.extend(self.continue_scan(local, context, scan, &mut budget)?);
         }
-        if gone.is_empty() {
+        if expired.is_empty() {
             return Ok(None);
         }
-        gone.sort_by_key(|client| client.client);
-        for client in &gone {
+        expired.sort_by_key(|client| client.client);
+        for client in &expired {
             self.forget(client);
         }
         Ok(Some(ExpiryBody {
             sessions: context.clients.revision(),
             before: shard_entry(local, context)?,
-            clients: gone,
+            clients: expired,
         }))
     }
 
-    /// What goes is in the log, with that record.
-    pub fn is_logged(&mut self, record: LogPosition) {
-        self.newest = record;
+    /// Records the position at which the expiry record was logged.
+    pub fn on_logged(&mut self, record: LogPosition) {
+        self.last_expiry = record;
     }
 
-    fn forget(&mut self, gone: &ClientExpiry) {
-        match gone.floor {
-            Some(floor) => self.sequences.raise_floor(gone.client, floor),
+    fn forget(&mut self, expired: &ClientExpiry) {
+        match expired.floor {
+            Some(floor) => self.sequences.raise_floor(expired.client, floor),
             None => {
-                self.sequences.forget(gone.client);
-                self.activity.remove(&gone.client);
+                self.sequences.forget(expired.client);
+                self.activity.remove(&expired.client);
                 self.shard = None;
             }
         }
     }
 
-    /// The client that is being scanned, or the next one.
+    /// Returns the scan in progress, or starts the scan of the next client.
     fn next_scan(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         budget: &mut usize,
     ) -> Result<Option<ClientScan>, StoreError> {
-        *budget = budget.saturating_sub(SCAN_COSTS);
+        *budget = budget.saturating_sub(CLIENT_SCAN_COST);
         if let Some(scan) = self.scan.take() {
             return Ok(Some(scan));
         }
@@ -272,7 +285,7 @@ impl DedupExpiry {
         let sweeps = !self.swept_last || self.due.is_empty();
         self.swept_last = sweeps;
         let swept = match sweeps {
-            true => self.sweep_on(local, context)?,
+            true => self.advance_sweep(local, context)?,
             false => None,
         };
         let Some(client) = swept.or_else(|| self.next_due()) else {
@@ -281,14 +294,15 @@ impl DedupExpiry {
         let ended = context.clients.session(client) == ClientSession::Ended;
         let mut scan = self.start_scan(client, ended);
         if swept.is_some() {
-            // The sweep counts anew: orphans that came back were not counted, and it sees how old the first ones are.
-            (scan.count, scan.taken) = (0, None);
+            // The sweep recounts, because reconciled orphans were not counted. It also checks the age of the first
+            // entries.
+            (scan.count, scan.expired) = (0, None);
         }
         Ok(Some(scan))
     }
 
-    /// The next client of the sweep over all.
-    fn sweep_on(
+    /// Returns the next client of the sweep over all clients.
+    fn advance_sweep(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -297,7 +311,7 @@ impl DedupExpiry {
             return Ok(None);
         };
         let last = RequestId {
-            // The shard's own state stands first.
+            // The shard's own state sorts before all clients.
             client: after.unwrap_or(shard_state_id().client),
             sequence: Sequence(u64::MAX),
         };
@@ -313,7 +327,8 @@ impl DedupExpiry {
         Ok(next)
     }
 
-    /// Counts the client's entries, then takes those that go, as far as the budget reaches; the rest waits for the next time.
+    /// Counts the client's entries, and then collects the expired ones. If the budget runs out, the scan continues next
+    /// time.
     fn continue_scan(
         &mut self,
         local: &LocalCopy,
@@ -322,10 +337,10 @@ impl DedupExpiry {
         budget: &mut usize,
     ) -> Result<Option<ClientExpiry>, StoreError> {
         let mut removed: Vec<(Sequence, DedupEntry)> = Vec::new();
-        let cut = local.row().oldest_open_cut;
+        let cut = local.assignment().oldest_open_cut;
         let upto = cut.map_or(local.visible(), |cut| cut.min(local.visible()));
-        let (retention, old) = (self.retention, self.old(context.now));
-        let (mut bytes, mut whole) = (FIRST_PAGE_BYTES, true);
+        let (retention, old) = (self.retention, self.old_upto(context.now));
+        let (mut bytes, mut none_held) = (FIRST_PAGE_BYTES, true);
         let finished = loop {
             let after = RequestId {
                 client: scan.client,
@@ -339,26 +354,27 @@ impl DedupExpiry {
             let mut more = !page.done;
             for (id, entry) in page.items {
                 *budget = budget.saturating_sub(entry_bytes(&entry));
-                if let Some(taken) = scan.taken {
-                    // Something that is on its way takes its place, or it may not go: nor may what stands behind it.
-                    let held = entry.pair > upto || local.is_dedup_on_its_way(id);
-                    whole &= !held;
-                    if held || !scan.takes(taken, id.sequence, &entry, &retention, old) {
+                if let Some(expired) = scan.expired {
+                    // The entry must stay if an in-flight batch replaces it, or if it is too recent to expire. All
+                    // later entries then stay too.
+                    let held = entry.position > upto || local.is_dedup_in_flight(id);
+                    none_held &= !held;
+                    if held || !scan.expires(expired, id.sequence, &entry, &retention, old) {
                         more = false;
                         break;
                     }
-                    scan.taken = Some(taken + 1);
+                    scan.expired = Some(expired + 1);
                     removed.push((id.sequence, entry));
                 } else {
                     scan.count += 1;
                 }
                 scan.after = id.sequence;
             }
-            match (more, scan.taken) {
+            match (more, scan.expired) {
                 (true, _) if *budget == 0 => break false,
                 (true, _) => {}
                 (false, None) => {
-                    (scan.after, scan.taken) = (Sequence(0), Some(0));
+                    (scan.after, scan.expired) = (Sequence(0), Some(0));
                     // Counting can take several intervals, and has included the entries that were logged meanwhile.
                     if let Some(activity) = self.activity.get_mut(&scan.client) {
                         activity.entries = 0;
@@ -371,45 +387,48 @@ impl DedupExpiry {
                 (false, Some(_)) => break true,
             }
         };
-        let taken = scan.taken.unwrap_or(0);
-        let all = finished && scan.ended && whole;
+        let expired = scan.expired.unwrap_or(0);
+        let removes_client = finished && scan.ended && none_held;
         let client = scan.client;
         if finished {
             if let Some(activity) = self.activity.get_mut(&client) {
-                activity.left = Some(scan.count - taken.min(scan.count));
+                activity.remaining = Some(scan.count - expired.min(scan.count));
             }
         } else {
             self.scan = Some(scan);
         }
         let before = local.dedup(context, client_state_id(client))?;
         let before = before.map(|(_, entry)| entry);
-        if removed.is_empty() && !(all && before.is_some()) {
+        if removed.is_empty() && !(removes_client && before.is_some()) {
             return Ok(None);
         }
         let old_floor = before
             .as_ref()
-            .map_or(Sequence(0), |entry| ClientState::of(entry).floor);
+            .map_or(Sequence(0), |entry| ClientState::from_entry(entry).floor);
         let last = removed.last().map_or(Sequence(0), |(last, _)| *last);
         Ok(Some(ClientExpiry {
             client,
-            floor: (!all).then_some(old_floor.max(last)),
+            floor: (!removes_client).then_some(old_floor.max(last)),
             before,
             removed,
         }))
     }
 
-    // ---- what it remembers
+    // ---- activity tracking
 
-    /// Counts new entries of a client, and notes up to which number the client needs no responses.
-    fn note(&mut self, client: ClientId, entries: u32, mark: Sequence) {
-        let kept = self.retention.entries;
-        let enough = (kept / DUE_PART).clamp(1, DUE_MAX);
+    /// Counts new entries of a client, and records its mark: the sequence number up to which it needs no responses.
+    fn track(&mut self, client: ClientId, entries: u32, mark: Sequence) {
+        let retained = self.retention.entries;
+        let threshold = (retained / DUE_DIVISOR).clamp(1, DUE_MAX);
         let activity = self.activity.entry(client).or_default();
         activity.entries += entries;
         activity.mark = activity.mark.max(mark);
         let marked = activity.mark.0 - activity.scanned_upto.0;
-        let many = activity.entries >= enough.max(kept / OVER_PART);
-        if !activity.due && activity.entries >= enough && (marked >= u64::from(enough) || many) {
+        let has_excess = activity.entries >= threshold.max(retained / EXCESS_DIVISOR);
+        if !activity.due
+            && activity.entries >= threshold
+            && (marked >= u64::from(threshold) || has_excess)
+        {
             activity.due = true;
             self.due.push_back(client);
         }
@@ -420,7 +439,7 @@ impl DedupExpiry {
         }
     }
 
-    /// The first that is still due: the sweep may have come by meanwhile.
+    /// Returns the first queued client that is still due. The sweep may have scanned a queued client meanwhile.
     fn next_due(&mut self) -> Option<ClientId> {
         while let Some(client) = self.due.pop_front() {
             if self
@@ -434,14 +453,14 @@ impl DedupExpiry {
         None
     }
 
-    fn note_age(&mut self, newest: LogPosition, now: Instant) {
+    fn sample_age(&mut self, newest: LogPosition, now: Instant) {
         let age = self.retention.age;
         let step = Duration(age.0 / SWEEPS_PER_AGE);
-        let (last, at) = *self.ages.back().expect("there is always one");
+        let (last, at) = *self.ages.back().expect("there is at least one sample");
         if newest > last && now.since(at) >= step {
             self.ages.push_back((newest, now));
         }
-        // The last one that is old enough stands for those before it.
+        // The newest sample that is old enough makes all earlier samples redundant.
         while self
             .ages
             .get(1)
@@ -451,19 +470,19 @@ impl DedupExpiry {
         }
     }
 
-    /// What lies at or before it is old.
-    fn old(&self, now: Instant) -> LogPosition {
+    /// Returns the position up to which records are older than the retention age.
+    fn old_upto(&self, now: Instant) -> LogPosition {
         let old = |(_, at): &&(LogPosition, Instant)| now.since(*at) >= self.retention.age;
         self.ages
             .front()
             .filter(old)
-            .map_or(LogPosition::ZERO, |(pair, _)| *pair)
+            .map_or(LogPosition::ZERO, |(position, _)| *position)
     }
 
-    /// Begins with a client. One that was counted before needs no counting again.
+    /// Starts the scan of a client. The counting pass is skipped if the client's count is already known.
     fn start_scan(&mut self, client: ClientId, ended: bool) -> ClientScan {
         let activity = self.activity.get(&client).copied().unwrap_or_default();
-        let known = activity.left.filter(|_| activity.due && !ended);
+        let known = activity.remaining.filter(|_| activity.due && !ended);
         let count = known.map_or(0, |left| left + u64::from(activity.entries));
         if let Some(known) = self.activity.get_mut(&client) {
             (known.due, known.entries, known.scanned_upto) = (false, 0, known.mark);
@@ -474,57 +493,57 @@ impl DedupExpiry {
             ended,
             after: Sequence(0),
             count,
-            taken: known.map(|_| 0),
+            expired: known.map(|_| 0),
         }
     }
 }
 
 impl ClientScan {
-    /// Whether the next entry goes, now that all before it did.
-    fn takes(
+    /// Whether the next entry expires, given that all earlier entries of the client did.
+    fn expires(
         &self,
-        taken: u64,
+        expired: u64,
         sequence: Sequence,
         entry: &DedupEntry,
         retention: &DedupRetention,
         old: LogPosition,
     ) -> bool {
-        let over = self.count.saturating_sub(u64::from(retention.entries));
-        self.ended || sequence <= self.mark || taken < over || entry.pair <= old
+        let excess = self.count.saturating_sub(u64::from(retention.entries));
+        self.ended || sequence <= self.mark || expired < excess || entry.position <= old
     }
 }
 
-/// Whether an orphan without an entry here may have run on this branch, after the two had parted, and been forgotten.
+/// Whether an orphan without a dedup entry may have run on this branch after the divergence point, with its entry
+/// expiring since.
 pub fn may_have_run(
     local: &LocalCopy,
     context: &Context<'_>,
     client: ClientId,
-    parted: LogPosition,
+    diverged_at: LogPosition,
 ) -> Result<bool, StoreError> {
     let state = local.dedup(context, client_state_id(client))?;
     let own = state.map_or(LogPosition::ZERO, |(_, entry)| {
-        ClientState::of(&entry).removed
+        ClientState::from_entry(&entry).removed
     });
     let shard = shard_state(local, context)?;
-    // Of a client that is known to be there still, not everything went.
-    let is_there = context.clients.session(client) == ClientSession::Open
+    // A client whose session is known to be open was never removed completely, so its own state is sufficient.
+    let is_open = context.clients.session(client) == ClientSession::Open
         && context.clients.revision() >= shard.sessions;
-    let removed = if is_there {
-        own
-    } else {
-        own.max(shard.removed)
-    };
-    Ok(parted < removed)
+    let removed = if is_open { own } else { own.max(shard.removed) };
+    Ok(diverged_at < removed)
 }
 
 fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, StoreError> {
     let entry = shard_entry(local, context)?;
-    Ok(entry.as_ref().map(ShardState::of).unwrap_or_default())
+    Ok(entry
+        .as_ref()
+        .map(ShardState::from_entry)
+        .unwrap_or_default())
 }
 
 fn shard_entry(local: &LocalCopy, context: &Context<'_>) -> Result<Option<DedupEntry>, StoreError> {
-    let found = local.dedup(context, shard_state_id())?;
-    Ok(found.map(|(_, entry)| entry))
+    let entry = local.dedup(context, shard_state_id())?;
+    Ok(entry.map(|(_, entry)| entry))
 }
 
 fn entry_bytes(entry: &DedupEntry) -> usize {

@@ -1,10 +1,13 @@
-//! What this log deleted since a failover. An object that is absent has no last writer: whether it is as an orphan found it, only
-//! its last deletion tells.
+//! Tracks the deletions in this log since a failover, for reconciling *orphans* (records that the failover left on the
+//! old primary). An absent object has no last writer, so only its last deletion shows whether it changed since an
+//! orphan saw it absent.
 //!
-//! A client may also delete an object that is absent only because its write was cut off. That changes nothing here, and yet the write must
-//! not come back over it. So such a deletion *in vain* is noted, too, with the log position where it ran.
+//! A client may also delete an object that is absent only because the write that created it was orphaned. That *no-op
+//! deletion* changes nothing here, but the orphan must not be reapplied after it. So no-op deletions are tracked too,
+//! with the position at which they ran.
 //!
-//! While a cut is open a primary notes what it deletes. Of the log before, it reads as much as an orphan needs.
+//! While a failover's orphans may still return (an *open cut*), the primary tracks its deletions as it logs them. It
+//! reads the earlier log only as far as an orphan requires.
 
 use crate::outcome::Outcome;
 use crate::record::change::{Change, ObjectChange};
@@ -16,163 +19,168 @@ use crate::store::StoreError;
 use std::collections::BTreeMap;
 use understudy_proto::{LogPosition, Version};
 
-/// Objects whose last deletion is remembered, about 2 MB. With more it is as if the log began there: then it cannot be told.
+/// The maximum number of tracked deletions, about 2 MB. On overflow the history is dropped, and orphans that need it
+/// become conflicts.
 const DELETED_MAX: usize = 65_536;
-/// Bytes of log that are read in one step.
+/// The bytes of log read in one step.
 const READ_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Deletions {
-    noted: Option<Noted>,
+    index: Option<DeletionIndex>,
 }
 
-/// The last deletion of each object after a record.
+/// The last deletion of each object after the position `after`.
 #[derive(Debug)]
-struct Noted {
+struct DeletionIndex {
     after: LogPosition,
-    /// By the hash of the key. Deletions in vain have another hash.
+    /// The position of the last deletion, by key hash. No-op deletions use a different hash.
     last: BTreeMap<u64, LogPosition>,
-    /// Nothing is known of what was deleted before this.
-    least: LogPosition,
-    /// The log is being read after a record; the next version.
+    /// The lowest position to which the index may be extended. Earlier history was dropped.
+    lower_limit: LogPosition,
+    /// The log read in progress: the position after which it started, and the next version to read.
     reading: Option<(LogPosition, Version)>,
 }
 
-/// Whether all deletions after a record are known.
+/// Whether the index covers all deletions after a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reached {
-    Yes,
-    /// More of the log has to be read.
+pub enum Coverage {
+    Complete,
+    /// More of the log must be read.
     NotYet,
+    /// The log was trimmed, or the index overflowed.
     Never,
 }
 
 impl Deletions {
-    /// Notes what is deleted from here on.
+    /// Starts tracking the deletions after `end`.
     pub fn after(end: LogPosition) -> Deletions {
         Deletions {
-            noted: Some(Noted::after(end)),
+            index: Some(DeletionIndex::after(end)),
         }
     }
 
-    /// A record is logged.
-    pub fn note(&mut self, record: &Record) {
-        if let Some(noted) = &mut self.noted {
-            noted.note(record);
+    /// Tracks the deletions of a newly logged record.
+    pub fn on_logged(&mut self, record: &Record) {
+        if let Some(index) = &mut self.index {
+            index.on_logged(record);
         }
     }
 
-    /// Reads on until everything is known that was deleted after a record of this log.
-    pub fn reach(
+    /// Reads one more step of the log, if needed to cover all deletions after `to`.
+    pub fn extend_to(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         to: LogPosition,
-    ) -> Result<Reached, StoreError> {
-        let begin = || Noted::after(local.position());
-        let noted = self.noted.get_or_insert_with(begin);
-        if noted.after > to && to >= noted.least.max(local.base()) {
-            noted.read(local, context, to)?;
+    ) -> Result<Coverage, StoreError> {
+        let begin = || DeletionIndex::after(local.position());
+        let index = self.index.get_or_insert_with(begin);
+        if index.after > to && to >= index.lower_limit.max(local.base()) {
+            index.read(local, context, to)?;
         }
-        Ok(noted.reached(local, to))
+        Ok(index.coverage(local, to))
     }
 
-    /// When the object was last deleted, after a record that was reached.
-    pub fn last_after(&self, pair: LogPosition, key: &[u8]) -> Option<LogPosition> {
-        let last = self.noted.as_ref()?.last.get(&hash(key)).copied();
-        last.filter(|last| *last > pair)
+    /// Returns the object's last deletion after `position`, which the index must cover.
+    pub fn last_after(&self, position: LogPosition, key: &[u8]) -> Option<LogPosition> {
+        let last = self.index.as_ref()?.last.get(&hash(key)).copied();
+        last.filter(|last| *last > position)
     }
 
-    /// Whether a request that ran after that log position, on whichever branch, was to delete the object and found none.
-    pub fn is_deleted_in_vain_after(&self, ran: LogPosition, key: &[u8]) -> bool {
-        let noted = self.noted.as_ref();
-        let last = noted.and_then(|noted| noted.last.get(&hash_in_vain(key)));
+    /// Whether a request that ran after the position `ran`, on any branch, tried to delete the object while it was
+    /// absent.
+    pub fn has_noop_delete_after(&self, ran: LogPosition, key: &[u8]) -> bool {
+        let index = self.index.as_ref();
+        let last = index.and_then(|index| index.last.get(&noop_hash(key)));
         last.is_some_and(|last| *last > ran)
     }
 
-    /// Whether everything is known that was deleted after a record.
-    pub fn reaches(&self, pair: LogPosition) -> bool {
-        self.noted.as_ref().is_some_and(|noted| noted.after <= pair)
+    /// Whether the index covers all deletions after `position`.
+    pub fn covers(&self, position: LogPosition) -> bool {
+        self.index
+            .as_ref()
+            .is_some_and(|index| index.after <= position)
     }
 }
 
-impl Noted {
-    fn after(end: LogPosition) -> Noted {
-        Noted {
+impl DeletionIndex {
+    fn after(end: LogPosition) -> DeletionIndex {
+        DeletionIndex {
             after: end,
             last: BTreeMap::new(),
-            least: LogPosition::ZERO,
+            lower_limit: LogPosition::ZERO,
             reading: None,
         }
     }
 
-    fn reached(&self, local: &LocalCopy, to: LogPosition) -> Reached {
+    fn coverage(&self, local: &LocalCopy, to: LogPosition) -> Coverage {
         match self.after <= to {
-            true => Reached::Yes,
-            false if to < self.least.max(local.base()) => Reached::Never,
-            false => Reached::NotYet,
+            true => Coverage::Complete,
+            false if to < self.lower_limit.max(local.base()) => Coverage::Never,
+            false => Coverage::NotYet,
         }
     }
 
-    /// The newest record of the log.
-    fn note(&mut self, record: &Record) {
-        self.take(record);
+    /// Adds the newest record of the log, and resets the index if it overflows.
+    fn on_logged(&mut self, record: &Record) {
+        self.add(record);
         if self.last.len() > DELETED_MAX {
-            *self = Noted {
-                least: record.pair,
-                ..Noted::after(record.pair)
+            *self = DeletionIndex {
+                lower_limit: record.position,
+                ..DeletionIndex::after(record.position)
             };
         }
     }
 
-    fn take(&mut self, record: &Record) {
+    fn add(&mut self, record: &Record) {
         for change in record.changes().iter().filter(|change| deletes(change)) {
             let last = self.last.entry(hash(&change.key)).or_default();
-            *last = record.pair.max(*last);
+            *last = record.position.max(*last);
         }
         if let Body::Request(body) = &record.body {
-            for key in deleted_in_vain(body) {
-                let last = self.last.entry(hash_in_vain(key)).or_default();
-                *last = body.ran_at(record.pair).max(*last);
+            for key in noop_deletes(body) {
+                let last = self.last.entry(noop_hash(key)).or_default();
+                *last = body.ran_at(record.position).max(*last);
             }
         }
     }
 
-    /// One step through the log between a record and what is known.
+    /// Reads one step of the log between `to` and the start of the covered range.
     fn read(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         to: LogPosition,
     ) -> Result<(), StoreError> {
-        // Where the log was trimmed further than it was read, nobody knows any more what lay between.
-        let is_there = |next: &Version| *next > local.base().version;
-        let under_way = self.reading;
-        let under_way = under_way.filter(|(from, next)| *from <= to && is_there(next));
-        let (from, next) = under_way.unwrap_or((to, to.version.next()));
+        // If trimming has passed the read cursor, the records in between are lost and the read cannot resume.
+        let is_retained = |next: &Version| *next > local.base().version;
+        let resumed = self.reading;
+        let resumed = resumed.filter(|(from, next)| *from <= to && is_retained(next));
+        let (from, next) = resumed.unwrap_or((to, to.version.next()));
         let (shard, generation) = (local.shard(), local.generation());
-        let (stored, known) = (context.stored, self.after);
+        let (stored, covered_after) = (context.stored, self.after);
         let records = stored.records(shard, generation, next, READ_BYTES)?;
         self.reading = Some((from, next));
         for encoded in records {
             let corrupt = |malformed| {
                 StoreError::Corrupt(format!(
                     "shard {shard}: record {}: {malformed}",
-                    encoded.pair
+                    encoded.position
                 ))
             };
             let (record, _) = Record::decode(&encoded.bytes).map_err(corrupt)?;
-            if record.pair > known {
+            if record.position > covered_after {
                 break;
             }
-            self.take(&record);
-            self.reading = Some((from, record.pair.version.next()));
+            self.add(&record);
+            self.reading = Some((from, record.position.version.next()));
             if self.last.len() > DELETED_MAX {
-                self.last.retain(|_, last| *last > known);
-                (self.least, self.reading) = (known, None);
+                self.last.retain(|_, last| *last > covered_after);
+                (self.lower_limit, self.reading) = (covered_after, None);
                 break;
             }
-            if record.pair == known {
+            if record.position == covered_after {
                 (self.after, self.reading) = (from, None);
             }
         }
@@ -180,14 +188,14 @@ impl Noted {
     }
 }
 
-/// Whether the object may be gone with it. What is absent was last written by such a change.
+/// Whether the change may delete the object. The last write of every deleted object is such a change.
 fn deletes(change: &ObjectChange) -> bool {
     let mut components = change.components.iter();
     components.any(|component| matches!(component.change, Change::Set { new: None, .. }))
 }
 
-/// The objects that the request was to delete, and that were absent.
-fn deleted_in_vain(body: &RequestBody) -> impl Iterator<Item = &[u8]> {
+/// Returns the keys that the request tried to delete while they were absent.
+fn noop_deletes(body: &RequestBody) -> impl Iterator<Item = &[u8]> {
     let applied = matches!(body.outcome, Outcome::Applied(_));
     body.ops.iter().filter_map(move |op| {
         let Op::Delete { key } = op else { return None };
@@ -200,6 +208,6 @@ fn hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key)
 }
 
-fn hash_in_vain(key: &[u8]) -> u64 {
+fn noop_hash(key: &[u8]) -> u64 {
     !hash(key)
 }

@@ -1,17 +1,21 @@
-//! A coalesced delta at the primary that makes it: the log after a copy's position is scanned once, in small steps, and what
-//! it wrote is remembered by name. When the last states of these are fewer bytes than the records, they are sent in chunks,
-//! each read as it is at that moment; the records after the end of the scan bring all of it to one point.
+//! Produces *deltas* for followers that are far behind. A delta has the latest state of each object that changed since
+//! the follower's position, and is sent instead of the records.
 //!
-//! Nothing is kept open, and memory is bounded: whoever would pass the bound gets the records. A copy whose delta broke off
-//! goes on at its last key; when the primary forgot the scan meanwhile, it scans again, perhaps further: what was written
-//! since the first scan comes with the records in any case.
+//! The primary scans the log after the follower's position once, in small steps, and collects the written keys and
+//! request ids. If their latest states take at most half the bytes of the records, they are sent in chunks. Each chunk
+//! is read at the time of sending, and the records after the end of the scan make the result consistent.
 //!
-//! The log of a copy that took a delta begins where the scan ended. If a candidate lacked something before that, it could be the next
-//! primary, and the copy could not undo what that one lacks. So a delta is only for when all candidates have the log up to there.
+//! No snapshot is held, and memory is bounded: a follower whose delta would exceed the bound gets records. An
+//! interrupted delta resumes at its last key. If the primary has dropped the scan by then, it scans again, possibly
+//! further. Writes since the first scan arrive as records in any case.
 //!
-//! A delta may have at most half the bytes of the records that it replaces. If a secondary lacks the log up to the end of the delta for a
-//! second, the copy gets records instead. A secondary that gets a delta is a joining copy until the delta is complete. In-sync copies never
-//! get deltas.
+//! After a delta, the follower's log begins where the scan ended, and the follower cannot undo anything earlier. A
+//! failover candidate that lacks earlier records could become primary and require such an undo. So a delta is sent only
+//! when all candidates have the log up to that point. If a secondary still lacks it after a second, the follower gets
+//! records instead.
+//!
+//! A secondary is demoted to a joining replica until its delta is complete. Members of the in-sync set never get
+//! deltas.
 
 use super::joining::too_far_behind;
 use super::log::Log;
@@ -31,82 +35,85 @@ use std::ops::Bound;
 use understudy_proto::limits::{DELTA_BYTES_MAX, DELTA_ITEMS_PER_STEP, DELTA_READ_BYTES};
 use understudy_proto::{CopyId, Epoch, LogPosition, RequestId};
 
-/// A scan that no copy asked for in so many intervals is forgotten.
-const PATIENCE_INTERVALS: u64 = 50;
-/// The managers are asked for so long to mark a copy as joining.
-const ASKED_INTERVALS: u64 = 10;
-/// A delta must be so many times smaller than the records.
-const WORTH: u64 = 2;
-/// What a name costs in memory beside its bytes.
-const NAME_BYTES: usize = 64;
+/// A scan is dropped if its follower has not resubscribed for this many heartbeat intervals.
+const TIMEOUT_INTERVALS: u64 = 50;
+/// The number of heartbeat intervals for which a ready delta waits for the follower's demotion, and for the other
+/// candidates.
+const READY_WAIT_INTERVALS: u64 = 10;
+/// A delta must be at least this many times smaller than the records.
+const SAVINGS_FACTOR: u64 = 2;
+/// The memory overhead of one tracked key or request id.
+const ITEM_OVERHEAD: usize = 64;
 
-/// The deltas that a primary makes, by the copy that asked.
+/// A primary's delta scans, by follower.
 #[derive(Debug, Default)]
 pub struct Deltas {
     scans: BTreeMap<CopyId, DeltaScan>,
-    /// So many are made of the other shards that are driven together with this one.
-    elsewhere: usize,
-    /// The copies that the managers were asked to mark as joining for a delta, upon this row.
-    asked: BTreeSet<CopyId>,
+    /// The number of scans of the driver's other shards.
+    other_scans: usize,
+    /// The followers whose demotion was requested for a delta, under the current assignment.
+    demoting: BTreeSet<CopyId>,
 }
 
-/// What a copy gets that subscribes from a place on the log.
+/// The catch-up method for a follower whose log is a prefix of the primary's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
     Records,
-    /// It is far behind, and there may be a delta later.
+    /// Records, although the follower is far behind. It may get a delta once no cut is open.
     RecordsForNow,
-    /// A delta, or it is told otherwise later.
+    /// A delta, unless the scan later shows that records are better.
     Delta,
-    /// It is to ask again: too many deltas are being made.
+    /// No response yet, because too many scans are running. The follower retries.
     Later,
 }
 
-/// Of the log for one copy, and of the objects that it wrote.
+/// The scan that prepares one follower's delta.
 #[derive(Debug)]
 struct DeltaScan {
     since: LogPosition,
-    /// The log is read up to here; what comes after it comes with the records.
+    /// The position at which the scan ends. Later writes are sent as records.
     end: LogPosition,
-    /// The newest subscription that was not answered yet, and when one last came.
-    asked: Option<Subscribe>,
-    heard: Instant,
+    /// The newest subscription that has no response yet.
+    pending: Option<Subscribe>,
+    /// The arrival time of the last subscription.
+    last_seen: Instant,
     sent: Option<SentChunk>,
     changes: ChangeSet,
     state: ScanState,
 }
 
-/// How far it came.
+/// The phase of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ScanState {
-    /// The log is read.
+    /// The log is being read.
     Log,
-    /// The objects are looked up, to know their bytes: these and those before are.
-    Weighing { after: Option<Bytes> },
-    /// It can be sent, since then.
+    /// The changed objects are being read to measure their size. The keys up to and including `after` are done.
+    Measuring { after: Option<Bytes> },
+    /// The delta has been ready to send since this time.
     Ready { since: Instant },
-    /// The records are cheaper.
+    /// The delta was abandoned, and the follower gets records.
     Records,
 }
 
-/// What the log wrote after the copy's position.
+/// The keys and dedup entries that the log changed after the follower's position.
 #[derive(Debug)]
 struct ChangeSet {
-    /// All up to here.
+    /// The last record that was scanned.
     upto: LogPosition,
     checksum: u64,
     keys: BTreeSet<Bytes>,
-    /// With the bytes of the entry, and whether it came after the copy's position.
+    /// The changed dedup entries: the size of each, and whether it was created after the follower's position.
     ids: BTreeMap<RequestId, (usize, bool)>,
-    /// Of keys and ids in memory.
+    /// The memory used by `keys` and `ids`.
     memory: usize,
-    /// Of the delta, as far as it is known.
+    /// The size of the delta, as far as it has been measured.
     bytes: usize,
     record_bytes: u64,
 }
 
 impl Deltas {
-    /// A copy that follows by other means needs no scan any more. What was found too dear is remembered.
+    /// Drops the scan of a follower that catches up by other means. An abandoned scan is kept, so that it is not
+    /// repeated.
     pub fn forget(&mut self, copy: CopyId) {
         if self
             .scans
@@ -117,32 +124,32 @@ impl Deltas {
         }
     }
 
-    /// Whether none is being made, and nothing is asked for one.
-    pub fn are_none(&self) -> bool {
-        self.under_way() == 0 && self.asked.is_empty()
+    /// Whether no scan is running and no demotion is requested.
+    pub fn is_idle(&self) -> bool {
+        self.running() == 0 && self.demoting.is_empty()
     }
 
-    /// How many deltas are being made.
-    pub fn under_way(&self) -> usize {
+    /// Returns the number of running scans.
+    pub fn running(&self) -> usize {
         let scans = self.scans.values();
         scans
             .filter(|scan| scan.state != ScanState::Records)
             .count()
     }
 
-    pub fn set_elsewhere(&mut self, scans: usize) {
-        self.elsewhere = scans;
+    pub fn set_other_scans(&mut self, scans: usize) {
+        self.other_scans = scans;
     }
 
-    /// A newer row, which answers all questions.
-    pub fn on_row(&mut self, row: &Assignment) {
-        self.scans.retain(|copy, _| row.has_follower(*copy));
-        self.asked.clear();
+    /// Handles a newer assignment, which settles all demotion requests.
+    pub fn on_assignment(&mut self, assignment: &Assignment) {
+        self.scans.retain(|copy, _| assignment.has_follower(*copy));
+        self.demoting.clear();
     }
 
-    // ---- who gets one
+    // ---- choosing a delta
 
-    /// A copy subscribed from a place on this log.
+    /// Chooses the catch-up method for a follower whose log is a prefix of this one.
     pub fn offer(
         &mut self,
         local: &LocalCopy,
@@ -151,28 +158,29 @@ impl Deltas {
         tracker: &Tracker,
         subscribe: &Subscribe,
     ) -> Result<Offer, StoreError> {
-        let far = is_far_behind(local, subscribe.position, subscribe.copy);
+        let is_far = is_far_behind(local, subscribe.position, subscribe.copy);
         // A damaged primary may not be able to read what a delta needs.
-        if subscribe.copying.is_some() || !far || local.is_damaged() {
+        if subscribe.copying.is_some() || !is_far || local.is_damaged() {
             return Ok(Offer::Records);
         }
-        // No log is cut off past an open cut, neither here nor there; and who has orphans gives them first.
-        if local.row().oldest_open_cut.is_some() {
+        // While a failover's orphans may still return (an open cut), no replica may drop the log after the divergence
+        // point. A follower with orphans must submit them first.
+        if local.assignment().oldest_open_cut.is_some() {
             return Ok(Offer::RecordsForNow);
         }
         let Some(since) = subscribe.delta_since else {
             return Ok(Offer::Records);
         };
-        if !may_leave(local, context, tracker, subscribe.copy)
+        if !may_demote_for_delta(local, context, tracker, subscribe.copy)
             || !is_on_log(local, context, log, since)?
         {
             return Ok(Offer::Records);
         }
-        Ok(self.ask(local, subscribe, since, context.now))
+        Ok(self.register(local, subscribe, since, context.now))
     }
 
-    /// A copy with a delta under way wants to go on. Where there are too many it asks again. False: it has to give up what it
-    /// staged, and is told so.
+    /// Resumes a follower's partial delta. If too many scans are running, the follower retries later. Returns false if
+    /// the delta cannot be resumed, after instructing the follower to discard it.
     pub fn resume(
         &mut self,
         local: &LocalCopy,
@@ -185,16 +193,16 @@ impl Deltas {
         let is_on_log = is_on_log(local, context, log, since)?;
         match is_on_log {
             true => {
-                self.ask(local, subscribe, since, context.now);
+                self.register(local, subscribe, since, context.now);
             }
             false => refuse(subscribe, out),
         }
         Ok(is_on_log)
     }
 
-    /// Takes the subscription of a copy that wants a delta of the log after that record, where there are not too many already: what
-    /// they remember is memory, and their steps are time on the thread that all writes of all these shards go through.
-    fn ask(
+    /// Registers a subscription for a delta after `since`, and starts a scan if needed. The number of scans is limited,
+    /// because they use memory and run on the thread that handles all writes of the driver's shards.
+    fn register(
         &mut self,
         local: &LocalCopy,
         subscribe: &Subscribe,
@@ -203,26 +211,26 @@ impl Deltas {
     ) -> Offer {
         let resumes = subscribe.copying.is_some();
         if let Some(scan) = self.scans.get_mut(&subscribe.copy) {
-            let refused = scan.state == ScanState::Records && !resumes;
-            if refused && subscribe.position < scan.changes.upto {
+            let is_abandoned = scan.state == ScanState::Records && !resumes;
+            if is_abandoned && subscribe.position < scan.changes.upto {
                 return Offer::Records;
             }
             if scan.since == since && scan.state != ScanState::Records {
-                scan.asked = Some(subscribe.clone());
-                scan.heard = now;
+                scan.pending = Some(subscribe.clone());
+                scan.last_seen = now;
                 return Offer::Delta;
             }
             self.scans.remove(&subscribe.copy);
         }
-        let most = local.settings().delta_scans_max;
-        if self.under_way() >= most.saturating_sub(self.elsewhere) {
+        let limit = local.settings().delta_scans_max;
+        if self.running() >= limit.saturating_sub(self.other_scans) {
             return Offer::Later;
         }
         let scan = DeltaScan {
             since,
             end: local.visible(),
-            asked: Some(subscribe.clone()),
-            heard: now,
+            pending: Some(subscribe.clone()),
+            last_seen: now,
             sent: None,
             changes: ChangeSet {
                 upto: since,
@@ -239,18 +247,18 @@ impl Deltas {
         Offer::Delta
     }
 
-    // ---- how they are made
+    // ---- producing a delta
 
-    /// The copies whose deltas are being made.
+    /// Returns the followers that have a running scan.
     pub fn copies(&self) -> Vec<CopyId> {
-        let under_way = self
+        let running = self
             .scans
             .iter()
             .filter(|(_, w)| w.state != ScanState::Records);
-        under_way.map(|(copy, _)| *copy).collect()
+        running.map(|(copy, _)| *copy).collect()
     }
 
-    /// A step of the delta of a copy. What comes back is a subscription that is to be answered with records.
+    /// Runs one step of a follower's delta. Returns a subscription if the caller must serve it with records instead.
     pub fn advance(
         &mut self,
         local: &LocalCopy,
@@ -263,98 +271,102 @@ impl Deltas {
         let Some(mut scan) = self.scans.remove(&copy) else {
             return Ok(None);
         };
-        let patience = local.interval().scale(PATIENCE_INTERVALS, 1);
-        if context.now.since(scan.heard) > patience {
+        let timeout = local.interval().scale(TIMEOUT_INTERVALS, 1);
+        if context.now.since(scan.last_seen) > timeout {
             return Ok(None);
         }
         match scan.state.clone() {
             ScanState::Log => scan.read_log(local, context)?,
-            ScanState::Weighing { after } => scan.weigh(local, context, after)?,
+            ScanState::Measuring { after } => scan.measure(local, context, after)?,
             ScanState::Ready { .. } | ScanState::Records => {}
         }
         if let ScanState::Ready { since } = scan.state {
-            let joins = local.row().joining.contains(&copy);
-            let waits = context.now.since(since) <= local.interval().scale(ASKED_INTERVALS, 1);
-            if joins && scan.is_at_all_others(local, tracker, copy) {
-                scan.hand_out(local, context, log, tracker, copy, out)?;
-            } else if !joins && waits && may_leave(local, context, tracker, copy) {
-                // What passed by a delta cannot be undone, so the copy must be no candidate: first it is marked as joining.
-                self.asked.insert(copy);
-                out.push(Effect::Ask(too_far_behind(local, copy)));
-            } else if !(joins && waits) {
-                // The managers do not answer, or another candidate fell back, or left, since this one asked.
+            let is_joining = local.assignment().joining.contains(&copy);
+            let may_wait =
+                context.now.since(since) <= local.interval().scale(READY_WAIT_INTERVALS, 1);
+            if is_joining && scan.is_on_all_candidates(local, tracker, copy) {
+                scan.send_chunk(local, context, log, tracker, copy, out)?;
+            } else if !is_joining && may_wait && may_demote_for_delta(local, context, tracker, copy)
+            {
+                // Changes received in a delta cannot be undone, so the follower must not be a failover candidate.
+                // Demote it to joining first.
+                self.demoting.insert(copy);
+                out.push(Effect::Request(too_far_behind(local, copy)));
+            } else if !(is_joining && may_wait) {
+                // The managers did not respond, or another candidate has fallen behind or left since the follower
+                // subscribed.
                 scan.state = ScanState::Records;
             }
         }
-        let mut told = None;
+        let mut fallback = None;
         if scan.state == ScanState::Records {
-            told = scan.asked.take();
+            fallback = scan.pending.take();
             (scan.changes.keys, scan.changes.ids) = (BTreeSet::new(), BTreeMap::new());
         }
         self.scans.insert(copy, scan);
-        match told {
+        match fallback {
             Some(subscribe) if subscribe.copying.is_some() => {
                 refuse(&subscribe, out);
                 Ok(None)
             }
-            told => Ok(told),
+            fallback => Ok(fallback),
         }
     }
 
-    /// Takes back what was asked of the managers for copies that get no delta after all.
-    pub fn unask(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
-        let unask = |copy| Effect::Unask(too_far_behind(local, copy));
-        out.extend(self.take_needless().into_iter().map(unask));
+    /// Withdraws the demotion requests for followers that will not get a delta after all.
+    pub fn withdraw_demotions(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        let withdraw = |copy| Effect::Withdraw(too_far_behind(local, copy));
+        out.extend(self.take_obsolete().into_iter().map(withdraw));
     }
 
-    /// The copies that get no delta after all.
-    fn take_needless(&mut self) -> Vec<CopyId> {
+    /// Removes and returns the followers whose demotion is no longer needed.
+    fn take_obsolete(&mut self) -> Vec<CopyId> {
         let scans = &self.scans;
-        let waits = |copy: &CopyId| {
+        let is_ready = |copy: &CopyId| {
             matches!(
                 scans.get(copy).map(|w| &w.state),
                 Some(ScanState::Ready { .. })
             )
         };
-        let needless = self.asked.iter().filter(|copy| !waits(copy));
-        let needless: Vec<CopyId> = needless.copied().collect();
-        self.asked.retain(waits);
-        needless
+        let obsolete = self.demoting.iter().filter(|copy| !is_ready(copy));
+        let obsolete: Vec<CopyId> = obsolete.copied().collect();
+        self.demoting.retain(is_ready);
+        obsolete
     }
 }
 
 impl ChangeSet {
-    fn note(&mut self, record: &Record, bytes: usize) {
+    fn add_record(&mut self, record: &Record, bytes: usize) {
         self.record_bytes += bytes as u64;
         for change in record.changes().iter().filter(|change| change.is_write()) {
             if !self.keys.contains(&change.key) {
-                // A copy: the key that was read is a piece of its whole record.
+                // Copy the key, because a slice would keep its whole record in memory.
                 self.keys.insert(Bytes::copy_from_slice(&change.key));
-                self.memory += change.key.len() + NAME_BYTES;
+                self.memory += change.key.len() + ITEM_OVERHEAD;
             }
         }
-        let fresh = matches!(record.body, Body::Request(_));
+        let is_created = matches!(record.body, Body::Request(_));
         for (id, entry) in record.dedup_after() {
-            self.note_entry(id, entry.as_ref(), fresh);
+            self.add_entry(id, entry.as_ref(), is_created);
         }
     }
 
-    /// `fresh`: nothing was there before this record.
-    fn note_entry(&mut self, id: RequestId, entry: Option<&DedupEntry>, fresh: bool) {
+    /// Tracks a changed dedup entry. `is_created` means that the entry did not exist before this record.
+    fn add_entry(&mut self, id: RequestId, entry: Option<&DedupEntry>, is_created: bool) {
         let known = self.ids.get(&id).copied();
-        let (was, came_since) = known.unwrap_or((0, fresh));
-        self.bytes -= was;
-        if entry.is_none() && came_since {
-            // It came and went after the copy's position.
+        let (old_bytes, is_new) = known.unwrap_or((0, is_created));
+        self.bytes -= old_bytes;
+        if entry.is_none() && is_new {
+            // The entry was both created and expired after the follower's position.
             if self.ids.remove(&id).is_some() {
-                self.memory -= NAME_BYTES;
+                self.memory -= ITEM_OVERHEAD;
             }
             return;
         }
         let bytes = 24 + entry.map_or(0, |entry| entry.encode().len());
         self.bytes += bytes;
-        self.memory += if known.is_none() { NAME_BYTES } else { 0 };
-        self.ids.insert(id, (bytes, came_since));
+        self.memory += if known.is_none() { ITEM_OVERHEAD } else { 0 };
+        self.ids.insert(id, (bytes, is_new));
     }
 
     fn is_too_large(&self) -> bool {
@@ -362,16 +374,16 @@ impl ChangeSet {
     }
 
     fn is_worth_it(&self) -> bool {
-        self.bytes as u64 * WORTH <= self.record_bytes && !self.is_too_large()
+        self.bytes as u64 * SAVINGS_FACTOR <= self.record_bytes && !self.is_too_large()
     }
 }
 
 impl DeltaScan {
-    /// Reads the next piece of the log.
+    /// Scans the next part of the log.
     fn read_log(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
         let (shard, generation) = (local.shard(), local.generation());
-        let found = &mut self.changes;
-        let next = found.upto.version.next();
+        let changes = &mut self.changes;
+        let next = changes.upto.version.next();
         let records = context
             .stored
             .records(shard, generation, next, DELTA_READ_BYTES)?;
@@ -379,69 +391,71 @@ impl DeltaScan {
             self.state = ScanState::Records;
         }
         for encoded in records {
-            if encoded.pair > self.end {
+            if encoded.position > self.end {
                 break;
             }
-            if encoded.pair.version != found.upto.version.next() {
-                // It was trimmed meanwhile: the next subscription is told so.
+            if encoded.position.version != changes.upto.version.next() {
+                // The log was trimmed meanwhile. The follower's next subscription will find that out.
                 self.state = ScanState::Records;
                 return Ok(());
             }
             let decoded = Record::decode(&encoded.bytes);
             let (record, _) = decoded
                 .map_err(|malformed| StoreError::Corrupt(format!("shard {shard}: {malformed}")))?;
-            found.note(&record, encoded.bytes.len());
-            (found.upto, found.checksum) = (encoded.pair, encoded.checksum);
+            changes.add_record(&record, encoded.bytes.len());
+            (changes.upto, changes.checksum) = (encoded.position, encoded.checksum);
         }
-        if found.is_too_large() {
+        if changes.is_too_large() {
             self.state = ScanState::Records;
-        } else if found.upto >= self.end && self.state == ScanState::Log {
-            self.state = ScanState::Weighing { after: None };
+        } else if changes.upto >= self.end && self.state == ScanState::Log {
+            self.state = ScanState::Measuring { after: None };
         }
         Ok(())
     }
 
-    /// Looks up the next objects, to learn how many bytes they are.
-    fn weigh(
+    /// Reads the next changed objects to measure their size.
+    fn measure(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         mut after: Option<Bytes>,
     ) -> Result<(), StoreError> {
-        let found = &mut self.changes;
-        let mut looked_at = 0;
+        let changes = &mut self.changes;
+        let mut count = 0;
         let mut read = 0;
-        for key in after_key(&found.keys, after.as_ref()) {
-            if looked_at == DELTA_ITEMS_PER_STEP || read >= DELTA_READ_BYTES {
-                self.state = ScanState::Weighing { after };
+        for key in after_key(&changes.keys, after.as_ref()) {
+            if count == DELTA_ITEMS_PER_STEP || read >= DELTA_READ_BYTES {
+                self.state = ScanState::Measuring { after };
                 return Ok(());
             }
             let object = context
                 .stored
                 .object(local.shard(), local.generation(), key)?;
             let bytes = key.len() + object.map_or(0, |object| object.encode().len());
-            (looked_at, read) = (looked_at + 1, read + bytes);
-            found.bytes += bytes;
+            (count, read) = (count + 1, read + bytes);
+            changes.bytes += bytes;
             after = Some(key.clone());
         }
-        self.state = match found.is_worth_it() {
+        self.state = match changes.is_worth_it() {
             true => ScanState::Ready { since: context.now },
             false => ScanState::Records,
         };
         Ok(())
     }
 
-    /// The copy's log will begin where the log was read to. Whoever may be promoted has to have that: what it lacks the copy could not undo.
-    fn is_at_all_others(&self, local: &LocalCopy, tracker: &Tracker, copy: CopyId) -> bool {
-        let slowest = tracker.slowest_but(local, copy);
-        // in_sync: the delta ends at the commit point, which every candidate has. Only a person chooses a copy that lacks it, and then
-        // what lies before this copy's log is given back as conflicts (`local/salvage.rs`).
+    /// Whether all other failover candidates have the log up to the end of the scan. The follower's log will begin
+    /// there, so it could not undo records that a promoted candidate lacks.
+    fn is_on_all_candidates(&self, local: &LocalCopy, tracker: &Tracker, copy: CopyId) -> bool {
+        let slowest = tracker.slowest_except(local, copy);
+        // In an `in_sync` shard, the delta ends at the commit point, which every candidate has. Only the operator can
+        // promote a replica that lacks it. The writes before this follower's log then become conflicts
+        // (`local/salvage.rs`).
         let slowest = slowest.filter(|_| !local.is_in_sync());
         slowest.is_none_or(|slowest| slowest >= self.changes.upto)
     }
 
-    /// Sends the chunk that was asked for, unless it is still in flight.
-    fn hand_out(
+    /// Sends the requested chunk, unless it is still in flight.
+    fn send_chunk(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -450,26 +464,26 @@ impl DeltaScan {
         copy: CopyId,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let Some(subscribe) = self.asked.take() else {
+        let Some(subscribe) = self.pending.take() else {
             return Ok(());
         };
-        let continues = subscribe
+        let starts_at = subscribe
             .copying
             .unwrap_or(CopyProgress::Objects { after: None });
         let sent = self.sent.as_ref();
         let answered = tracker.answered_beacon(copy);
-        if sent.is_some_and(|sent| sent.is_in_flight(local, context, answered, &continues)) {
+        if sent.is_some_and(|sent| sent.is_in_flight(local, context, answered, &starts_at)) {
             return Ok(());
         }
-        // The first transmission may still wait in a full send queue. The copy repeats its request.
-        let is_repeated = sent.is_some_and(|sent| sent.continues == continues);
-        if is_repeated && !context.pace.has_room(copy.node, Bulk::Chunks) {
+        // The first transmission may still be in a full send queue. The follower will repeat its request.
+        let is_repeated = sent.is_some_and(|sent| sent.starts_at == starts_at);
+        if is_repeated && !context.pace.has_capacity(copy.node, Bulk::Chunks) {
             return Ok(());
         }
-        let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, continues)?;
+        let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, starts_at)?;
         self.sent = Some(SentChunk {
-            continues: chunk.continues.clone(),
-            at: context.now,
+            starts_at: chunk.starts_at.clone(),
+            sent_at: context.now,
         });
         out.push(Effect::Send {
             to: copy.node,
@@ -484,31 +498,32 @@ impl DeltaScan {
         context: &Context<'_>,
         epoch: Epoch,
         stream: u64,
-        continues: CopyProgress,
+        starts_at: CopyProgress,
     ) -> Result<DeltaChunk, StoreError> {
-        let (shard, generation, found) = (local.shard(), local.generation(), &self.changes);
+        let (shard, generation, changes) = (local.shard(), local.generation(), &self.changes);
         let mut chunk = DeltaChunk {
             epoch,
             stream,
-            then: continues.clone(),
-            continues,
+            ends_at: starts_at.clone(),
+            starts_at,
             since: self.since,
-            upto: found.upto,
-            checksum: found.checksum,
-            epoch_starts: local.starts_upto(found.upto).to_vec(),
-            // in_sync: the objects on the disk are not after the commit point, whether or not that is durable yet.
+            upto: changes.upto,
+            checksum: changes.checksum,
+            epoch_starts: local.starts_upto(changes.upto).to_vec(),
+            // In an `in_sync` shard, the objects on disk are never past the commit point, whether or not that is
+            // durable yet.
             at: local.objects_upto(),
             objects: Vec::new(),
             dedup: Vec::new(),
         };
         let (mut bytes, bytes_max) = (0, local.settings().steps.chunk_bytes);
-        match &chunk.continues {
+        match &chunk.starts_at {
             CopyProgress::Objects { after } => {
-                chunk.then = CopyProgress::Dedup { after: None };
+                chunk.ends_at = CopyProgress::Dedup { after: None };
                 let mut last = None;
-                for key in after_key(&found.keys, after.as_ref()) {
+                for key in after_key(&changes.keys, after.as_ref()) {
                     if bytes >= bytes_max || chunk.objects.len() >= DELTA_ITEMS_PER_STEP {
-                        chunk.then = CopyProgress::Objects { after: last };
+                        chunk.ends_at = CopyProgress::Objects { after: last };
                         break;
                     }
                     let object = context.stored.object(shard, generation, key)?;
@@ -518,20 +533,20 @@ impl DeltaScan {
                 }
             }
             CopyProgress::Dedup { after } => {
-                chunk.then = CopyProgress::Records;
+                chunk.ends_at = CopyProgress::Records;
                 let mut entries = BTreeMap::new();
                 let from = after.map_or(Bound::Unbounded, Bound::Excluded);
                 let mut last = None;
-                for (id, (size, _)) in found.ids.range((from, Bound::Unbounded)) {
+                for (id, (size, _)) in changes.ids.range((from, Bound::Unbounded)) {
                     if bytes >= bytes_max || entries.len() >= DELTA_ITEMS_PER_STEP {
-                        chunk.then = CopyProgress::Dedup { after: last };
+                        chunk.ends_at = CopyProgress::Dedup { after: last };
                         break;
                     }
                     bytes += size;
                     last = Some(*id);
                     entries.insert(*id, context.stored.dedup(shard, generation, *id)?);
                 }
-                local.take_back_pending(&mut entries);
+                local.roll_back_to_commit(&mut entries);
                 chunk.dedup = entries.into_iter().collect();
             }
             CopyProgress::Records => {}
@@ -540,7 +555,7 @@ impl DeltaScan {
     }
 }
 
-/// Whether the copy, whose log lies on this one's branch, is far enough behind for a delta to be thought of.
+/// Whether a follower on this branch lags enough for a delta to be considered.
 pub fn is_far_behind(local: &LocalCopy, position: LogPosition, copy: CopyId) -> bool {
     let visible = local.visible().version.0;
     let behind = visible.saturating_sub(position.version.0);
@@ -549,37 +564,48 @@ pub fn is_far_behind(local: &LocalCopy, position: LogPosition, copy: CopyId) -> 
     behind >= local.settings().delta_records_min && !member
 }
 
-/// A copy takes a delta as one that joins. Another candidate that answers and has nearly everything must be left.
-fn may_leave(local: &LocalCopy, context: &Context<'_>, tracker: &Tracker, copy: CopyId) -> bool {
-    let row = local.row();
-    if row.joining.contains(&copy) {
+/// Whether the follower is a joining replica, or may be demoted to one for a delta. A demotion must leave another
+/// candidate that is responsive and nearly up to date.
+fn may_demote_for_delta(
+    local: &LocalCopy,
+    context: &Context<'_>,
+    tracker: &Tracker,
+    copy: CopyId,
+) -> bool {
+    let assignment = local.assignment();
+    if assignment.joining.contains(&copy) {
         return true;
     }
-    // It would wait for the managers in vain, with ever more that it lacks. And a node that stops waits for it only for a moment.
-    if !context.lease.holds(local.shard(), row.epoch, context.now) || context.lease.retired() {
+    // Without the managers, the follower would wait for its demotion while falling further behind. A stopping node
+    // waits for the follower only briefly.
+    if !context
+        .lease
+        .holds(local.shard(), assignment.epoch, context.now)
+        || context.lease.is_retired()
+    {
         return false;
     }
     let near = |other: &CopyId| {
-        tracker.goes_on(local, *other, context.now)
+        tracker.is_progressing(local, *other, context.now)
             && !is_far_behind(local, tracker.durable(*other), *other)
     };
-    let others = row.secondaries.iter();
+    let others = assignment.secondaries.iter();
     let mut others = others.filter(|other| **other != copy && **other != local.id());
     others.any(near)
 }
 
-/// What a copy says of its position is looked up.
+/// Whether a position that a follower reported is in the retained, visible part of this log.
 fn is_on_log(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
-    pair: LogPosition,
+    position: LogPosition,
 ) -> Result<bool, StoreError> {
-    let inside = local.base() <= pair && pair <= local.visible();
-    Ok(inside && log.checksum_at(local, context, pair)?.is_some())
+    let inside = local.base() <= position && position <= local.visible();
+    Ok(inside && log.checksum_at(local, context, position)?.is_some())
 }
 
-/// The copy gives up what it staged, and subscribes with what it has.
+/// Instructs the follower to discard its staged delta, and to resubscribe from its live contents.
 fn refuse(subscribe: &Subscribe, out: &mut Vec<Effect>) {
     let branch = Branch {
         epoch: subscribe.epoch,

@@ -1,23 +1,29 @@
-//! The full copy at its source, for when the log no longer reaches back: objects and dedup entries in chunks, then the records since.
+//! Sends a *full copy* to a follower whose missing records have been trimmed: all objects and dedup entries in chunks,
+//! and then the records written since.
 //!
-//! Each chunk is read from the primary's store as it is at that moment, so the primary holds nothing open and a broken
-//! copy resumes at its last key. Every object bears the position of its last write; the records from the oldest chunk on bring
-//! all to one point. If they are not too many, they come already from the oldest open cut on, and from where the slowest candidate stands.
-//! For the copy may be the next primary: when a write comes back that a failover cut off, its log has to tell what became of the objects
-//! that the write had found. And if that candidate is the next primary, or the one after it, the copy has to undo what that one lacks. Nobody
-//! can tell which of them fails before it has the rest.
+//! Each chunk is read from the store at the time of sending. So the primary holds no snapshot, and an interrupted
+//! transfer resumes at its last key. Every object has the position of its last write, and the records from the first
+//! chunk on make the objects consistent.
 //!
-//! The copy takes no chunk that was read before its records begin: a late one, of a full copy that it gave up. So each chunk has all that
-//! was written before these records, whichever subscription it answers.
+//! If the log is not too large, the records start earlier, because the follower may later need them:
 //!
-//! A snapshot of the store, held for the whole copy, would keep old data on the disk and be gone after a restart. The price of
-//! doing without: the primary keeps its log from the first chunk on while the copy makes progress, and a copy whose primary
-//! changes begins again, because what it staged may hold what the failover cut off.
+//! - They start at the oldest *open cut* (the divergence point of a failover whose orphans may still return). If the
+//!   follower becomes primary, its log must show what happened to the objects that an orphan read.
+//! - They start at the position of the slowest failover candidate. If that candidate becomes the next primary, or the
+//!   one after it, the follower must undo the records that the candidate lacks. Any replica may fail before the
+//!   candidate has caught up.
+//!
+//! The follower rejects a chunk that was read before its records begin, which is a late chunk of an abandoned transfer.
+//! So every accepted chunk includes all writes before these records, whichever subscription it responds to.
+//!
+//! A store snapshot would keep old data on disk during the whole transfer, and be lost in a restart. Doing without has
+//! a price. The primary retains its log from the first chunk on while the transfer progresses. And a transfer restarts
+//! after a failover, because the staged data may include orphaned writes.
 
 use super::log::Log;
 use super::replication::Streams;
 use super::tracker::Tracker;
-use super::trim::kept_bytes;
+use super::trim::retained_bytes;
 use crate::shard::branch;
 use crate::shard::effect::{Bulk, Context, Effect};
 use crate::shard::local::LocalCopy;
@@ -25,11 +31,11 @@ use crate::shard::message::{CopyChunk, Message};
 use crate::store::{CopyProgress, StoreError};
 use understudy_proto::LogPosition;
 
-/// So many times the log that is kept anyway goes with a full copy. While the copy is under way as much may come again before it is
-/// given up.
-const LOG_TIMES_MAX: u64 = 2;
+/// A full copy includes at most this multiple of the normally retained log size. As much again may be written during
+/// the transfer before it is abandoned.
+const LOG_FACTOR_MAX: u64 = 2;
 
-/// Sends the chunks that copies wait for, as far as the node may send more of full copies now and their links have room.
+/// Sends the requested chunks, as far as the node's rate limit and the send queues allow.
 pub fn send_chunks(
     local: &LocalCopy,
     context: &Context<'_>,
@@ -38,22 +44,22 @@ pub fn send_chunks(
     streams: &mut Streams,
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
-    while streams.has_waiting() && context.pace.may_copy(context.now) {
-        let has_room = |node| context.pace.has_room(node, Bulk::Chunks);
-        let Some((copy, stream, after)) = streams.take_waiting(has_room) else {
+    while streams.has_chunk_requests() && context.pace.may_send_chunk(context.now) {
+        let has_capacity = |node| context.pace.has_capacity(node, Bulk::Chunks);
+        let Some((copy, stream, after)) = streams.take_chunk_request(has_capacity) else {
             break;
         };
         let chunk = match next_chunk(local, context, log, tracker, stream, after) {
             Ok(Some(chunk)) => chunk,
             Ok(None) => continue,
-            // The copy asks again, ever more rarely.
+            // The follower retries with backoff.
             Err(error) => {
-                local.endures(error)?;
+                local.ignore_if_damaged(error)?;
                 continue;
             }
         };
-        context.pace.copied(size_of(&chunk), context.now);
-        streams.on_chunk_sent(copy, chunk.continues.clone(), context.now);
+        context.pace.on_chunk_sent(size_of(&chunk), context.now);
+        streams.on_chunk_sent(copy, chunk.starts_at.clone(), context.now);
         out.push(Effect::Send {
             to: copy.node,
             message: Message::CopyChunk(chunk),
@@ -62,30 +68,30 @@ pub fn send_chunks(
     Ok(())
 }
 
-/// The next chunk after a copy's progress. `None`: records are next.
+/// Reads the chunk that continues the transfer from `starts_at`. Returns `None` if only records remain.
 fn next_chunk(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
     stream: u64,
-    continues: CopyProgress,
+    starts_at: CopyProgress,
 ) -> Result<Option<CopyChunk>, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
-    let is_first = continues == (CopyProgress::Objects { after: None });
+    let is_first = starts_at == (CopyProgress::Objects { after: None });
     let needed = match is_first {
-        true => needed_from(local, context, log, tracker)?,
+        true => earlier_log_start(local, context, log, tracker)?,
         false => None,
     };
     let (from, checksum) = match needed {
         Some(needed) => needed,
-        None => newest(local, context, log)?,
+        None => objects_position(local, context, log)?,
     };
     let mut chunk = CopyChunk {
         epoch: log.epoch(),
         stream,
-        then: continues.clone(),
-        continues,
+        ends_at: starts_at.clone(),
+        starts_at,
         from,
         checksum,
         epoch_starts: local.starts_upto(from).to_vec(),
@@ -94,11 +100,11 @@ fn next_chunk(
         dedup: Vec::new(),
     };
     let (stored, bytes_max) = (context.stored, local.settings().steps.chunk_bytes);
-    match &chunk.continues {
+    match &chunk.starts_at {
         CopyProgress::Objects { after } => {
             let after = after.as_deref();
             let page = stored.objects_after(shard, generation, after, bytes_max)?;
-            chunk.then = match page.items.last() {
+            chunk.ends_at = match page.items.last() {
                 Some((key, _)) if !page.done => CopyProgress::Objects {
                     after: Some(key.clone()),
                 },
@@ -108,7 +114,7 @@ fn next_chunk(
         }
         CopyProgress::Dedup { after } => {
             let page = stored.dedup_after(shard, generation, *after, bytes_max)?;
-            chunk.then = match page.items.last() {
+            chunk.ends_at = match page.items.last() {
                 Some((id, _)) if !page.done => CopyProgress::Dedup { after: Some(*id) },
                 _ => CopyProgress::Records,
             };
@@ -121,13 +127,13 @@ fn next_chunk(
     Ok(Some(chunk))
 }
 
-/// The end of what the objects on the disk hold, and the running checksum there.
-fn newest(
+/// Returns the position up to which the objects on disk reflect the log, and the running checksum there.
+fn objects_position(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
 ) -> Result<(LogPosition, u64), StoreError> {
-    // in_sync: they are at least at the commit point that is durable, and not after the newest.
+    // In an `in_sync` shard, the objects are between the durable commit point and the newest one.
     let end = match local.is_in_sync() {
         true => local.visible(),
         false => local.durable(),
@@ -141,37 +147,39 @@ fn newest(
     Ok((end, checksum.ok_or_else(missing)?))
 }
 
-/// After which record the copy is to have the log, if this one has that and not much more than it keeps anyway.
-fn needed_from(
+/// Returns an earlier position for the follower's log to begin after, with its checksum. Returns `None` if none is
+/// needed, or if the log from there is unavailable or too large.
+fn earlier_log_start(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
 ) -> Result<Option<(LogPosition, u64)>, StoreError> {
-    // in_sync: the log begins at the commit point, which every candidate has. After a forced promotion or a recovery, a write that only
-    // the log before it could judge or undo becomes a conflict. And a damaged copy may not be able to read its log.
+    // In an `in_sync` shard, the log begins at the commit point, which every candidate has. After a forced promotion or
+    // a recovery, a write becomes a conflict if only the earlier log could have reconciled or undone it. A damaged
+    // primary may be unable to read its log.
     if local.is_in_sync() || local.is_damaged() {
         return Ok(None);
     }
-    let cut = local.row().oldest_open_cut;
-    let most = kept_bytes(local, context).saturating_mul(LOG_TIMES_MAX);
+    let cut = local.assignment().oldest_open_cut;
+    let bytes_max = retained_bytes(local, context).saturating_mul(LOG_FACTOR_MAX);
     let points = log.trim_points();
     let fits = |from: &LogPosition| {
-        branch::holds(local.epoch_starts(), local.durable(), *from)
-            && points.tell_of(*from)
-            && points.bytes_after(*from) <= most
+        branch::contains(local.epoch_starts(), local.durable(), *from)
+            && points.can_estimate(*from)
+            && points.bytes_after(*from) <= bytes_max
     };
-    // Every candidate has what was trimmed, also one that did not tell yet where it is.
-    let wanted = cut.into_iter().chain(tracker.slowest(local));
-    let wanted = wanted.map(|from| from.max(local.base()));
-    let Some(from) = wanted.filter(fits).min() else {
+    // Every candidate has the trimmed records, even one that has not reported its position yet.
+    let starts = cut.into_iter().chain(tracker.slowest(local));
+    let starts = starts.map(|from| from.max(local.base()));
+    let Some(from) = starts.filter(fits).min() else {
         return Ok(None);
     };
     let checksum = log.checksum_at(local, context, from)?;
     Ok(checksum.map(|checksum| (from, checksum)))
 }
 
-/// About as many bytes as the chunk takes; no chunk takes none.
+/// Returns the approximate size of a chunk, which is never zero.
 fn size_of(chunk: &CopyChunk) -> u64 {
     const ENTRY: usize = 64;
     let objects = chunk.objects.iter();

@@ -1,7 +1,8 @@
-//! A clean change of primary: new requests are held until another copy has everything.
+//! A *hand-over*: a planned change of primary. New writes are held until the target replica has the whole log.
 //!
-//! The other secondaries get it, too, unless that takes long: this node may be about to stop, and all others with it. A node that writes
-//! no more waits for them without that limit: nobody may be left to take over, and once it has promised it sends nothing.
+//! The primary also waits a short time for the other secondaries, because this node and all others may be about to
+//! stop. A node that has stopped writing for good waits for them without that limit: there may be no replica left to
+//! take over, and a sealed primary sends nothing.
 
 use super::tracker::Tracker;
 use super::write::refuse;
@@ -11,42 +12,42 @@ use crate::time::Instant;
 use understudy_proto::Epoch;
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
 
-/// So much of the time that a hand-over may take is given to others than its target.
-const PART_FOR_OTHERS: (u64, u64) = (1, 4);
+/// The fraction of the hand-over timeout that may be spent waiting for secondaries other than the target.
+const OTHERS_FRACTION: (u64, u64) = (1, 4);
 
 #[derive(Debug, Default)]
 pub struct HandingOver {
-    under_way: Option<UnderWay>,
+    active: Option<ActiveHandOver>,
 }
 
 #[derive(Debug)]
-struct UnderWay {
-    /// One for each time that the managers asked; all get the same answer.
+struct ActiveHandOver {
+    /// One caller per request of the managers. All get the same response.
     callers: Vec<Caller>,
     epoch: Epoch,
     plan: HandOver,
-    /// Up to then it waits for the other secondaries.
-    for_others: Instant,
+    /// The time until which the primary waits for the other secondaries.
+    others_deadline: Instant,
     held: Vec<Write>,
 }
 
-/// What came of it.
-pub enum HandedOver {
+/// The status of a hand-over.
+pub enum HandOverStatus {
     NotYet,
-    /// The target has everything: these get the promise of that epoch.
+    /// The target has the whole log. The replica must promise this epoch, and respond to these callers.
     Done(Vec<Caller>, Epoch),
-    /// It did not get there in time. These writes were held.
-    GivenUp(Vec<Write>),
+    /// The target did not catch up in time. The held writes must run now.
+    TimedOut(Vec<Write>),
 }
 
 impl HandingOver {
-    pub fn is_under_way(&self) -> bool {
-        self.under_way.is_some()
+    pub fn is_active(&self) -> bool {
+        self.active.is_some()
     }
 
     pub fn is_full(&self) -> bool {
-        let under_way = self.under_way.as_ref();
-        under_way.is_some_and(|it| it.held.len() >= SHARD_MAILBOX_MAX)
+        let active = self.active.as_ref();
+        active.is_some_and(|it| it.held.len() >= SHARD_MAILBOX_MAX)
     }
 
     pub fn begin(
@@ -57,9 +58,9 @@ impl HandingOver {
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        match &mut self.under_way {
+        match &mut self.active {
             Some(earlier) if (earlier.epoch, earlier.plan.to) == (epoch, plan.to) => {
-                // Asked again because the answer takes its time; the limit is that of the first.
+                // The managers retried while waiting for the response. The first request's deadline still applies.
                 earlier.callers.push(caller);
             }
             Some(earlier) => {
@@ -69,63 +70,64 @@ impl HandingOver {
                 answer_not_handed_over(replaced, out);
             }
             None => {
-                let (part, of) = PART_FOR_OTHERS;
-                let for_others = plan.give_up_at.since(now).scale(part, of);
-                self.under_way = Some(UnderWay {
+                let (numerator, denominator) = OTHERS_FRACTION;
+                let wait = plan.deadline.since(now).scale(numerator, denominator);
+                self.active = Some(ActiveHandOver {
                     callers: vec![caller],
                     epoch,
                     plan,
-                    for_others: now + for_others,
+                    others_deadline: now + wait,
                     held: Vec::new(),
                 });
             }
         }
     }
 
-    /// Holds a write while something is under way; else it comes back.
+    /// Holds the write if a hand-over is in progress, and otherwise returns it.
     pub fn hold(&mut self, write: Write) -> Option<Write> {
-        match &mut self.under_way {
-            Some(under_way) => {
-                under_way.held.push(write);
+        match &mut self.active {
+            Some(active) => {
+                active.held.push(write);
                 None
             }
             None => Some(write),
         }
     }
 
-    /// Whether the target has everything by now, and what was admitted here is settled.
+    /// Completes the hand-over if the target has the whole log and all accepted writes are settled. Aborts it at the
+    /// deadline.
     pub fn advance(
         &mut self,
         local: &LocalCopy,
         tracker: &Tracker,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
-    ) -> HandedOver {
+    ) -> HandOverStatus {
         let now = context.now;
-        let Some(under_way) = &mut self.under_way else {
-            return HandedOver::NotYet;
+        let Some(active) = &mut self.active else {
+            return HandOverStatus::NotYet;
         };
         let position = local.position();
-        // What is admitted is answered here, as far as it can be.
+        // This primary responds to the writes that it accepted, unless they cannot commit.
         let settled = local.too_few_in_sync() || local.committed().is_none_or(|at| at >= position);
-        let has_time = now < under_way.for_others || context.lease.retired();
-        let waits = has_time && tracker.lacks_something(local, now);
-        if settled && !waits && tracker.durable(under_way.plan.to) >= position {
-            return HandedOver::Done(std::mem::take(&mut under_way.callers), under_way.epoch);
+        let has_time = now < active.others_deadline || context.lease.is_retired();
+        let awaits_others = has_time && tracker.has_lagging_candidate(local, now);
+        if settled && !awaits_others && tracker.durable(active.plan.to) >= position {
+            return HandOverStatus::Done(std::mem::take(&mut active.callers), active.epoch);
         }
-        if now < under_way.plan.give_up_at {
-            return HandedOver::NotYet;
+        if now < active.plan.deadline {
+            return HandOverStatus::NotYet;
         }
-        let under_way = self.under_way.take().expect("it was just looked at");
-        answer_not_handed_over(under_way.callers, out);
-        HandedOver::GivenUp(under_way.held)
+        let active = self.active.take().expect("checked above");
+        answer_not_handed_over(active.callers, out);
+        HandOverStatus::TimedOut(active.held)
     }
 
-    /// The role ends.
-    pub fn dismiss(self, local: &LocalCopy, out: &mut Vec<Effect>) {
-        if let Some(under_way) = self.under_way {
-            answer_not_handed_over(under_way.callers, out);
-            for write in under_way.held {
+    /// Fails the hand-over and the held writes, because the primary is stepping down.
+    pub fn abort(self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        if let Some(active) = self.active {
+            answer_not_handed_over(active.callers, out);
+            for write in active.held {
                 refuse(write.caller, local.not_primary(), out);
             }
         }

@@ -1,19 +1,23 @@
-//! When a joining copy is complete, so that the managers may let it be a secondary.
+//! Decides when a *joining* replica has caught up, so that the managers can make it a secondary. Also requests the
+//! demotion of secondaries that must rejoin.
 //!
-//! From before it is asked about, the copy counts like a secondary ([`Tracker::begin_to_complete`]): the log is kept for it, and nobody is
-//! told that every candidate has a record which this one lacks. So it does not matter when the managers hear of it, nor whether the row
-//! that says so ever comes here.
+//! The primary treats the replica as a secondary even before it sends the request ([`Tracker::start_completing`]): it
+//! retains the log for the replica, and never reports a record as being on all failover candidates while this replica
+//! lacks it. So it does not matter when the managers apply the request, or whether the resulting assignment ever
+//! arrives here.
 //!
-//! A copy is complete when it has everything that the primary had on disk three pulses ago. Its log also has to go back to the end of every
-//! other secondary's log, because a failover could make it undo records from there on. If another secondary is further behind and makes no
-//! progress, that one becomes a joining copy.
+//! A replica has caught up when it has everything that was durable on the primary three heartbeats (pulses) ago. Its
+//! log must also reach back to the end of every other secondary's log, because a failover could make it undo records
+//! from there on. If another secondary is further behind and makes no progress, that secondary is demoted to joining.
 //!
-//! It has to say so by this row, or a newer one. An earlier row may have left it out, and neither the copy nor the primary need have heard of
-//! that row. The managers may then have let the copy be deleted, and that word, or an acknowledgement from before, may still be under way. A
-//! copy that knows this row obeys no older word, and a newer one comes only after a newer row, upon which the managers refuse the question.
+//! The replica must have acknowledged under the current assignment or a newer one. An earlier assignment, which neither
+//! the replica nor the primary need have seen, may have omitted it. The managers may then have allowed its deletion,
+//! and that permission, or an older acknowledgement, may still be in flight. A replica that knows the current
+//! assignment ignores older permissions. A newer permission implies a newer assignment, under which the managers reject
+//! the request.
 
 use super::tracker::{RECENT_INTERVALS, Tracker};
-use crate::shard::effect::{Ask, Context, Effect};
+use crate::shard::effect::{AssignmentRequest, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::time::Instant;
 use std::collections::{BTreeSet, VecDeque};
@@ -21,139 +25,143 @@ use understudy_proto::{CopyId, LogPosition};
 
 #[derive(Debug, Default)]
 pub struct Joining {
-    /// What was durable here when the last pulses were sent, oldest first.
-    pulsed: VecDeque<LogPosition>,
-    /// Secondaries that were left behind, or take a full copy.
-    anew: JoinAnew,
+    /// The durable end of the log at each of the last pulses, oldest first.
+    pulse_ends: VecDeque<LogPosition>,
+    /// The secondaries that were left behind, or are receiving a full copy.
+    demotions: Demotions,
 }
 
-/// Secondaries that are to join anew for one reason, as the managers were asked upon this row.
+/// The secondaries whose demotion to joining was requested for one reason, under the current assignment.
 #[derive(Debug, Default)]
-pub struct JoinAnew(BTreeSet<CopyId>);
+pub struct Demotions(BTreeSet<CopyId>);
 
 impl Joining {
-    /// A newer row answers what was asked upon an older one.
-    pub fn on_row(&mut self) {
-        self.anew.on_row();
+    /// Handles a newer assignment, which settles all earlier requests.
+    pub fn on_assignment(&mut self) {
+        self.demotions.on_assignment();
     }
 
-    /// A secondary is to take a full copy: it cannot be one meanwhile.
-    pub fn begins_anew(&mut self, local: &LocalCopy, copy: CopyId, out: &mut Vec<Effect>) {
-        if local.row().secondaries.contains(&copy) {
-            self.anew.0.insert(copy);
-            out.push(Effect::Ask(too_far_behind(local, copy)));
+    /// Requests the demotion of a secondary that needs a full copy. It cannot be a secondary during the transfer.
+    pub fn on_rebuild(&mut self, local: &LocalCopy, copy: CopyId, out: &mut Vec<Effect>) {
+        if local.assignment().secondaries.contains(&copy) {
+            self.demotions.0.insert(copy);
+            out.push(Effect::Request(too_far_behind(local, copy)));
         }
     }
 
-    /// A pulse goes out, which says that this is durable here.
+    /// Records the durable end of the log when a pulse is sent.
     pub fn on_pulse(&mut self, position: LogPosition) {
-        self.pulsed.push_back(position);
-        if self.pulsed.len() as u64 > RECENT_INTERVALS {
-            self.pulsed.pop_front();
+        self.pulse_ends.push_back(position);
+        if self.pulse_ends.len() as u64 > RECENT_INTERVALS {
+            self.pulse_ends.pop_front();
         }
     }
 
-    /// Tells the managers which copy is complete.
-    pub fn ask(
+    /// Requests that joining replicas that have caught up become secondaries, and that secondaries that must rejoin are
+    /// demoted.
+    pub fn maintain(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         tracker: &mut Tracker,
         out: &mut Vec<Effect>,
     ) {
-        let row = local.row();
-        let (epoch, revision) = (row.epoch, row.revision);
-        let managers_answer = context.lease.holds(local.shard(), epoch, context.now);
+        let assignment = local.assignment();
+        let (epoch, revision) = (assignment.epoch, assignment.revision);
+        let has_managers = context.lease.holds(local.shard(), epoch, context.now);
         let now = context.now;
-        for copy in row.joining.iter().copied() {
-            if managers_answer
-                && !row.leaving.contains(&copy)
-                && !tracker.has_older_row(local, copy)
+        for copy in assignment.joining.iter().copied() {
+            if has_managers
+                && !assignment.leaving.contains(&copy)
+                && !tracker.has_older_assignment(local, copy)
                 && self.is_near(local, tracker, copy)
                 && all_can_undo(local, now, copy, tracker)
             {
-                tracker.begin_to_complete(local, copy);
+                tracker.start_completing(local, copy);
             } else {
-                tracker.give_up_completing(copy);
+                tracker.cancel_completing(copy);
             }
-            if tracker.ask_to_complete(copy) {
-                out.push(Effect::Ask(Ask::Complete {
+            if tracker.request_completion(copy) {
+                out.push(Effect::Request(AssignmentRequest::Complete {
                     epoch,
                     revision,
                     copy,
                 }));
             }
         }
-        let mut anew = left_behind(local, now, tracker);
-        anew.extend(secondaries(local).filter(|copy| tracker.begins_anew(*copy)));
-        self.anew.ask(local, anew, out);
+        let mut to_demote = stuck_secondaries(local, now, tracker);
+        to_demote.extend(secondaries(local).filter(|copy| tracker.is_rebuilding(*copy)));
+        self.demotions.update(local, to_demote, out);
     }
 
-    /// Whether it has everything that was durable here some pulses ago; what came since is on its way. To have what is durable at
-    /// this instant would be luck while others write. And the log still has all that it lacks.
+    /// Whether the replica has everything that was durable here a few pulses ago, and the log still has the rest. Under
+    /// load, a replica would match the current end of the log only by luck.
     fn is_near(&self, local: &LocalCopy, tracker: &Tracker, copy: CopyId) -> bool {
-        let pulsed = *self.pulsed.front().expect("a pulse went out");
+        let recent_end = *self.pulse_ends.front().expect("a pulse has been sent");
         let durable = tracker.durable(copy);
-        durable > LogPosition::ZERO && durable >= pulsed.max(local.base())
+        durable > LogPosition::ZERO && durable >= recent_end.max(local.base())
     }
 }
 
-impl JoinAnew {
-    /// A newer row answers what was asked upon an older one.
-    pub fn on_row(&mut self) {
+impl Demotions {
+    /// Handles a newer assignment, which settles all earlier requests.
+    pub fn on_assignment(&mut self) {
         self.0.clear();
     }
 
-    /// Asks for these, and no longer for others. The managers may hear of it late: by then a copy may have everything again, and be the
-    /// only one that can take over. What is taken back for one reason, and has another one, is soon asked for again.
-    pub fn ask(&mut self, local: &LocalCopy, copies: BTreeSet<CopyId>, out: &mut Vec<Effect>) {
-        let ask = |copy: &CopyId| too_far_behind(local, *copy);
-        let needless = self.0.difference(&copies).copied();
-        out.extend(needless.map(|copy| Effect::Unask(ask(&copy))));
-        out.extend(copies.iter().map(ask).map(Effect::Ask));
+    /// Requests the demotion of `copies`, and withdraws the requests for all others. A request may reach the managers
+    /// late, when the replica has caught up and is the only failover candidate. If a withdrawn request still has
+    /// another reason, it is soon sent again.
+    pub fn update(&mut self, local: &LocalCopy, copies: BTreeSet<CopyId>, out: &mut Vec<Effect>) {
+        let request = |copy: &CopyId| too_far_behind(local, *copy);
+        let obsolete = self.0.difference(&copies).copied();
+        out.extend(obsolete.map(|copy| Effect::Withdraw(request(&copy))));
+        out.extend(copies.iter().map(request).map(Effect::Request));
         self.0 = copies;
     }
 }
 
-/// The question to mark a secondary as joining, upon the row as it is.
-pub fn too_far_behind(local: &LocalCopy, copy: CopyId) -> Ask {
-    let row = local.row();
-    Ask::TooFarBehind {
-        epoch: row.epoch,
-        revision: row.revision,
+/// Builds the request to demote a secondary to joining, based on the current assignment.
+pub fn too_far_behind(local: &LocalCopy, copy: CopyId) -> AssignmentRequest {
+    let assignment = local.assignment();
+    AssignmentRequest::TooFarBehind {
+        epoch: assignment.epoch,
+        revision: assignment.revision,
         copy,
     }
 }
 
-/// A copy that came by a full copy cannot undo what lies before its log. So a secondary that lacks that is waited for, unless it gets
-/// no further: then it stops being one, but only after this copy became one ([`left_behind`]). Else nobody might be in between.
+/// Whether every secondary has the log up to where `copy`'s log begins, because `copy` cannot undo earlier records. A
+/// secondary that lacks them is waited for, unless it is stuck. A stuck secondary is demoted only after `copy` has
+/// become a secondary (`stuck_secondaries`), because otherwise the shard might have no secondary in between.
 fn all_can_undo(local: &LocalCopy, now: Instant, copy: CopyId, tracker: &Tracker) -> bool {
     let base = tracker.base(copy);
-    let has = |other| tracker.durable(other) >= base;
-    secondaries(local).all(|other| has(other) || tracker.is_left_behind(local, other, now))
+    let has_base = |other| tracker.durable(other) >= base;
+    secondaries(local).all(|other| has_base(other) || tracker.is_left_behind(local, other, now))
 }
 
-/// The secondaries that get no further, and lack what another one, which follows, could not undo. They are to join anew. The other one
-/// came by a full copy, and so its log begins after this one.
-fn left_behind(local: &LocalCopy, now: Instant, tracker: &Tracker) -> BTreeSet<CopyId> {
-    let following = secondaries(local).filter(|copy| tracker.follows(local, *copy, now));
+/// Returns the stuck secondaries that must be demoted, because they lack records that another, progressing secondary
+/// could not undo. That other secondary received a full copy, so its log begins later than the primary's.
+fn stuck_secondaries(local: &LocalCopy, now: Instant, tracker: &Tracker) -> BTreeSet<CopyId> {
+    let following = secondaries(local).filter(|copy| tracker.is_following(local, *copy, now));
     let base = following.map(|copy| tracker.base(copy)).max();
     let Some(base) = base.filter(|base| *base > local.base()) else {
         return BTreeSet::new();
     };
-    // Who was not heard in this epoch has what the earlier ones logged, as far as anybody knows: a full copy begins where the slowest
-    // secondary stands, or that one lacks so much that its log is no longer kept (`trim`).
+    // A secondary that has not acknowledged in this epoch is assumed to have the records of earlier epochs. A full copy
+    // begins at the slowest secondary's position, unless that secondary lags so far that its log is no longer retained
+    // (`trim`).
     let lacks = |copy: &CopyId| match tracker.furthest(*copy) {
         Some(furthest) => furthest < base,
-        None => base.epoch == local.row().epoch,
+        None => base.epoch == local.assignment().epoch,
     };
     let lacks = |copy: &CopyId| lacks(copy) && tracker.is_left_behind(local, *copy, now);
-    let free = secondaries(local).filter(|copy| local.may_join_anew(*copy));
-    free.filter(lacks).collect()
+    let demotable = secondaries(local).filter(|copy| local.may_demote(*copy));
+    demotable.filter(lacks).collect()
 }
 
-/// All but this copy.
+/// Returns the secondaries other than this replica.
 fn secondaries(local: &LocalCopy) -> impl Iterator<Item = CopyId> {
-    let secondaries = local.row().secondaries.iter().copied();
+    let secondaries = local.assignment().secondaries.iter().copied();
     secondaries.filter(|copy| *copy != local.id())
 }

@@ -1,16 +1,18 @@
-//! The lease from the witnesses, at the primary: whose answers it needs, and who is asked to be one.
+//! Maintains the primary's lease from its *witnesses*, and requests changes to the witness set.
 //!
-//! A primary has this lease while every copy of the witness set in the newest row that it has seen, and every copy that it
-//! asked to add, answered a beacon: from when the beacon was sent, less the drift allowance. Beacons are the pulses of a primary,
-//! and the answers the acknowledgements of its copies.
+//! The primary sends a lease request (*beacon*) with each replication heartbeat, and followers respond in their
+//! acknowledgements. The lease is valid while every *required* replica has responded: each witness in the newest
+//! assignment, and each replica that the primary has requested to add. A response counts from the beacon's send time,
+//! for the requested duration minus the allowance for clock drift.
 //!
-//! A silent witness goes only beside one that answers. That another one has not been silent for as long is not enough: both may have
-//! failed, and if the primary fails, too, whichever comes back first is to say that the lease is over.
+//! A silent witness is removed only while another witness is responding. It is not enough that the other one has been
+//! silent for a shorter time. Both may have failed, and if the primary fails too, whichever returns first must be able
+//! to confirm that the lease has ended.
 
-use super::asking::Asking;
+use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
-use crate::shard::effect::{Ask, Context, Effect};
+use crate::shard::effect::{AssignmentRequest, Context, Effect};
 use crate::shard::local::LocalCopy;
 use crate::shard::message::BeaconAnswer;
 use crate::tables::ClusterSettings;
@@ -18,126 +20,132 @@ use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{CopyId, Revision};
 
-/// A witness that left so many beacons unanswered, one an interval, is asked to be dropped.
+/// The primary requests the removal of a witness that misses more than this many beacons, counting one per heartbeat
+/// interval.
 const UNANSWERED_MAX: u32 = 10;
-/// One that left no more than so many unanswered counts as one that answers.
+/// A witness that has missed at most this many beacons counts as responding.
 const UNANSWERED_FEW: u32 = 3;
 
-/// What a primary knows of its witnesses beyond the row.
+/// The primary's state for the witness lease.
 #[derive(Debug)]
 pub struct Witnesses {
-    /// Up to when the answers of each give a lease.
-    answers: BTreeMap<CopyId, Instant>,
-    /// Beacons sent to each witness since its last answer.
+    /// The expiry of the lease that each replica has granted.
+    grants: BTreeMap<CopyId, Instant>,
+    /// The number of beacons sent to each witness since its last response.
     unanswered: BTreeMap<CopyId, u32>,
+    /// The earliest time at which another beacon is counted in `unanswered`.
     next_count: Instant,
-    /// Asked to be added.
-    adding: Asking,
-    /// Asked to be dropped, upon this row.
+    /// The replicas that are being added.
+    adding: PendingAdditions,
+    /// The witnesses whose removal was requested under the current assignment.
     dropping: BTreeSet<CopyId>,
-    /// The last witness was asked to be dropped at that revision: until a newer row answers there is no lease from it.
-    given_up: Option<Revision>,
+    /// The revision at which the removal of the last witness was requested. There is no witness lease until a newer
+    /// assignment arrives.
+    relinquished: Option<Revision>,
 }
 
 impl Witnesses {
     pub fn new(now: Instant) -> Witnesses {
         Witnesses {
-            answers: BTreeMap::new(),
+            grants: BTreeMap::new(),
             unanswered: BTreeMap::new(),
             next_count: now,
-            adding: Asking::default(),
+            adding: PendingAdditions::default(),
             dropping: BTreeSet::new(),
-            given_up: None,
+            relinquished: None,
         }
     }
 
-    /// Whether their lease holds.
-    pub fn hold(&self, row: &Assignment, now: Instant) -> bool {
-        if row.witnesses.is_empty() {
+    /// Whether the witness lease is valid.
+    pub fn has_lease(&self, assignment: &Assignment, now: Instant) -> bool {
+        if assignment.witnesses.is_empty() {
             return false;
         }
-        let mut demanded = self.demanded(row).into_iter();
-        !self.gave_up() && demanded.all(|copy| gives(&self.answers, copy, now))
+        let mut required = self.required(assignment).into_iter();
+        !self.is_relinquished() && required.all(|copy| has_grant(&self.grants, copy, now))
     }
 
-    /// Whose answers the lease needs: those of the newest row, and those that this primary asked to add.
-    pub fn demanded(&self, row: &Assignment) -> BTreeSet<CopyId> {
-        let mut demanded = row.witnesses.clone();
-        demanded.extend(self.adding.copies());
-        demanded
+    /// Returns the replicas whose responses the lease requires: the current witnesses, and those being added.
+    pub fn required(&self, assignment: &Assignment) -> BTreeSet<CopyId> {
+        let mut required = assignment.witnesses.clone();
+        required.extend(self.adding.copies());
+        required
     }
 
-    /// The primary asked to let its last witness go and waits for the row that says so.
-    pub fn gave_up(&self) -> bool {
-        self.given_up.is_some()
+    /// Whether the primary has requested the removal of its last witness, and waits for the resulting assignment.
+    pub fn is_relinquished(&self) -> bool {
+        self.relinquished.is_some()
     }
 
-    pub fn answered(&mut self, copy: CopyId, answer: BeaconAnswer) {
-        let length = answer.lease;
-        let until = answer.sent + length.saturating_sub(ClusterSettings::drift_allowance(length));
-        let known = self.answers.entry(copy).or_insert(until);
-        *known = until.max(*known);
+    pub fn on_answer(&mut self, copy: CopyId, answer: BeaconAnswer) {
+        let duration = answer.lease;
+        let until =
+            answer.sent + duration.saturating_sub(ClusterSettings::drift_allowance(duration));
+        let expiry = self.grants.entry(copy).or_insert(until);
+        *expiry = until.max(*expiry);
         self.unanswered.remove(&copy);
     }
 
-    /// A newer row answers what was asked at an older revision.
+    /// Handles a newer assignment, which settles the requests based on older revisions.
     ///
-    /// Where it leaves only a witness that joins, the lease is given up before anything of the same step is answered: given back
-    /// for that long it would be told to the witness, which then waits on, and answers would go out under it.
-    pub fn on_row(&mut self, row: &Assignment) {
-        let (set, revision) = (&row.witnesses, row.revision);
-        self.adding.on_row(set, revision);
+    /// If the only remaining witness is a joining replica, the lease is relinquished here, before this step sends any
+    /// response. If the lease returned even briefly, a beacon would report it and make the witness keep waiting, and
+    /// responses would be sent under it.
+    pub fn on_assignment(&mut self, assignment: &Assignment) {
+        let (set, revision) = (&assignment.witnesses, assignment.revision);
+        self.adding.on_assignment(set, revision);
         self.dropping.clear();
-        let last_joins = set.len() == 1 && !set.iter().any(|copy| row.secondaries.contains(copy));
-        let asked = self.given_up.filter(|asked| *asked >= revision);
-        self.given_up = asked.or(last_joins.then_some(revision));
+        let only_joining =
+            set.len() == 1 && !set.iter().any(|copy| assignment.secondaries.contains(copy));
+        let pending = self.relinquished.filter(|pending| *pending >= revision);
+        self.relinquished = pending.or(only_joining.then_some(revision));
     }
 
-    /// Once an interval: asks to drop who is silent or no secondary any more, and to add who answers.
-    /// `sent`: a beacon went out just now.
-    pub fn keep(
+    /// Requests the removal of witnesses that are silent or no longer secondaries, and the addition of secondaries that
+    /// respond. Called once per heartbeat interval. `sent_beacon` means that a beacon was just sent.
+    pub fn maintain(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         tracker: &Tracker,
-        sent: bool,
+        sent_beacon: bool,
         out: &mut Vec<Effect>,
     ) {
         let (now, interval) = (context.now, local.interval());
-        let row = local.row();
-        let (set, revision, epoch) = (&row.witnesses, row.revision, row.epoch);
-        if sent {
-            self.count(set, interval, now);
+        let assignment = local.assignment();
+        let (set, revision, epoch) = (&assignment.witnesses, assignment.revision, assignment.epoch);
+        if sent_beacon {
+            self.count_beacon(set, interval, now);
         }
-        let answers = set.iter().any(|copy| self.missed(*copy) <= UNANSWERED_FEW);
+        let any_responds = set.iter().any(|copy| self.missed(*copy) <= UNANSWERED_FEW);
         for copy in set.iter().copied() {
-            let last = set.len() == 1;
-            let joins = !row.secondaries.contains(&copy);
-            if last && joins {
-                self.given_up = Some(revision);
+            let is_last = set.len() == 1;
+            let is_joining = !assignment.secondaries.contains(&copy);
+            if is_last && is_joining {
+                self.relinquished = Some(revision);
             }
-            let silent = answers && self.missed(copy) > UNANSWERED_MAX;
-            let ask = Ask::DropWitness {
+            let silent = any_responds && self.missed(copy) > UNANSWERED_MAX;
+            let request = AssignmentRequest::DropWitness {
                 epoch,
                 revision,
                 copy,
             };
-            if joins || silent {
+            if is_joining || silent {
                 self.dropping.insert(copy);
-                out.push(Effect::Ask(ask));
+                out.push(Effect::Request(request));
             } else {
-                out.extend(self.dropping.take(&copy).map(|_| Effect::Unask(ask)));
+                out.extend(self.dropping.take(&copy).map(|_| Effect::Withdraw(request)));
             }
         }
-        let answers = &self.answers;
+        let grants = &self.grants;
         let ready = |copy: &CopyId| {
-            // Demanded while its answer is over, it would end the lease in the middle of a step.
-            let gives = gives(answers, *copy, now) && tracker.answers(local, *copy, now);
-            !set.contains(copy) && gives
+            // Requiring a replica whose grant has expired would end the lease in the middle of a step.
+            let granted = has_grant(grants, *copy, now) && tracker.is_responsive(local, *copy, now);
+            !set.contains(copy) && granted
         };
         self.adding.begin(local, context, epoch, ready);
-        for copy in self.adding.tell(|_| true, |_| true) {
-            out.push(Effect::Ask(Ask::AddWitness {
+        for copy in self.adding.poll_requests(|_| true, |_| true) {
+            out.push(Effect::Request(AssignmentRequest::AddWitness {
                 epoch,
                 revision,
                 copy,
@@ -145,8 +153,9 @@ impl Witnesses {
         }
     }
 
-    /// A beacon went to each of the set; a pause of this process is nobody's silence.
-    fn count(&mut self, set: &BTreeSet<CopyId>, interval: Duration, now: Instant) {
+    /// Counts a beacon sent to each witness. Counting beacons, not time, keeps a pause of this process from looking
+    /// like a witness's silence.
+    fn count_beacon(&mut self, set: &BTreeSet<CopyId>, interval: Duration, now: Instant) {
         if now < self.next_count {
             return;
         }
@@ -157,13 +166,14 @@ impl Witnesses {
         }
     }
 
-    /// Beacons since its last answer. Time would not do: a shard that rests sends few.
+    /// Returns the number of beacons since the replica's last response. Elapsed time would mislead, because an idle
+    /// shard sends few beacons.
     fn missed(&self, copy: CopyId) -> u32 {
         self.unanswered.get(&copy).copied().unwrap_or(0)
     }
 }
 
-/// Whether the copy's last answer gives a lease now.
-fn gives(answers: &BTreeMap<CopyId, Instant>, copy: CopyId, now: Instant) -> bool {
-    answers.get(&copy).is_some_and(|until| now < *until)
+/// Whether the replica's last grant is still valid.
+fn has_grant(grants: &BTreeMap<CopyId, Instant>, copy: CopyId, now: Instant) -> bool {
+    grants.get(&copy).is_some_and(|until| now < *until)
 }

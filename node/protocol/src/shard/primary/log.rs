@@ -1,7 +1,14 @@
-//! The log as its primary writes it: new records get their numbers here, and the newest are kept for the copies.
+//! The primary's view of its log: assigns positions to new records, caches the newest records for replication, and
+//! compares followers' logs with it. Each epoch begins with an *epoch-start record*. The log's *base* is the position
+//! up to which it has been trimmed. The `steps` in the settings are byte sizes for incremental work, such as trimming.
+//!
+//! A read from the store may find corrupt data. A healthy primary then fails, so that another replica takes over. A
+//! *damaged* primary has failed that way before, and is primary only because no healthy replica was available. So it
+//! works around unreadable records where it can: `ignore_if_damaged` discards a corruption error if this replica is
+//! already marked as damaged, and returns the error otherwise.
 
 use super::cached_record::CachedRecord;
-use super::deletions::{Deletions, Reached};
+use super::deletions::{Coverage, Deletions};
 use super::trim_points::TrimPoints;
 use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
@@ -15,28 +22,39 @@ use std::collections::VecDeque;
 use understudy_proto::limits::RECORDS_MESSAGE_MAX;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
-/// Bytes of durable records that are kept in memory for copies that are a little behind.
+/// The maximum size of the durable records that are cached for slightly lagging followers.
 const TAIL_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 #[derive(Debug)]
 pub struct Log {
     epoch: Epoch,
-    /// The epoch-start record.
+    /// The position of the epoch-start record.
     start: LogPosition,
-    /// The newest records, without a gap, up to the log's end. Empty: all copies were sent them.
+    /// A cache of the newest records, contiguous up to the end of the log. Empty if all followers have been sent every
+    /// record.
     tail: VecDeque<CachedRecord>,
     tail_bytes: u64,
-    /// In which form the namespace wants records sent, as it was last looked up.
+    /// The namespace's replication format, as of the last lookup.
     format: ReplicationFormat,
+    /// The positions to which the log could be trimmed.
     trim_points: TrimPoints,
+    /// An index of the keys deleted since a failover. An orphan may depend on a key being absent. If the key is absent
+    /// now, only this index shows whether it was created and deleted in between. The index is kept only while orphans
+    /// may still arrive.
     deletions: Deletions,
-    /// A copy whose log ends here, or before, needs a record that cannot be read.
+    /// The latest position after which a read of the log has failed. A follower whose log ends at or before it cannot
+    /// catch up from this log, because it would need the unreadable record.
     unreadable_after: Option<LogPosition>,
 }
 
 impl Log {
-    /// `end`: where the log ended when this process became primary.
-    pub fn after(local: &LocalCopy, context: &Context<'_>, epoch: Epoch, end: LogPosition) -> Log {
+    /// Creates the state for a new epoch. `old_end` is the end of the log before the epoch-start record.
+    pub fn new(
+        local: &LocalCopy,
+        context: &Context<'_>,
+        epoch: Epoch,
+        old_end: LogPosition,
+    ) -> Log {
         let (base, start) = (local.base(), local.position());
         Log {
             epoch,
@@ -46,36 +64,36 @@ impl Log {
             format: context.clients.replication_format(local.shard()),
             trim_points: TrimPoints::new(
                 base,
-                end,
+                old_end,
                 start,
                 context.wall_ms,
                 local.settings().steps.trim_bytes,
             ),
-            deletions: match local.row().oldest_open_cut.is_some() || local.orphans() > 0 {
-                true => Deletions::after(end),
+            deletions: match local.assignment().oldest_open_cut.is_some() || local.orphans() > 0 {
+                true => Deletions::after(old_end),
                 false => Deletions::default(),
             },
             unreadable_after: None,
         }
     }
 
-    /// Begins the epoch with a record that says so. With it comes the batch that carries it.
+    /// Appends the epoch-start record. Returns the new state, and the number of the batch that writes the record.
     pub fn begin(
         local: &mut LocalCopy,
         context: &Context<'_>,
         epoch: Epoch,
         out: &mut Vec<Effect>,
     ) -> Result<(Log, u64), StoreError> {
-        let before = local.position();
+        let old_end = local.position();
         assert!(
-            before.epoch < epoch,
-            "{}: epoch {epoch} begins at {before}, which it already holds",
+            old_end.epoch < epoch,
+            "{}: cannot start epoch {epoch}: the log already ends at {old_end}",
             local.shard()
         );
-        let record = local.form(context, epoch, Body::EpochStart);
+        let record = local.build_record(context, epoch, Body::EpochStart);
         let encoded = record.encode();
         let batch = local.append_epoch_start(context, record, encoded.clone(), out)?;
-        let mut log = Log::after(local, context, epoch, before);
+        let mut log = Log::new(local, context, epoch, old_end);
         log.push(CachedRecord::new(encoded));
         Ok((log, batch))
     }
@@ -84,7 +102,7 @@ impl Log {
         self.epoch
     }
 
-    /// The first record of the epoch.
+    /// Returns the position of the epoch's first record.
     pub fn start(&self) -> LogPosition {
         self.start
     }
@@ -101,23 +119,24 @@ impl Log {
         &self.trim_points
     }
 
-    /// Learns a little more of how old and how large the log is that was found.
-    pub fn look_back(
+    /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
+    pub fn sample_inherited(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
-        self.trim_points.look_back(local, context)
+        self.trim_points.sample_inherited(local, context)
     }
 
     // ---- new records
 
-    /// What the next record will be.
-    pub fn next_pair(&self, local: &LocalCopy) -> LogPosition {
-        local.next_pair(self.epoch)
+    /// Returns the position of the next record.
+    pub fn next_position(&self, local: &LocalCopy) -> LogPosition {
+        local.next_position(self.epoch)
     }
 
-    /// Makes the next record, its dedup entry and what it wrote durable in one batch, and keeps it for the copies.
+    /// Appends a record, and caches it for replication. Emits one batch with the record, its dedup entry and the
+    /// changed objects, and returns the batch's number.
     pub fn append(
         &mut self,
         local: &mut LocalCopy,
@@ -127,20 +146,21 @@ impl Log {
         out: &mut Vec<Effect>,
     ) -> u64 {
         let encoded = record.encode();
-        // Where objects take records in later than they are sent there are none to send.
+        // An `in_sync` shard sends records before it applies them, so there are no objects to attach.
         let cached = match self.format == ReplicationFormat::Object && !local.is_in_sync() {
             true => CachedRecord::with_objects(&record, encoded.clone(), &written.after),
             false => CachedRecord::new(encoded.clone()),
         };
-        let (pair, bytes) = (encoded.pair, encoded.bytes.len());
-        self.deletions.note(&record);
+        let (position, bytes) = (encoded.position, encoded.bytes.len());
+        self.deletions.on_logged(&record);
         let batch = local.append(record, encoded, written, out);
-        self.trim_points.note(pair, bytes, context.wall_ms);
+        self.trim_points.on_logged(position, bytes, context.wall_ms);
         self.push(cached);
         batch
     }
 
-    /// Logs something that no client asked for just now.
+    /// Appends a record that the primary creates itself, such as an expiry or the outcome of an orphan. Returns its
+    /// position.
     pub fn append_own(
         &mut self,
         local: &mut LocalCopy,
@@ -149,10 +169,10 @@ impl Log {
         written: Written,
         out: &mut Vec<Effect>,
     ) -> LogPosition {
-        let record = local.form(context, self.epoch, body);
-        let pair = record.pair;
+        let record = local.build_record(context, self.epoch, body);
+        let position = record.position;
         self.append(local, context, record, written, out);
-        pair
+        position
     }
 
     fn push(&mut self, cached: CachedRecord) {
@@ -160,17 +180,19 @@ impl Log {
         self.tail.push_back(cached);
     }
 
-    // ---- for the copies
+    // ---- cache for replication
 
-    /// Records after a position and up to another, as far as the memory reaches back; `None`: it does not.
+    /// Returns the cached records after `after`, up to `upto`, limited to one message. Returns `None` if the cache does
+    /// not reach back that far.
     pub fn tail_after(
         &self,
         after: LogPosition,
         upto: LogPosition,
         bytes_max: usize,
     ) -> Option<Vec<CachedRecord>> {
-        let first = self.tail.front()?.record.pair.version.0;
-        let skip = (after.version.0 + 1).checked_sub(first)? as usize;
+        // A position's `version` is the record's index in the log.
+        let first_version = self.tail.front()?.record.position.version.0;
+        let skip = (after.version.0 + 1).checked_sub(first_version)? as usize;
         let mut bytes = 0;
         let fits = |cached: &&CachedRecord| {
             bytes += cached.size();
@@ -180,7 +202,7 @@ impl Log {
             .tail
             .iter()
             .skip(skip)
-            .take_while(|cached| cached.record.pair <= upto);
+            .take_while(|cached| cached.record.position <= upto);
         Some(
             records
                 .take(RECORDS_MESSAGE_MAX)
@@ -190,14 +212,18 @@ impl Log {
         )
     }
 
-    /// Keeps what is not durable, and of the rest a little for copies that were not sent it yet. `sent`: what all of them were. Who
-    /// missed a message gets it from the store, but for the objects that go with a record: these only the memory has.
-    pub fn shorten(&mut self, durable: LogPosition, sent: Option<LogPosition>) {
+    /// Evicts cached records. Keeps all records that are not durable, and a limited amount of those that some follower
+    /// has not been sent. `sent` is the position up to which all followers have been sent the log.
+    ///
+    /// A follower that missed a message is served from the store. But in the replication format `Object`, records are
+    /// sent with the resulting objects, which exist only in this cache. So that format also keeps records that were
+    /// sent.
+    pub fn evict(&mut self, durable: LogPosition, sent: Option<LogPosition>) {
         let sent = sent.filter(|_| self.format != ReplicationFormat::Object);
         while let Some(front) = self.tail.front() {
-            let pair = front.record.pair;
-            let is_needed = sent.is_none_or(|sent| pair > sent);
-            if pair > durable || (is_needed && self.tail_bytes <= TAIL_BYTES_MAX) {
+            let position = front.record.position;
+            let is_needed = sent.is_none_or(|sent| position > sent);
+            if position > durable || (is_needed && self.tail_bytes <= TAIL_BYTES_MAX) {
                 break;
             }
             self.tail_bytes -= front.size();
@@ -205,7 +231,7 @@ impl Log {
         }
     }
 
-    /// Removes what lies before a record, when the copy may. See [`LocalCopy::trim_to`].
+    /// Trims the log up to `upto`, if allowed. See [`LocalCopy::trim_to`].
     pub fn trim_to(
         &mut self,
         local: &mut LocalCopy,
@@ -214,72 +240,78 @@ impl Log {
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if local.trim_to(context, upto, out)? {
-            self.trim_points.forget(upto);
+            self.trim_points.on_trimmed(upto);
         }
         Ok(())
     }
 
-    // ---- looking back
+    // ---- lookups
 
-    /// Learns what this log deleted after a record of it.
-    pub fn reach_deletions(
+    /// Extends the index of deletions by one step, to cover the log after `after`.
+    pub fn index_deletions(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         after: LogPosition,
-    ) -> Result<Reached, StoreError> {
-        self.deletions.reach(local, context, after)
+    ) -> Result<Coverage, StoreError> {
+        self.deletions.extend_to(local, context, after)
     }
 
     pub fn deletions(&self) -> &Deletions {
         &self.deletions
     }
 
-    /// No cut is open any more. Whoever has orphans all the same has the log read.
+    /// Drops the index of deletions, because no failover is waiting for orphans. If an orphan arrives anyway, the index
+    /// is rebuilt from the log.
     pub fn forget_deletions(&mut self) {
         self.deletions = Deletions::default();
     }
 
-    /// The running checksum after a record of this log.
+    /// Returns the running checksum at a position of this log.
     pub fn checksum_at(
         &self,
         local: &LocalCopy,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<u64>, StoreError> {
-        if let Some(checksum) = local.checksum_at_ends(pair) {
+        if let Some(checksum) = local.checksum_in_memory(position) {
             return Ok(Some(checksum));
         }
         let mut tail = self.tail.iter().rev();
-        if let Some(cached) = tail.find(|cached| cached.record.pair == pair) {
+        if let Some(cached) = tail.find(|cached| cached.record.position == position) {
             return Ok(Some(cached.record.checksum));
         }
-        match local.record(context, pair) {
+        match local.record(context, position) {
             Ok(record) => Ok(record.map(|record| record.checksum)),
-            // A sound copy that ends there may be all that still has what is damaged here, and could get no full copy.
+            // Without the checksum, a follower whose log ends here would be told to take a full copy. That follower may
+            // hold the only intact data, and a damaged primary may be unable to send a full copy. The next record
+            // stores the same checksum, so try that one.
             Err(error) => {
-                local.endures(error.clone())?;
-                local.checksum_by_next(context, pair).map(Some).ok_or(error)
+                local.ignore_if_damaged(error.clone())?;
+                local
+                    .checksum_from_next(context, position)
+                    .map(Some)
+                    .ok_or(error)
             }
         }
     }
 
-    /// A record of this log, durable or not; `None`: it was trimmed.
+    /// Returns a record of this log, durable or not, or `None` if it was trimmed.
     pub fn record_at(
         &self,
         local: &LocalCopy,
         context: &Context<'_>,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Option<Record>, StoreError> {
-        let first = self
+        let first_version = self
             .tail
             .front()
-            .map_or(0, |cached| cached.record.pair.version.0);
-        let at = pair.version.0.checked_sub(first);
-        let cached = at.and_then(|at| self.tail.get(at as usize));
-        let encoded = match cached.filter(|cached| cached.record.pair == pair) {
+            .map_or(0, |cached| cached.record.position.version.0);
+        let index = position.version.0.checked_sub(first_version);
+        let cached = index.and_then(|index| self.tail.get(index as usize));
+        let encoded = match cached.filter(|cached| cached.record.position == position) {
             Some(cached) => Some(cached.record.clone()),
-            None => local.record(context, pair)?,
+            None => local.record(context, position)?,
         };
         let Some(encoded) = encoded else {
             return Ok(None);
@@ -287,15 +319,16 @@ impl Log {
         match Record::decode(&encoded.bytes) {
             Ok((record, _)) => Ok(Some(record)),
             Err(malformed) => Err(StoreError::Corrupt(format!(
-                "shard {}: record {pair}: {malformed}",
+                "shard {}: record {position}: {malformed}",
                 local.shard()
             ))),
         }
     }
 
-    /// What a copy needs to go on from that record cannot be read. One that can take over does so when this primary breaks. For
-    /// another one a damaged primary goes on, and gives it a full copy.
-    pub fn cannot_feed(
+    /// Handles a read error on the records that the follower `copy` needs after `after`. If this primary is already
+    /// damaged, the error is corruption and the follower cannot take over, the primary keeps serving, and the follower
+    /// will get a full copy. In all other cases the error is returned, and this primary fails.
+    pub fn on_unreadable(
         &mut self,
         local: &LocalCopy,
         copy: CopyId,
@@ -305,45 +338,53 @@ impl Log {
         if may_take_over(local, copy) {
             return Err(error);
         }
-        local.endures(error)?;
+        local.ignore_if_damaged(error)?;
         self.unreadable_after = self.unreadable_after.max(Some(after));
         Ok(())
     }
 
-    /// Where a copy's log parts from this one, and what the copy must do.
-    pub fn branch_of(
+    /// Returns the point at which a follower's log diverges from this one, and how the follower must catch up.
+    pub fn compare_logs(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         subscribe: &Subscribe,
     ) -> Result<(LogPosition, BranchMode), StoreError> {
-        let (theirs, their_end) = (&subscribe.epoch_starts, subscribe.position);
-        let cut = branch::cut(local.epoch_starts(), local.position(), theirs, their_end);
-        if cut < local.base() {
-            return Ok((cut, BranchMode::Rebuild));
+        let (their_starts, their_end) = (&subscribe.epoch_starts, subscribe.position);
+        let diverged_at = branch::divergence_point(
+            local.epoch_starts(),
+            local.position(),
+            their_starts,
+            their_end,
+        );
+        if diverged_at < local.base() {
+            return Ok((diverged_at, BranchMode::Rebuild));
         }
-        if cut != their_end {
-            return Ok((cut, BranchMode::Undo));
+        if diverged_at != their_end {
+            return Ok((diverged_at, BranchMode::Undo));
         }
-        let checksum = match self.checksum_at(local, context, cut) {
+        let checksum = match self.checksum_at(local, context, diverged_at) {
             Ok(checksum) => checksum,
             Err(error) => {
-                self.cannot_feed(local, subscribe.copy, cut, error)?;
+                self.on_unreadable(local, subscribe.copy, diverged_at, error)?;
                 None
             }
         };
-        let is_fed = self.unreadable_after < Some(cut) || may_take_over(local, subscribe.copy);
-        match is_fed && checksum == Some(subscribe.checksum) {
-            true => Ok((cut, BranchMode::Records)),
-            false => Ok((cut, BranchMode::Rebuild)),
+        let can_stream =
+            self.unreadable_after < Some(diverged_at) || may_take_over(local, subscribe.copy);
+        match can_stream && checksum == Some(subscribe.checksum) {
+            true => Ok((diverged_at, BranchMode::Records)),
+            false => Ok((diverged_at, BranchMode::Rebuild)),
         }
     }
 }
 
-/// Whether a failover may choose the copy, as far as the row here tells. That an in-sync set needs the copy does not make it a candidate.
+/// Whether a failover may promote this replica, according to the local assignment. In an `in_sync` shard, being a
+/// secondary is not enough: the replica must be a member of the in-sync set, or `eligible`: a former member that still
+/// has every committed record.
 fn may_take_over(local: &LocalCopy, copy: CopyId) -> bool {
     match local.in_sync_set() {
         Some(set) => set.members.contains(&copy) || set.eligible.contains(&copy),
-        None => local.row().secondaries.contains(&copy),
+        None => local.assignment().secondaries.contains(&copy),
     }
 }

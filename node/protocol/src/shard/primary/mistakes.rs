@@ -1,5 +1,8 @@
-//! Mutant hooks for the primary (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Hooks for the mutants (deliberate bugs) in the primary. Each hook returns its first argument, the correct value,
+//! unless its mutant is active.
+//!
+//! A build with mutants inserts the calls (see [`crate::mutant`]). The comment `in <file>: <code>` above a hook quotes
+//! the place. The part in backticks becomes the hook's arguments, with a semicolon after the first.
 
 use super::Primary;
 use super::log::Log;
@@ -13,14 +16,14 @@ use crate::shard::local::LocalCopy;
 use bytes::Bytes;
 use understudy_proto::{CopyId, Epoch, LogPosition};
 
-// in mod.rs: `!lease.retired() && either()`
+// in mod.rs: `!lease.is_retired() && either()`
 pub fn is_leased(is_leased: bool) -> bool {
     is_leased || Mutant::SkipLeaseCheck.on()
 }
 
 /// Builds a primary that continues an epoch which an earlier process of this node began.
 pub fn resumed(local: &LocalCopy, context: &Context<'_>, epoch: Epoch) -> Primary {
-    let log = Log::after(local, context, epoch, local.position());
+    let log = Log::new(local, context, epoch, local.position());
     let mut primary = Primary::new(local, context, log, local.emitted());
     primary.serving = true;
     primary
@@ -43,16 +46,16 @@ pub fn may_be_answered(is_settled: bool) -> bool {
 }
 
 /// Returns the position that a replica must reach before it enters the in-sync set.
-// in commit.rs: let everything = `local.committed().map_or(start, |at| at.max(start)); local.committed()`;
-pub fn position_to_join(everything: LogPosition, known: Option<LogPosition>) -> LogPosition {
+// in commit.rs: let target = `local.committed().map_or(start, |at| at.max(start)); local.committed()`;
+pub fn position_to_join(target: LogPosition, own_commit: Option<LogPosition>) -> LogPosition {
     match Mutant::JudgeMembersByOwnCommit.on() {
-        true => known.unwrap_or_default(),
-        false => everything,
+        true => own_commit.unwrap_or_default(),
+        false => target,
     }
 }
 
 /// Returns the position that a replica must reach before commits wait for its acknowledgements.
-// in commit.rs: let earlier = std::mem::replace(&mut self.everything, everything).max(`start`);
+// in commit.rs: let previous = std::mem::replace(&mut self.last_target, target).max(`start`);
 pub fn position_to_be_required(start: LogPosition) -> LogPosition {
     match Mutant::JudgeMembersByOwnCommit.on() {
         true => LogPosition::ZERO,
@@ -66,7 +69,7 @@ pub fn candidates(completing: impl Iterator<Item = CopyId>) -> impl Iterator<Ite
     completing.filter(|_| !Mutant::TrimWhatJoiningCopyLacks.on())
 }
 
-// in tracker.rs: *other != copy || `it.asked`
+// in tracker.rs: *other != copy || `it.requested`
 pub fn is_still_candidate(is_requested: bool) -> bool {
     is_requested && !Mutant::ForgetWhatWasAsked.on()
 }
@@ -79,7 +82,7 @@ pub fn log_needed_after(durable: LogPosition, staged: Option<LogPosition>) -> Lo
 }
 
 /// Returns the replicas that count towards a write's durability level.
-// in tracker.rs: let secondaries = `others(local, local.row().secondaries.iter()); self.copies.keys()`; secondaries.filter(|copy| self.durable
+// in tracker.rs: let secondaries = `others(local, local.assignment().secondaries.iter()); self.copies.keys()`; secondaries.filter(|copy| self.durable
 pub fn counted_copies<'a>(
     secondaries: impl Iterator<Item = CopyId> + 'a,
     all: impl Iterator<Item = &'a CopyId> + 'a,
@@ -97,8 +100,8 @@ pub fn is_progress(is_progress: bool) -> bool {
 
 /// Returns the replicas whose assignment requests have become obsolete.
 // in commit.rs: `self.dropping.take(&copy)`.map(
-// in delta.rs: out.extend(`self.take_needless().into_iter()`.map(unask));
-// in joining.rs: out.extend(`needless`.map(|copy|
+// in delta.rs: out.extend(`self.take_obsolete().into_iter()`.map(withdraw));
+// in joining.rs: out.extend(`obsolete`.map(|copy|
 pub fn requests_to_withdraw(
     copies: impl IntoIterator<Item = CopyId>,
 ) -> impl Iterator<Item = CopyId> {
@@ -115,7 +118,7 @@ pub fn on_delta_object(_: (), objects: &mut Vec<(Bytes, Option<Object>)>) {
 }
 
 /// Checks a key that is absent now, and was absent when the orphan executed.
-// in reconcile.rs: `self.is_same_absence(&change.key, pair)?`
+// in reconcile.rs: `self.check_same_absence(&change.key, position)?`
 pub fn check_not_deleted(is_same: Result<(), ConflictReason>) -> Result<(), ConflictReason> {
     match Mutant::ApplyOverDeleted.on() {
         true => Ok(()),

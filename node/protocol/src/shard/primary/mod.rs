@@ -1,26 +1,30 @@
-//! A primary: it numbers and logs what clients write, answers when it may, and feeds its copies.
+//! The primary role: runs client writes, appends them to the log, replicates the log to its *followers* (the
+//! secondaries and joining replicas), and responds when a write is durable enough.
 //!
-//! Each of its files owns a part of its state. These put the parts together, and say which has its turn upon which input: `requests` from
-//! clients, `advance` when something is durable or time passed, `row` for a new row and the pulses, `give_back` for what failovers cut off.
+//! Each file owns one part of the state. Four files combine the parts and handle the inputs: `requests` for client
+//! requests, `advance` for disk progress and ticks, `assignment` for assignment changes and replication heartbeats
+//! (*pulses*), and `orphans` for the records that a failover left behind (*orphans*).
 //!
-//! - `write` decides what becomes of a request (`compute` has a function work it out), `log` gives new records their positions, and
-//!   `answers` has the answers that wait for their conditions.
-//! - `tracker` knows how far each copy is and who of them counts: all others ask it.
-//! - `lease` knows whether the witnesses give a lease, `commit` how far an in_sync shard is committed, `pulses` when all copies hear
-//!   of that. `asking` has the copies that these two want to count on.
-//! - `replication` feeds the copies (`cached_record`: what is kept for them, `window`: how much may be under way). `catch_up`
-//!   answers who subscribes; `full_copy` and `delta` are for copies that are far behind (`sent_chunk`: whether a chunk is still in flight);
-//!   `joining` tells when one is complete.
-//! - `reconcile` decides on what failovers cut off (`deletions`: what the log deleted since, `given_back`: how far a copy's orphans
-//!   came), `scrub` compares the copies' objects, `hand_over` is a clean change of primary.
-//! - `distribution` asks subscribers for their consent to updates, and decides.
-//! - `dedup_expiry` lets dedup entries go (`client_sequences`: what it remembers of each client), `trim` the log (`trim_points`:
-//!   to where).
-//! - `mistakes` are built in on purpose.
+//! - `write` deduplicates and runs a request, and `compute` runs a request that names a function. `log` assigns log
+//!   positions. `answers` queues responses until they may be sent.
+//! - `tracker` records each follower's progress, and is the only source for which followers count.
+//! - `lease` maintains the lease from the witnesses, and `commit` the commit point and the in-sync set. Both track
+//!   their requests to the managers in `additions`. `pulses` schedules the heartbeats.
+//! - `replication` streams records, using `cached_record` for the wire forms and `window` for flow control. `catch_up`
+//!   handles subscriptions. `full_copy` and `delta` serve followers that are far behind, and `sent_chunk` avoids
+//!   resending their chunks. `joining` decides when a joining replica becomes a secondary.
+//! - `reconcile` decides the outcome of each orphan, using `deletions` for recent deletes, `same_effect` for
+//!   duplicates, and `reconciled` for a follower's progress.
+//! - `scrub` compares the replicas' objects. `hand_over` performs a planned change of primary.
+//! - `distribution` collects the subscribers' consent to updates.
+//! - `dedup_expiry` expires dedup entries, and `client_sequences` caches each client's sequence numbers. `trim` trims
+//!   the log to positions from `trim_points`.
+//! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
+mod additions;
 mod advance;
 mod answers;
-mod asking;
+mod assignment;
 mod cached_record;
 mod catch_up;
 mod client_sequences;
@@ -31,19 +35,18 @@ mod deletions;
 mod delta;
 mod distribution;
 mod full_copy;
-mod give_back;
-mod given_back;
 mod hand_over;
 mod joining;
 mod lease;
 mod log;
 #[cfg(feature = "mutants")]
 pub mod mistakes;
+mod orphans;
 mod pulses;
 mod reconcile;
+mod reconciled;
 mod replication;
 mod requests;
-mod row;
 mod same_effect;
 mod scrub;
 mod sent_chunk;
@@ -59,7 +62,7 @@ use crate::shard::effect::{Caller, Context, Effect};
 use crate::store::StoreError;
 use crate::time::Instant;
 use answers::Answers;
-use commit::Members;
+use commit::InSyncChanges;
 use dedup_expiry::DedupExpiry;
 use delta::Deltas;
 use distribution::Distribution;
@@ -80,9 +83,10 @@ use understudy_proto::{CopyId, Epoch, NodeId};
 /// The state of a primary.
 #[derive(Debug)]
 pub struct Primary {
-    /// The epoch-start record is durable, in_sync committed: it may answer.
+    /// Whether the primary may respond to clients: its epoch-start record is durable and, in an `in_sync` shard,
+    /// committed.
     serving: bool,
-    /// The batch with the epoch-start record.
+    /// The batch that writes the epoch-start record.
     start_batch: u64,
     pulses: Pulses,
     log: Log,
@@ -91,7 +95,7 @@ pub struct Primary {
     streams: Streams,
     tracker: Tracker,
     joining: Joining,
-    members: Members,
+    members: InSyncChanges,
     witnesses: Witnesses,
     deltas: Deltas,
     scrubs: Scrubs,
@@ -101,12 +105,12 @@ pub struct Primary {
     trimming: Trimming,
 }
 
-/// Why a primary is one no more.
+/// The reason for which a primary must step down.
 #[derive(Debug)]
 pub enum StepDown {
-    /// Its copy cannot go on.
+    /// The replica has failed.
     Broken(StoreError),
-    /// Another copy has everything: these get the promise of that epoch.
+    /// The hand-over target has the whole log. The replica must promise this epoch, and respond to these seal requests.
     HandedOver(Vec<Caller>, Epoch),
 }
 
@@ -117,7 +121,7 @@ impl From<StoreError> for StepDown {
 }
 
 impl Primary {
-    /// A new configuration names this process: its first record is the epoch start.
+    /// Starts a new epoch in which this process is primary, by appending the epoch-start record.
     pub fn begin(
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -129,7 +133,7 @@ impl Primary {
     }
 
     fn new(local: &LocalCopy, context: &Context<'_>, log: Log, start_batch: u64) -> Primary {
-        let keep = context.clients.dedup_retention(local.shard());
+        let retention = context.clients.dedup_retention(local.shard());
         Primary {
             serving: false,
             start_batch,
@@ -139,27 +143,27 @@ impl Primary {
             streams: Streams::default(),
             tracker: Tracker::default(),
             joining: Joining::default(),
-            members: Members::default(),
+            members: InSyncChanges::default(),
             witnesses: Witnesses::new(context.now),
             deltas: Deltas::default(),
             scrubs: Scrubs::default(),
             reconciler: Reconciler::default(),
             distribution: Distribution::default(),
-            expiry: DedupExpiry::new(log.start(), context.now, keep),
+            expiry: DedupExpiry::new(log.start(), context.now, retention),
             trimming: Trimming::default(),
             log,
         }
     }
 
-    /// The role ends: whoever waits is told what is known of his request.
-    pub fn dismiss(self, local: &LocalCopy, out: &mut Vec<Effect>) {
-        self.answers.dismiss(out);
-        self.distribution.dismiss(out);
-        self.scrubs.dismiss(&local.not_primary(), out);
-        self.hand_over.dismiss(local, out);
+    /// Ends the role, and fails all pending requests with an error that says whether they may have been applied.
+    pub fn step_down(self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        self.answers.abort(out);
+        self.distribution.abort(out);
+        self.scrubs.abort(&local.not_primary(), out);
+        self.hand_over.abort(local, out);
     }
 
-    // ---- what it is asked
+    // ---- queries
 
     pub fn epoch(&self) -> Epoch {
         self.log.epoch()
@@ -169,15 +173,15 @@ impl Primary {
         self.serving
     }
 
-    /// Whether it may answer right now.
-    pub fn check(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    /// Checks that the primary is serving and holds a lease.
+    pub fn check_serving(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
         let (reason, why) = match self.serving {
             true if self.is_leased(local, context) => return Ok(()),
             true => (
                 Reason::NoLease,
-                "the primary has no lease at the moment; ask again",
+                "the primary has no lease at the moment; retry",
             ),
-            false => (Reason::Starting, "the primary is taking over; ask again"),
+            false => (Reason::Starting, "the primary is taking over; retry"),
         };
         Err(Failure::no(reason, why))
     }
@@ -186,44 +190,45 @@ impl Primary {
         self.serving && self.is_leased(local, context)
     }
 
-    /// Whether it has a lease, from the managers or from its witnesses.
+    /// Whether the primary holds a lease from the managers or from its witnesses.
     fn is_leased(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
         let (lease, now) = (context.lease, context.now);
-        let managers = || lease.holds(local.shard(), self.epoch(), now);
-        let either = || managers() || self.has_witnesses(local, now);
-        !lease.retired() && either()
+        let by_managers = || lease.holds(local.shard(), self.epoch(), now);
+        let either = || by_managers() || self.has_witness_lease(local, now);
+        !lease.is_retired() && either()
     }
 
-    pub fn has_witnesses(&self, local: &LocalCopy, now: Instant) -> bool {
-        self.witnesses.hold(local.row(), now)
+    pub fn has_witness_lease(&self, local: &LocalCopy, now: Instant) -> bool {
+        self.witnesses.has_lease(local.assignment(), now)
     }
 
-    pub fn gave_up_witnesses(&self) -> bool {
-        self.witnesses.gave_up()
+    pub fn is_witness_lease_relinquished(&self) -> bool {
+        self.witnesses.is_relinquished()
     }
 
-    pub fn demanded_witnesses(&self, local: &LocalCopy) -> BTreeSet<CopyId> {
-        self.witnesses.demanded(local.row())
+    pub fn required_witnesses(&self, local: &LocalCopy) -> BTreeSet<CopyId> {
+        self.witnesses.required(local.assignment())
     }
 
-    /// Whether a secondary that may still get it lacks something that is logged here.
+    /// Whether a secondary that is still making progress lacks records of this log.
     pub fn is_ahead_of_copies(&self, local: &LocalCopy, now: Instant) -> bool {
-        self.tracker.lacks_something(local, now)
+        self.tracker.has_lagging_candidate(local, now)
     }
 
-    /// How many deltas are being made here.
+    /// Returns the number of delta scans in progress.
     pub fn delta_scans(&self) -> usize {
-        self.deltas.under_way()
+        self.deltas.running()
     }
 
-    /// The nodes to which records from the store are under way.
-    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
-        self.streams.fed_from_store()
+    /// Returns the nodes that have catch-up records, read from the store, in flight.
+    pub fn catch_up_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.streams.catch_up_nodes()
     }
 
-    pub fn set_elsewhere(&mut self, delta_scans: usize, shares: &BTreeMap<NodeId, usize>) {
-        self.deltas.set_elsewhere(delta_scans);
-        self.streams.set_shares(shares);
+    /// Passes in the load of the driver's shards, for the limits that they share.
+    pub fn set_shared_load(&mut self, delta_scans: usize, catch_ups: &BTreeMap<NodeId, usize>) {
+        self.deltas.set_other_scans(delta_scans);
+        self.streams.set_catch_ups(catch_ups);
     }
 
     // ---- messages
@@ -248,12 +253,12 @@ impl Primary {
             }
             Message::Scrubbed(scrubbed) if scrubbed.epoch == self.epoch() => {
                 let streams = &self.streams;
-                let told = self
+                let result = self
                     .scrubs
                     .on_scrubbed(local, context, streams, scrubbed, out);
-                Ok(told?)
+                Ok(result?)
             }
-            // Stale, or for a role that this copy does not have: whoever waits asks again.
+            // The message is stale, or is meant for another role. The sender retries if it needs a response.
             _ => Ok(()),
         }
     }
@@ -267,18 +272,18 @@ impl Primary {
     ) -> Result<(), StepDown> {
         match ack.beacon {
             Some(answer) => {
-                self.witnesses.answered(ack.copy, answer);
+                self.witnesses.on_answer(ack.copy, answer);
                 self.tracker.on_beacon_answer(ack.copy, answer, context.now);
             }
-            // It answers no pulse: the copy wants to know how old it is.
-            None if self.pulses.are_rare() => self.pulses.hurry(context.now),
+            // An acknowledgement that no pulse prompted requests a pulse, so that the follower can bound its staleness.
+            None if self.pulses.is_idle() => self.pulses.send_now(context.now),
             None => {}
         }
-        if !self.streams.is_of_newest(ack) || !self.tracker.on_ack(local, ack, context.now) {
+        if !self.streams.is_current(ack) || !self.tracker.on_ack(local, ack, context.now) {
             return Ok(());
         }
         self.streams.on_ack(ack);
-        self.feed(local, context, out)?;
-        self.on_copies_moved(local, context, out)
+        self.replicate(local, context, out)?;
+        self.on_follower_progress(local, context, out)
     }
 }

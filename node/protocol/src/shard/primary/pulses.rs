@@ -1,10 +1,12 @@
-//! When the next pulse is due: once an interval, and rarer while the shard rests.
+//! Schedules the replication heartbeats (*pulses*): one per heartbeat interval, and fewer while the shard is idle.
 //!
-//! It rests when nothing was logged and nobody asked how old a copy is for a while, and every copy has everything, answered the last
-//! pulse, and is all that its row lets it be: then a pulse only keeps the lease from the witnesses. The shards of a node take
-//! turns, so that thousands of them are no burst. One answer that fails to come, a record or a new row ends the rest.
+//! A pulse carries both ends of the primary's log, the commit point, and the lease request (beacon). A follower that
+//! sees from a pulse that it lacks records resubscribes.
 //!
-//! A pulse has both ends of the primary's log, the commit point, and the beacon. A copy that finds that it lacks records subscribes again.
+//! A shard is idle if it has logged nothing and no follower has requested a staleness bound for a while, and every
+//! follower has the whole log, responded to the last pulse, and is in all sets of the assignment that apply. Pulses
+//! then only renew the witness lease. A node's idle shards use different time slots, so that thousands of them cause no
+//! burst. A missed response, a new record or a new assignment ends the idle state.
 
 use super::tracker::Tracker;
 use crate::shard::effect::Context;
@@ -12,19 +14,21 @@ use crate::shard::local::LocalCopy;
 use crate::time::Instant;
 use understudy_proto::{LogPosition, ShardId};
 
-/// Nothing was new for so many intervals.
+/// A shard can become idle after this many intervals without activity.
 const QUIET_INTERVALS: u64 = 3;
-/// So many pulses fit into the lease that each of them asks for, and half of one for the way: one may be lost.
+/// The number of idle pulses per lease duration, so that one may be lost. Another half period is left for network
+/// delay.
 const PULSES_IN_LEASE: u64 = 2;
 
 #[derive(Debug)]
 pub struct Pulses {
-    /// The next interval after it.
+    /// The start of the interval after the last pulse.
     next: Instant,
-    /// While the log ends here, the next one is due only then.
-    rests: Option<(LogPosition, Instant)>,
-    /// The end of the log when the last one went, and since when nothing is new.
+    /// Set while the shard is idle: the end of the log, and the time of the next pulse if the log still ends there.
+    idle: Option<(LogPosition, Instant)>,
+    /// The end of the log at the last pulse.
     position: LogPosition,
+    /// The time of the last activity.
     quiet_since: Instant,
 }
 
@@ -32,67 +36,75 @@ impl Pulses {
     pub fn new(now: Instant) -> Pulses {
         Pulses {
             next: now,
-            rests: None,
+            idle: None,
             position: LogPosition::ZERO,
             quiet_since: now,
         }
     }
 
-    pub fn due(&self, local: &LocalCopy) -> Instant {
-        match self.rests {
+    pub fn next_due(&self, local: &LocalCopy) -> Instant {
+        match self.idle {
             Some((position, until)) if position == local.position() => until,
             _ => self.next,
         }
     }
 
-    /// Something is new, or somebody wants to know where the primary stands: the next one is due at once.
-    pub fn hurry(&mut self, now: Instant) {
+    /// Makes the next pulse due immediately, after a change or a follower's request.
+    pub fn send_now(&mut self, now: Instant) {
         (self.next, self.quiet_since) = (now, now);
-        self.rests = None;
+        self.idle = None;
     }
 
-    /// Whether nobody hears of this primary for longer than an interval.
-    pub fn are_rare(&self) -> bool {
-        self.rests.is_some()
+    /// Whether the shard is idle, so that pulses are more than one interval apart.
+    pub fn is_idle(&self) -> bool {
+        self.idle.is_some()
     }
 
-    /// One goes out.
+    /// Schedules the next pulse when one is sent.
     pub fn on_pulse(&mut self, local: &LocalCopy, context: &Context<'_>, tracker: &Tracker) {
         let (now, interval) = (context.now, local.interval());
         if local.position() != self.position {
             (self.position, self.quiet_since) = (local.position(), now);
         }
         let is_quiet = now.since(self.quiet_since) >= interval.scale(QUIET_INTERVALS, 1);
-        let rests = is_quiet && is_settled(local, tracker);
-        let every = context.lease.beacon(now).map_or(1, |lease| {
-            let pulse = lease.scale(2, 2 * PULSES_IN_LEASE + 1);
-            pulse.0 / interval.0.max(1)
+        let is_idle = is_quiet && is_steady(local, tracker);
+        let idle_intervals = context.lease.beacon_lease(now).map_or(1, |lease| {
+            let period = lease.scale(2, 2 * PULSES_IN_LEASE + 1);
+            period.0 / interval.0.max(1)
         });
         self.next = now.next_beat(interval);
-        self.rests = (rests && every > 1).then(|| {
-            let turn = turn_of(local.shard(), every);
-            (self.position, now.next_beat_of(interval, every, turn))
+        self.idle = (is_idle && idle_intervals > 1).then(|| {
+            let slot = slot_of(local.shard(), idle_intervals);
+            (
+                self.position,
+                now.next_beat_of(interval, idle_intervals, slot),
+            )
         });
     }
 }
 
-/// Shards that were made together are spread over nodes by their numbers: those of one node are to have different turns.
-fn turn_of(shard: ShardId, turns: u64) -> u64 {
-    (shard.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % turns
+/// Returns a shard's time slot. Shards created together are spread over the nodes by id, so the id is hashed to give
+/// one node's shards different slots.
+fn slot_of(shard: ShardId, slots: u64) -> u64 {
+    (shard.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % slots
 }
 
-/// Whether every copy has everything, answered the last pulse, and is a member of all that it may be.
-fn is_settled(local: &LocalCopy, tracker: &Tracker) -> bool {
-    let (row, end) = (local.row(), local.position());
+/// Whether every follower has the whole log, responded to the last pulse, is a witness, and is in the in-sync set if
+/// there is one.
+fn is_steady(local: &LocalCopy, tracker: &Tracker) -> bool {
+    let (assignment, end) = (local.assignment(), local.position());
     let set = local.in_sync_set();
-    let others = row.secondaries.iter().filter(|copy| **copy != local.id());
+    let others = assignment
+        .secondaries
+        .iter()
+        .filter(|copy| **copy != local.id());
     let mut others = others.copied();
-    row.joining.is_empty()
-        && row.oldest_open_cut.is_none()
+    assignment.joining.is_empty()
+        && assignment.oldest_open_cut.is_none()
         && local.visible() == end
         && others.all(|copy| {
-            tracker.is_settled(local, copy)
-                && row.witnesses.contains(&copy)
+            tracker.is_up_to_date(local, copy)
+                && assignment.witnesses.contains(&copy)
                 && set.is_none_or(|set| set.members.contains(&copy))
         })
 }
@@ -103,14 +115,14 @@ mod tests {
     use crate::time::Duration;
 
     #[test]
-    fn each_shard_has_its_turn_and_all_turns_are_taken() {
+    fn each_shard_keeps_its_slot_and_all_slots_are_used() {
         let interval = Duration::from_millis(100);
         let now = Instant(12_345_678);
         for every in 2..=6 {
             let beats = (0..50).map(|shard| {
-                let turn = turn_of(ShardId(3 * shard), every);
-                let next = now.next_beat_of(interval, every, turn);
-                let after = next.next_beat_of(interval, every, turn);
+                let slot = slot_of(ShardId(3 * shard), every);
+                let next = now.next_beat_of(interval, every, slot);
+                let after = next.next_beat_of(interval, every, slot);
                 assert_eq!(after.since(next), interval.scale(every, 1));
                 assert!(next > now && next.since(now) <= interval.scale(every, 1));
                 next

@@ -1,54 +1,62 @@
-//! At the primary: what becomes of a record that a failover cut off. It is never executed again: it is applied as it was
-//! recorded where everything still is as it found it, else both sides are kept as a conflict.
+//! Decides the outcome of an *orphan*: a record that a failover left on an old replica, and that the new primary lacks.
+//! An orphan's request never runs again. Its recorded changes are reapplied if the objects that it depends on are
+//! unchanged. Otherwise both sides are kept as a *conflict*, which the operator resolves.
 //!
-//! The primary asks these questions in turn. The first one whose answer is yes decides.
+//! The primary checks these conditions in order, and the first one that holds decides.
 //!
-//! | question | if yes |
+//! | condition | outcome |
 //! |---|---|
-//! | Is the record in the primary's log? | nothing to do |
-//! | Is there a dedup entry under its id, with the same content, outcome and effect (`same_effect.rs`)? | nothing to do |
-//! | Is there another dedup entry under its id? | conflict, `outcome-conflict` |
-//! | Was the orphan a conflict, or discarded, before? | it is logged again as such; as `may-have-run` if the next answer is yes, for a person may have applied it here |
-//! | May the request have run here, and its dedup entry have been forgotten since? | conflict, `may-have-run` |
-//! | Did the request fail, because of a condition or an operation? | its outcome is recorded again |
-//! | Are all objects that the request read, tested or wrote unchanged since then? | it is applied at a new log position, with its first outcome |
-//! | Is the record gone that would show whether an object has changed? | conflict, `cannot-be-told` |
+//! | The record is in the primary's log | nothing to do |
+//! | Its id has a dedup entry with the same content, outcome and effect (`same_effect.rs`) | nothing to do |
+//! | Its id has a different dedup entry | conflict, `outcome-conflict` |
+//! | The orphan is itself a conflict or a discard record | logged again as such. The reason becomes `may-have-run` if the next condition holds, because the operator may have applied it here |
+//! | The request may have run here, and its dedup entry may have expired since | conflict, `may-have-run` |
+//! | The request failed on a condition or an operation | the failed outcome is logged again |
+//! | All objects that the request read, tested or wrote are unchanged | reapplied at a new log position, with its original outcome |
+//! | The record that would show whether an object changed is gone | conflict, `cannot-be-told` |
 //! | Otherwise | conflict, `object-changed` |
 //!
-//! Each answer is a record of this log or names one, so that the same orphan submitted twice, by two copies or to two primaries comes
-//! to the same.
+//! Each outcome is a record of this log, or refers to one. So an orphan gets the same outcome if it is submitted twice,
+//! by two replicas, or to two primaries.
 //!
 //! # Why nothing runs twice
 //!
-//! **Nothing runs twice (I8).** An orphan is never run again. Either a dedup entry stands under its id, and then no object changes; or
-//! there is none, and then it is applied only if none can have been removed since the cut. That a primary can tell, because it removes no
-//! entry of a record after the oldest open cut, and keeps the highest log position of all that it removed. Its own record brings the entry,
-//! in one batch with the objects, so the client's next attempt finds it, and so does the same orphan when it comes once more or from
-//! another store.
+//! **No request takes effect twice (I8).** If the orphan's id has a dedup entry, no object changes. If it has none, the
+//! orphan is reapplied only if no entry can have expired since the divergence point. The primary can check this,
+//! because it expires no entry logged after the oldest *open cut* (the divergence point of a failover whose orphans may
+//! still return), and it stores the highest position of all expired entries. The new record writes the dedup entry in
+//! one batch with the objects. So the client's next attempt finds the entry, and so does the same orphan if it arrives
+//! again or from another store.
 //!
-//! **What it changes is as it found it (I5, I8).** Each object has the last writer that the orphan found, or the effect of that record. So
-//! nobody's later write is replaced, and the record can be undone on this branch like any other.
+//! **An orphan changes only objects that are as it saw them (I5, I8).** Each object's last writer is the record that
+//! the orphan saw, or an equivalent of that record. So no later write is overwritten, and the new record can be undone
+//! on this branch like any other.
 //!
-//! # The last question
+//! # When an object is unchanged
 //!
-//! The last writer is the same if its log position is, or if the record there is the old one recorded again. An object that is absent has
-//! none: it is as the orphan found it if nobody deleted it here since the cut (`primary/deletions.rs`). An orphan that creates it is also
-//! stopped by a later `delete` that found nothing. The primary remembers the last deletions of 65,536 objects; what came before these cannot
-//! be told. The namespace's policy can change the result.
+//! The last writer is the same if it has the same log position, or if the record there is the original one logged
+//! again. An absent object has no last writer: it is unchanged if this branch has not deleted it since the divergence
+//! point (`primary/deletions.rs`). An orphan that creates an object is also blocked by a later `delete` that found
+//! nothing. The primary tracks the last deletions of 65,536 objects, and earlier ones give `cannot-be-told`. The
+//! namespace's policy can change the result.
 //!
-//! A write that two failovers cut off comes back from where it ran and from where it was recorded again. It is one conflict, which names
-//! the log position where it ran.
+//! # Conflicts
 //!
-//! Conflicts are records, and objects under keys that no client can name, so they outlive the log and travel with full copies. A decision
-//! is a request (`ExecuteRequest.resolves`) whose record checks that the conflict is unchanged, writes what was decided, and deletes the
-//! conflict. It holds the conflict too, so the decision of a large conflict may test only the objects that it writes.
-//! `record/abridge.rs` bounds the size of a conflict.
+//! A write that two failovers orphaned returns twice: from where it ran, and from where it was logged again. It becomes
+//! one conflict, which names the position at which it ran.
 //!
-//! A conflict may outlive its dedup entry, and the write come back once more from a store that was given up. Then the conflict is put again,
-//! by a record that holds it as old and as new value. Where no record has room for both, the conflict stands as it is.
+//! A conflict is a record, and also an object under a key that clients cannot name. So it outlives the log, and is
+//! included in full copies. A resolution is a request (`ExecuteRequest.resolves`) whose record checks that the conflict
+//! is unchanged, writes the chosen values, and deletes the conflict. That record also contains the conflict, so the
+//! resolution of a large conflict may test only the objects that it writes. `record/abridge.rs` bounds the size of a
+//! conflict.
+//!
+//! A conflict may outlive its dedup entry, and the write may then return again from a store that was declared lost. The
+//! conflict is then rewritten, by a record that has it as both old and new value. If both do not fit into one record,
+//! the conflict is left as it is.
 
 use super::dedup_expiry::may_have_run;
-use super::deletions::Reached;
+use super::deletions::Coverage;
 use super::log::Log;
 use super::same_effect::has_same_effect;
 use crate::consent::is_open_key;
@@ -69,153 +77,160 @@ use std::collections::BTreeMap;
 use understudy_proto::LogPosition;
 use understudy_proto::limits::{GIVEN_BACK_BYTES_MAX, RECORD_BYTES_MAX};
 
-/// The orphans that a primary reconciles: those of its copies, and its own.
+/// The state for reconciling orphans: those of the followers, and the primary's own.
 #[derive(Debug, Default)]
 pub struct Reconciler {
     equivalents: EquivalentRecords,
-    /// Bytes of orphans of other copies that were reconciled since the disk last had all of them, and the batch with the last.
-    given_back: usize,
-    given_back_batch: u64,
-    /// What a failover cut off while this copy followed another one, on its way back, and the last batch that it came to.
+    /// The bytes of followers' orphans reconciled since the disk last caught up.
+    pending_bytes: usize,
+    /// The last batch emitted for these orphans.
+    pending_batch: u64,
+    /// The progress on the orphans that this replica acquired as a follower. `own_batch` is the last batch emitted for
+    /// them.
     own: OrphanProgress,
     own_batch: u64,
 }
 
-/// What is to be done with an orphan.
+/// The action to take for an orphan.
 enum Decision {
-    /// It is there already, at this position.
-    Stands(LogPosition),
-    /// It is recorded again with these changes.
+    /// The log already has the record or its outcome, at this position.
+    Present(LogPosition),
+    /// Log the record again with these changes.
     Apply(Vec<ObjectChange>),
-    /// Its failed outcome is recorded again.
+    /// Log the failed outcome again.
     OutcomeOnly,
     Conflict(Box<Conflict>, Option<DedupEntry>),
-    /// Only its record tells of it.
+    /// Discard the orphan, and log a record that documents this.
     Discard(Box<Conflict>, Option<DedupEntry>),
 }
 
-/// Orphans that are the effect of a record of this log, recorded again on a branch of which this one knows nothing: their
-/// positions, and that of the record. Orphans come in the order of their positions, so what found one of them comes later.
+/// Maps the position of an orphan to the position of an equivalent record in this log. The orphan is the same write,
+/// logged again on a branch that this log does not know. Orphans arrive in position order, so an orphan that depends on
+/// a mapped one arrives after it.
 ///
-/// It is forgotten with the epoch, and the oldest go first: then what found one is a conflict, which is safe.
+/// The map is dropped with the epoch, and its oldest entries are evicted first. A dependent orphan then becomes a
+/// conflict, which is safe.
 #[derive(Debug, Default)]
 struct EquivalentRecords(BTreeMap<LogPosition, LogPosition>);
 
 impl EquivalentRecords {
-    fn note(&mut self, orphan: LogPosition, stands: LogPosition) {
-        self.0.insert(orphan, stands);
+    fn insert(&mut self, orphan: LogPosition, equivalent: LogPosition) {
+        self.0.insert(orphan, equivalent);
         if self.0.len() > EQUIVALENTS_MAX {
             self.0.pop_first();
         }
     }
 
-    fn stands(&self, orphan: LogPosition) -> Option<LogPosition> {
+    fn equivalent(&self, orphan: LogPosition) -> Option<LogPosition> {
         self.0.get(&orphan).copied()
     }
 
-    fn orphans_of(&self, stands: LogPosition) -> impl Iterator<Item = &LogPosition> {
-        let of_it = self.0.iter().filter(move |(_, at)| **at == stands);
-        of_it.map(|(orphan, _)| orphan)
+    fn orphans_of(&self, equivalent: LogPosition) -> impl Iterator<Item = &LogPosition> {
+        let matching = self.0.iter().filter(move |(_, at)| **at == equivalent);
+        matching.map(|(orphan, _)| orphan)
     }
 }
 
 const EQUIVALENTS_MAX: usize = 16_384;
 
 impl Reconciler {
-    /// Reconciles orphans of a copy, up to the first that has to wait. While much of what was given back waits for the disk the copy is
-    /// told nothing, and asks again.
+    /// Reconciles a follower's orphans, up to the first one that must wait. Reconciles none while too many earlier
+    /// outcomes wait for the disk, and the follower then retries.
     pub fn reconcile(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         log: &mut Log,
         orphans: &[Orphan],
-        waits: &dyn Fn(&Record) -> bool,
+        is_blocked: &dyn Fn(&Record) -> bool,
         out: &mut Vec<Effect>,
     ) -> Result<Vec<Reconciliation>, StoreError> {
-        if self.given_back_batch <= local.persisted() {
-            self.given_back = 0;
+        if self.pending_batch <= local.persisted() {
+            self.pending_bytes = 0;
         }
-        if orphans.is_empty() || self.given_back >= GIVEN_BACK_BYTES_MAX {
+        if orphans.is_empty() || self.pending_bytes >= GIVEN_BACK_BYTES_MAX {
             return Ok(Vec::new());
         }
         let mut reconciled = Vec::with_capacity(orphans.len());
         for orphan in orphans {
-            let one = self.reconcile_one(local, context, log, orphan, waits, out)?;
-            let Some(one) = one else { break };
-            reconciled.push(one);
-            self.given_back += orphan.record.bytes.len();
+            let result = self.reconcile_one(local, context, log, orphan, is_blocked, out)?;
+            let Some(result) = result else { break };
+            reconciled.push(result);
+            self.pending_bytes += orphan.record.bytes.len();
         }
-        self.given_back_batch = local.emitted();
+        self.pending_batch = local.emitted();
         Ok(reconciled)
     }
 
-    /// A primary with orphans of its own submits them to itself, a page at a time so that clients' writes come between.
-    /// `everywhere`: up to there all copies have everything. False: none was reconciled.
+    /// Reconciles the primary's own orphans, one page at a time so that client writes can run in between. `on_all` is
+    /// the position up to which all failover candidates have the log. Returns whether any orphan was reconciled.
     pub fn reconcile_own(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         log: &mut Log,
-        everywhere: LogPosition,
-        waits: &dyn Fn(&Record) -> bool,
+        on_all: LogPosition,
+        is_blocked: &dyn Fn(&Record) -> bool,
         out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        if self.own.is_new() && !local.orphan_log_is_settled() {
+        if self.own.is_new() && !local.is_orphan_log_flushed() {
             return Ok(false);
         }
-        let due = self.own_batch <= local.persisted();
-        local.drop_orphans(self.own.take_settled(everywhere), out);
-        if !due {
+        let is_due = self.own_batch <= local.persisted();
+        local.drop_orphans(self.own.take_settled(on_all), out);
+        if !is_due {
             return Ok(false);
         }
         let mut reconciled = Vec::new();
-        let orphans = self.own.next(local.shard(), context);
-        for orphan in &orphans.or_else(|error| local.endures(error).map(|()| Vec::new()))? {
-            let one = self.reconcile_one(local, context, log, orphan, waits, out)?;
-            let Some(one) = one else { break };
-            reconciled.push(one);
+        let orphans = self.own.next_page(local.shard(), context);
+        for orphan in
+            &orphans.or_else(|error| local.ignore_if_damaged(error).map(|()| Vec::new()))?
+        {
+            let result = self.reconcile_one(local, context, log, orphan, is_blocked, out)?;
+            let Some(result) = result else { break };
+            reconciled.push(result);
         }
-        if self.own.note(&reconciled) {
+        if self.own.on_reconciled(&reconciled) {
             self.own_batch = local.emitted();
         }
         Ok(!reconciled.is_empty())
     }
 
-    /// Decides on one orphan and logs what comes of it. `None`: it has to wait. At a damaged primary that cannot read what the orphan
-    /// needs, it waits for a sound one.
+    /// Decides one orphan and logs the outcome. Returns `None` if the orphan must wait. If a damaged primary cannot
+    /// read the data that the orphan needs, the orphan waits for a healthy primary.
     fn reconcile_one(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         log: &mut Log,
         orphan: &Orphan,
-        waits: &dyn Fn(&Record) -> bool,
+        is_blocked: &dyn Fn(&Record) -> bool,
         out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
-        self.decide_and_log(local, context, log, orphan, waits, out)
-            .or_else(|error| local.endures(error).map(|()| None))
+        self.decide_and_log(local, context, log, orphan, is_blocked, out)
+            .or_else(|error| local.ignore_if_damaged(error).map(|()| None))
     }
 
-    /// All is read before anything is logged.
+    /// Decides one orphan and logs the outcome. All reads happen before anything is logged.
     fn decide_and_log(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         log: &mut Log,
         orphan: &Orphan,
-        waits: &dyn Fn(&Record) -> bool,
+        is_blocked: &dyn Fn(&Record) -> bool,
         out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
         let (record, _) = Record::decode(&orphan.record.bytes)
-            .expect("an orphan is decoded where it is read or comes in");
-        if waits(&record) {
+            .expect("orphans are validated when read or received");
+        if is_blocked(&record) {
             return Ok(None);
         }
-        let pair = record.pair;
+        let position = record.position;
         let (starts, end) = (local.epoch_starts(), local.position());
-        let parted = branch::cut(&orphan.epoch_starts, pair, starts, end);
-        if found_nothing(&record) && log.reach_deletions(local, context, parted)? == Reached::NotYet
+        let diverged_at = branch::divergence_point(&orphan.epoch_starts, position, starts, end);
+        if saw_absent_object(&record)
+            && log.index_deletions(local, context, diverged_at)? == Coverage::NotYet
         {
             return Ok(None);
         }
@@ -225,16 +240,16 @@ impl Reconciler {
             log,
             equivalents: &self.equivalents,
             branch: &orphan.epoch_starts,
-            parted,
+            diverged_at,
         };
         let decision = check.decision(&record)?;
-        if let Decision::Stands(stands) = decision
-            && check.is_equivalent(&record, stands)?
+        if let Decision::Present(outcome_at) = decision
+            && check.is_equivalent(&record, outcome_at)?
         {
-            self.equivalents.note(pair, stands);
+            self.equivalents.insert(position, outcome_at);
         }
-        let (kind, stands) = match decision {
-            Decision::Stands(stands) => (ReconciliationKind::Stands, stands),
+        let (kind, outcome_at) = match decision {
+            Decision::Present(outcome_at) => (ReconciliationKind::Stands, outcome_at),
             Decision::Apply(changes) => (
                 ReconciliationKind::Applied,
                 log_again(local, context, log, record, Some(changes), out)?,
@@ -249,11 +264,15 @@ impl Reconciler {
             Decision::Discard(conflict, replaced) => {
                 let body = ConflictBody::discarded(*conflict, replaced);
                 let body = Body::Conflict(Box::new(body));
-                let stands = log.append_own(local, context, body, Written::default(), out);
-                (ReconciliationKind::Discarded, stands)
+                let outcome_at = log.append_own(local, context, body, Written::default(), out);
+                (ReconciliationKind::Discarded, outcome_at)
             }
         };
-        let reconciliation = Reconciliation { pair, kind, stands };
+        let reconciliation = Reconciliation {
+            pair: position,
+            kind,
+            outcome_at,
+        };
         if kind != ReconciliationKind::Stands {
             out.push(Effect::Reconciled(reconciliation));
         }
@@ -261,7 +280,7 @@ impl Reconciler {
     }
 }
 
-/// What is decided by.
+/// The state against which one orphan is checked.
 struct OrphanCheck<'a> {
     local: &'a LocalCopy,
     context: &'a Context<'a>,
@@ -269,56 +288,58 @@ struct OrphanCheck<'a> {
     equivalents: &'a EquivalentRecords,
     /// The epoch starts of the orphan's log.
     branch: &'a [LogPosition],
-    /// The last record that it shares with this one.
-    parted: LogPosition,
+    /// The last position that the orphan's log shares with this one.
+    diverged_at: LogPosition,
 }
 
 impl OrphanCheck<'_> {
     fn decision(&self, record: &Record) -> Result<Decision, StoreError> {
-        if self.parted == record.pair {
-            return Ok(Decision::Stands(record.pair));
+        if self.diverged_at == record.position {
+            return Ok(Decision::Present(record.position));
         }
-        // What was cut off, and whether it was a conflict before.
-        let (pair, body, before) = match &record.body {
-            Body::Request(body) => (record.pair, &**body, None),
+        // Extract the original request, and the conflict if the orphan is already a conflict record.
+        let (position, body, prior) = match &record.body {
+            Body::Request(body) => (record.position, &**body, None),
             Body::Conflict(body) => {
                 let conflict = &body.conflict;
-                (conflict.cut_off.pair, conflict.request(), Some(&**body))
+                (conflict.orphan.position, conflict.request(), Some(&**body))
             }
-            // It changed nothing and nobody asked for it.
-            Body::EpochStart | Body::Expiry(_) => return Ok(Decision::Stands(LogPosition::ZERO)),
+            // These records change no object, and no client requested them.
+            Body::EpochStart | Body::Expiry(_) => return Ok(Decision::Present(LogPosition::ZERO)),
         };
         let policy = self.context.clients.conflict_policy(self.local.shard());
-        // What was a conflict before stays what it was, whatever the policy says now.
-        let discards = before.map_or(policy == ConflictPolicy::Discard, |before| {
-            before.change.is_none()
+        // An orphan that is already a conflict or a discard stays one, whatever the current policy is.
+        let discards = prior.map_or(policy == ConflictPolicy::Discard, |prior| {
+            prior.change.is_none()
         });
         let decision = |conflict: Conflict, replaced| match discards {
             true => Decision::Discard(Box::new(conflict), replaced),
             false => Decision::Conflict(Box::new(conflict), replaced),
         };
-        let before = before.map(|body| &body.conflict);
-        let known = self.local.dedup(self.context, body.id)?;
-        if let Some((_, entry)) = known {
-            // One write may come back from where it ran and from where it was recorded again.
-            let mut places = body.earlier.iter().chain([&pair]);
-            let is_salvaged = before.is_some_and(Conflict::lacks_its_record);
-            if places.any(|place| entry.conflicts.contains(place))
+        let prior = prior.map(|body| &body.conflict);
+        let dedup = self.local.dedup(self.context, body.id)?;
+        if let Some((_, entry)) = dedup {
+            // The same write may return from the position at which it ran, and from one at which it was logged again.
+            let mut positions = body.earlier.iter().chain([&position]);
+            let is_salvaged = prior.is_some_and(Conflict::lacks_its_record);
+            if positions.any(|at| entry.conflicts.contains(at))
                 || has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))?
             {
-                return Ok(Decision::Stands(entry.pair));
+                return Ok(Decision::Present(entry.position));
             }
-            let conflict = self.conflict_of(record, before, ConflictReason::OutcomeConflict)?;
+            let conflict = self.conflict_of(record, prior, ConflictReason::OutcomeConflict)?;
             return Ok(decision(conflict, Some(entry)));
         }
-        let may_have_run = may_have_run(self.local, self.context, body.id.client, self.parted)?;
-        if let Some(conflict) = before {
-            // One that lacks its record keeps the reason which warns of that. It only sets values, so nothing of it adds up.
+        let may_have_run =
+            may_have_run(self.local, self.context, body.id.client, self.diverged_at)?;
+        if let Some(conflict) = prior {
+            // A salvaged conflict keeps the reason that warns of its missing record. It only sets values, so applying
+            // it twice is harmless.
             let reason = match may_have_run && !conflict.lacks_its_record() {
                 true => ConflictReason::MayHaveRun,
                 false => conflict.reason,
             };
-            let conflict = self.conflict_of(record, before, reason)?;
+            let conflict = self.conflict_of(record, prior, reason)?;
             return Ok(decision(conflict, None));
         }
         if may_have_run {
@@ -329,7 +350,7 @@ impl OrphanCheck<'_> {
             return Ok(Decision::OutcomeOnly);
         }
         let applies = policy == ConflictPolicy::ReapplyIfUnchanged;
-        let reason = match self.as_it_found_them(body, pair)? {
+        let reason = match self.rebase_if_unchanged(body, position)? {
             Ok(changes) if applies => return Ok(Decision::Apply(changes)),
             Ok(_) => ConflictReason::ByPolicy,
             Err(reason) => reason,
@@ -338,68 +359,70 @@ impl OrphanCheck<'_> {
         Ok(decision(conflict, None))
     }
 
-    /// The changes of the request on the objects as they are here, when each of them is as the request found it.
-    fn as_it_found_them(
+    /// Returns the request's changes rebased onto the current objects, or a conflict reason if any object differs from
+    /// the state that the request saw.
+    fn rebase_if_unchanged(
         &self,
         body: &RequestBody,
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Result<Vec<ObjectChange>, ConflictReason>, StoreError> {
         let mut changes = Vec::with_capacity(body.changes.len());
-        let (deletions, ran) = (self.log.deletions(), body.ran_at(pair));
+        let (deletions, ran_at) = (self.log.deletions(), body.ran_at(position));
         for change in &body.changes {
-            let now = self.local.newest(self.context, &change.key)?;
-            let here = now.as_ref().map(|object| object.last);
-            let is_as_found = match is_conflict_key(&change.key) {
-                true => is_same_conflict(change.before, here),
-                // What waited for consent is decided, whether or not its opening was cut off, too.
+            let current = self.local.newest(self.context, &change.key)?;
+            let last_write = current.as_ref().map(|object| object.last);
+            let unchanged = match is_conflict_key(&change.key) {
+                true => check_same_conflict(change.before, last_write),
+                // The record closes an open update. That decision stands, whether or not the opening record was
+                // orphaned too.
                 false if is_open_key(&change.key) => Ok(()),
                 false
-                    if creates(change) && deletions.is_deleted_in_vain_after(ran, &change.key) =>
+                    if creates(change) && deletions.has_noop_delete_after(ran_at, &change.key) =>
                 {
                     Err(ConflictReason::ObjectChanged)
                 }
-                false if change.before.is_none() && here.is_none() => {
-                    self.is_same_absence(&change.key, pair)?
+                false if change.before.is_none() && last_write.is_none() => {
+                    self.check_same_absence(&change.key, position)?
                 }
-                false => self.is_same_write(change.before, here)?,
+                false => self.check_same_write(change.before, last_write)?,
             };
-            if let Err(reason) = is_as_found {
+            if let Err(reason) = unchanged {
                 return Ok(Err(reason));
             }
-            let again = onto(change, now.as_ref());
-            // A record that another copy sent may be sound by its form and ask for what cannot be.
-            if again.is_write()
-                && again
-                    .apply(now, self.log.next_pair(self.local), body.id)
+            let rebased = rebase(change, current.as_ref());
+            // A record from another replica may be well-formed and still describe an impossible change.
+            if rebased.is_write()
+                && rebased
+                    .apply(current, self.log.next_position(self.local), body.id)
                     .is_err()
             {
-                return Ok(Err(ConflictReason::CannotBeTold));
+                return Ok(Err(ConflictReason::Undecidable));
             }
-            changes.push(again);
+            changes.push(rebased);
         }
         Ok(Ok(changes))
     }
 
-    /// Whether the object is absent as the record found it: nobody deleted it here since the logs parted, or only what is the
-    /// effect of a record before this one.
-    fn is_same_absence(
+    /// Checks that an object which the orphan saw as absent is unchanged: this branch has not deleted it since the
+    /// divergence point, except by an equivalent of a record that precedes the orphan.
+    fn check_same_absence(
         &self,
         key: &[u8],
-        pair: LogPosition,
+        position: LogPosition,
     ) -> Result<Result<(), ConflictReason>, StoreError> {
         let deletions = self.log.deletions();
-        if !deletions.reaches(self.parted) {
-            return Ok(Err(ConflictReason::CannotBeTold));
+        if !deletions.covers(self.diverged_at) {
+            return Ok(Err(ConflictReason::Undecidable));
         }
-        let Some(deleted) = deletions.last_after(self.parted, key) else {
+        let Some(deleted) = deletions.last_after(self.diverged_at, key) else {
             return Ok(Ok(()));
         };
-        let is_before = |earlier: &LogPosition| branch::holds(self.branch, pair, *earlier);
+        let is_before = |earlier: &LogPosition| branch::contains(self.branch, position, *earlier);
         if self.equivalents.orphans_of(deleted).any(is_before) {
             return Ok(Ok(()));
         }
         let Some(record) = self.record_at(deleted)? else {
-            return Ok(Err(ConflictReason::CannotBeTold));
+            return Ok(Err(ConflictReason::Undecidable));
         };
         Ok(match record.body {
             Body::Request(body) if body.earlier.iter().any(is_before) => Ok(()),
@@ -407,96 +430,100 @@ impl OrphanCheck<'_> {
         })
     }
 
-    /// Whether the last writer that a request found is the one that the object has here: the same record, or that record's
-    /// effect recorded again at another position. The request id alone does not tell: the request may have run here anew,
-    /// on other values.
-    fn is_same_write(
+    /// Checks that the object's last writer is the one that the orphan saw: the same record, or that record logged
+    /// again at another position. The request id alone is not enough, because the request may have run again on this
+    /// branch with other values.
+    fn check_same_write(
         &self,
-        found: Option<LastWrite>,
-        here: Option<LastWrite>,
+        expected: Option<LastWrite>,
+        actual: Option<LastWrite>,
     ) -> Result<Result<(), ConflictReason>, StoreError> {
-        let (found, here) = match (found, here) {
-            (found, here) if found == here => return Ok(Ok(())),
-            (Some(found), Some(here)) if found.request == here.request => (found, here),
+        let (expected, actual) = match (expected, actual) {
+            (expected, actual) if expected == actual => return Ok(Ok(())),
+            (Some(expected), Some(actual)) if expected.request == actual.request => {
+                (expected, actual)
+            }
             _ => return Ok(Err(ConflictReason::ObjectChanged)),
         };
-        self.is_same_record(found, here)
+        self.check_same_record(expected, actual)
     }
 
-    /// Whether the record that wrote the object here is the effect of the one that an orphan found.
-    fn is_same_record(
+    /// Checks that the record which last wrote the object here is equivalent to the one that the orphan saw.
+    fn check_same_record(
         &self,
-        found: LastWrite,
+        expected: LastWrite,
         here: LastWrite,
     ) -> Result<Result<(), ConflictReason>, StoreError> {
-        if self.equivalents.stands(found.pair) == Some(here.pair) {
+        if self.equivalents.equivalent(expected.pair) == Some(here.pair) {
             return Ok(Ok(()));
         }
         let Some(record) = self.record_at(here.pair)? else {
-            return Ok(Err(ConflictReason::CannotBeTold));
+            return Ok(Err(ConflictReason::Undecidable));
         };
         Ok(match record.body {
-            Body::Request(body) if body.earlier.contains(&found.pair) => Ok(()),
+            Body::Request(body) if body.earlier.contains(&expected.pair) => Ok(()),
             _ => Err(ConflictReason::ObjectChanged),
         })
     }
 
-    /// Whether both are the effect of one first record, recorded again on two branches. What was recorded once only is named by
-    /// every record that stands for it.
-    fn is_equivalent(&self, orphan: &Record, stands: LogPosition) -> Result<bool, StoreError> {
+    /// Whether the orphan and the record at `outcome_at` both derive from one original record, logged again on two
+    /// branches. An orphan that is an original needs no mapping, because every equivalent record names it in `earlier`.
+    fn is_equivalent(&self, orphan: &Record, outcome_at: LogPosition) -> Result<bool, StoreError> {
         let Body::Request(body) = &orphan.body else {
             return Ok(false);
         };
-        if body.earlier.is_empty() || stands == orphan.pair {
+        if body.earlier.is_empty() || outcome_at == orphan.position {
             return Ok(false);
         }
-        let record = self.record_at(stands)?;
+        let record = self.record_at(outcome_at)?;
         Ok(match record.map(|record| record.body) {
-            // What stands may be the first record itself.
-            Some(Body::Request(here)) => {
-                Some(here.earlier.first().unwrap_or(&stands)) == body.earlier.first()
+            // The record in this log may be the original itself.
+            Some(Body::Request(local_body)) => {
+                Some(local_body.earlier.first().unwrap_or(&outcome_at)) == body.earlier.first()
             }
             _ => false,
         })
     }
 
-    fn record_at(&self, pair: LogPosition) -> Result<Option<Record>, StoreError> {
-        self.log.record_at(self.local, self.context, pair)
+    fn record_at(&self, position: LogPosition) -> Result<Option<Record>, StoreError> {
+        self.log.record_at(self.local, self.context, position)
     }
 
-    /// Both sides. A conflict that was cut off keeps its own.
+    /// Builds a conflict from the orphan and the current last writers of its objects. An orphan that is already a
+    /// conflict keeps its original request.
     fn conflict_of(
         &self,
         record: &Record,
-        before: Option<&Conflict>,
+        prior: Option<&Conflict>,
         reason: ConflictReason,
     ) -> Result<Conflict, StoreError> {
-        let cut_off = match before {
-            Some(conflict) => conflict.cut_off.clone(),
-            None => as_logged_first(record),
+        let cut_off = match prior {
+            Some(conflict) => conflict.orphan.clone(),
+            None => as_original(record),
         };
-        let mut stands = Vec::with_capacity(cut_off.body.changes.len());
+        let mut last_writes = Vec::with_capacity(cut_off.body.changes.len());
         for change in &cut_off.body.changes {
-            let now = self.local.newest(self.context, &change.key)?;
-            stands.push(now.map(|object| object.last));
+            let current = self.local.newest(self.context, &change.key)?;
+            last_writes.push(current.map(|object| object.last));
         }
-        Ok(Conflict::new(reason, cut_off, stands))
+        Ok(Conflict::new(reason, cut_off, last_writes))
     }
 }
 
-/// A write is one conflict, however often it was recorded again: it bears the log position where it ran.
-fn as_logged_first(record: &Record) -> RequestRecord {
+/// Returns the request at the position where it first ran. So a write becomes one conflict, however often it was logged
+/// again.
+fn as_original(record: &Record) -> RequestRecord {
     let record = record.clone().into_request();
-    let mut record = record.expect("only requests come here");
+    let mut record = record.expect("the orphan is a request record");
     if let Some(first) = record.body.earlier.first() {
-        record.pair = *first;
+        record.position = *first;
         record.body.earlier.clear();
     }
     record
 }
 
-/// Whether it took effect upon an object that was absent.
-fn found_nothing(record: &Record) -> bool {
+/// Whether the record was applied, and saw at least one object as absent.
+fn saw_absent_object(record: &Record) -> bool {
     let Body::Request(body) = &record.body else {
         return false;
     };
@@ -508,7 +535,7 @@ fn creates(change: &ObjectChange) -> bool {
     change.before.is_none() && change.is_write()
 }
 
-/// Logs the request at a new position; without changes its failed outcome alone.
+/// Logs the request again at a new position. Without `changes`, logs only its failed outcome.
 fn log_again(
     local: &mut LocalCopy,
     context: &Context<'_>,
@@ -520,20 +547,20 @@ fn log_again(
     let Body::Request(mut body) = record.body else {
         unreachable!("only requests are recorded again")
     };
-    body.earlier.push(record.pair);
-    let (id, pair) = (body.id, log.next_pair(local));
+    body.earlier.push(record.position);
+    let (id, position) = (body.id, log.next_position(local));
     let mut written = Written::default();
     if let Some(changes) = changes {
         for change in changes.iter().filter(|change| change.is_write()) {
-            let now = local.newest(context, &change.key)?;
+            let current = local.newest(context, &change.key)?;
             let after = change
-                .apply(now.clone(), pair, id)
-                .expect("it was judged on the object as it is");
-            written.push(change.key.clone(), now, after);
+                .apply(current.clone(), position, id)
+                .expect("the change was checked against this object");
+            written.push(change.key.clone(), current, after);
         }
         body.changes = changes;
     } else {
-        // An update that was declined was open, and here it is not.
+        // A declined update deleted its open-update object, which does not exist on this branch.
         let changes = body.changes.iter_mut();
         changes.for_each(|change| change.components.clear());
     }
@@ -554,41 +581,42 @@ fn log_conflict(
     );
     let before = local.newest(context, &key)?;
     let body = ConflictBody::new(conflict, replaced, before.as_ref());
-    let change = body.change.as_ref().expect("a conflict is put");
+    let change = body.change.as_ref().expect("a conflict writes its object");
     let after = change
-        .apply(before.clone(), log.next_pair(local), body.id)
-        .expect("the change was made for the object as it is");
-    let record = local.form(context, log.epoch(), Body::Conflict(Box::new(body)));
-    if let Some(known) = &before
+        .apply(before.clone(), log.next_position(local), body.id)
+        .expect("the change was built for this object");
+    let record = local.build_record(context, log.epoch(), Body::Conflict(Box::new(body)));
+    if let Some(existing) = &before
         && record.encode().bytes.len() > RECORD_BYTES_MAX
     {
-        return Ok((ReconciliationKind::Stands, known.last.pair));
+        return Ok((ReconciliationKind::Stands, existing.last.pair));
     }
-    let pair = record.pair;
+    let position = record.position;
     let mut written = Written::default();
     written.push(key, before, after);
     log.append(local, context, record, written, out);
-    Ok((kind, pair))
+    Ok((kind, position))
 }
 
-/// Whether the conflict that a resolution found is there: whatever stands under its key is about the same record that was cut
-/// off, logged again at another position or found again on this branch. Its objects are looked at by themselves.
-fn is_same_conflict(
-    found: Option<LastWrite>,
-    here: Option<LastWrite>,
+/// Checks that the conflict which an orphaned resolution saw still exists. Any object under its key describes the same
+/// orphan, even if it was logged at another position or detected again on this branch. The resolution's other objects
+/// are checked separately.
+fn check_same_conflict(
+    expected: Option<LastWrite>,
+    actual: Option<LastWrite>,
 ) -> Result<(), ConflictReason> {
-    if found.is_some() == here.is_some() {
+    if expected.is_some() == actual.is_some() {
         return Ok(());
     }
     Err(ConflictReason::ObjectChanged)
 }
 
-/// The same change on the object as it is here: what is written stays, what was there before is this branch's, so that it
-/// can be undone.
-fn onto(change: &ObjectChange, now: Option<&Object>) -> ObjectChange {
+/// Rebases a change onto the current object. The new values are kept, and the old values are taken from this branch, so
+/// that the change can be undone.
+fn rebase(change: &ObjectChange, current: Option<&Object>) -> ObjectChange {
     let component = |component: &ComponentChange| {
-        let old = now.and_then(|object| object.component(&component.name));
-        let old_pair = old.map(|c| c.pair);
+        let old = current.and_then(|object| object.component(&component.name));
+        let old_position = old.map(|c| c.pair);
         ComponentChange {
             name: component.name.clone(),
             change: match &component.change {
@@ -597,11 +625,11 @@ fn onto(change: &ObjectChange, now: Option<&Object>) -> ObjectChange {
                     new: new.clone(),
                 },
                 Change::Add { delta, .. } => Change::Add {
-                    old_pair,
+                    old_position,
                     delta: *delta,
                 },
                 Change::Append { data, .. } => Change::Append {
-                    old_pair,
+                    old_position,
                     old_length: old.map_or(0, |c| c.value.size() as u64),
                     data: data.clone(),
                 },
@@ -610,7 +638,7 @@ fn onto(change: &ObjectChange, now: Option<&Object>) -> ObjectChange {
     };
     ObjectChange {
         key: change.key.clone(),
-        before: now.map(|object| object.last),
+        before: current.map(|object| object.last),
         components: change.components.iter().map(component).collect(),
     }
 }

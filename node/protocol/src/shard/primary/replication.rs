@@ -1,12 +1,19 @@
-//! The streams on which the copies follow a primary: one per subscription, records as they become durable, bounded by a `window`.
-//! How far the copies are is known to the `tracker`.
+//! Streams the log from the primary to its *followers*: the secondaries and the joining replicas.
 //!
-//! Messages of streams may be lost. The primary sends each record once per subscription; a copy that misses one subscribes
-//! again, and the primary begins again at the copy's position. Nothing here holds the writers up.
+//! A follower subscribes with the end of its log, which starts a numbered *stream*. The primary sends each record once
+//! per stream. Messages may be lost: a follower that misses a record resubscribes, and a new stream starts from its
+//! position. Nothing here blocks writers.
+//!
+//! Each stream has a `Window` that limits its unacknowledged bytes. Recent records come from the log's cache. A
+//! follower that lags further is *catching up*, and its records are read from the store. The shards of one data thread
+//! share a limit for such records to each node, and each stream gets an equal *share* of it.
+//!
+//! A follower that is too far behind gets *chunks* of a full copy or a delta instead. It *stages* them, and the records
+//! that follow, beside its old contents, until it can switch to the new contents.
 
-use super::cached_record::{CachedRecord, SentForms};
-use super::given_back::GivenBack;
+use super::cached_record::{CachedRecord, WireEncoder};
 use super::log::Log;
+use super::reconciled::ReconciledOrphans;
 use super::sent_chunk::SentChunk;
 use super::window::Window;
 use crate::assignment::Assignment;
@@ -22,45 +29,54 @@ use understudy_proto::{CopyId, Epoch, LogPosition, NodeId};
 
 #[derive(Debug, Default)]
 pub struct Streams {
-    subscribers: BTreeMap<CopyId, Subscriber>,
-    /// Who got the last chunk of a full copy.
-    served: Option<CopyId>,
-    /// How many streams to each node have records from the store under way, of all shards that are driven together.
-    shares: Vec<(NodeId, usize)>,
+    followers: BTreeMap<CopyId, Subscriber>,
+    /// The follower that received the last chunk of a full copy, for round-robin scheduling.
+    last_chunk_to: Option<CopyId>,
+    /// For each node, the number of streams that are sending it records from the store, across all shards of this data
+    /// thread.
+    catch_ups: Vec<(NodeId, usize)>,
 }
 
+/// A follower that has subscribed to the log, with the state of its stream.
 #[derive(Debug)]
 struct Subscriber {
+    /// The stream's number, which the follower chose.
     stream: u64,
     /// The last record that was sent.
     sent: LogPosition,
     window: Window,
-    /// The copy catches up until it acknowledges this: the end of the log when it subscribed, or the last record read from the store.
+    /// Set while the follower is catching up, until it acknowledges this position: the end of the log when it
+    /// subscribed, or the last record read from the store.
     catch_up_end: Option<LogPosition>,
-    /// There is more for it, and only the window keeps that back.
+    /// Whether more records are available, and only flow control holds them back.
     held_back: bool,
-    /// It gets chunks of a full copy, no records.
+    /// Whether this stream carries chunks of a full copy or a delta instead of records.
     copying: bool,
-    /// It asked for the chunk after this, which waits for the node's pace.
+    /// The chunk request that waits for the node's rate limit, if any. The value is the point from which the follower
+    /// needs the transfer to continue.
     waits: Option<CopyProgress>,
-    /// The last chunk of its full copy, which may have been sent on an earlier stream.
+    /// The last chunk of the follower's full copy, which may have been sent on an earlier stream.
     sent_chunk: Option<SentChunk>,
-    /// When it sent its newest acknowledgement, by its own clock.
-    heard: Option<Instant>,
-    /// It gets records, and may get a delta once no cut is open any more.
-    put_off: bool,
-    /// It wants records as they are logged.
+    /// The send time of the follower's newest acknowledgement, on the follower's clock.
+    last_ack_sent: Option<Instant>,
+    /// Whether the follower would get a delta, but must wait until no cut is open. It receives records meanwhile.
+    delta_deferred: bool,
+    /// Whether the follower needs each record whole (exactly as it was logged), because it could not reproduce one from
+    /// another replication format.
     whole: bool,
-    /// What it takes is staged beside its contents, where nothing can be run. It acknowledges nothing until it switched.
+    /// Whether the follower is staging a full copy or a delta, as it reported in `Subscribe::copying`. Unlike the field
+    /// `copying` above, this also holds while the records after the last chunk are sent. The follower then cannot rerun
+    /// operations, and acknowledges nothing until it switches to the new contents.
     staging: bool,
-    given_back: GivenBack,
+    /// How far the orphans that the follower submitted on this stream have been decided.
+    reconciled: ReconciledOrphans,
 }
 
-/// What a copy is fed with.
+/// The kind of data that a follower receives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feed {
     Records,
-    /// Until no cut is open any more: then there may be a delta.
+    /// Records in place of a delta, which is deferred while a cut is open. Afterwards the follower may get the delta.
     RecordsForNow,
     /// Chunks of a full copy or a delta.
     Chunks,
@@ -68,25 +84,26 @@ pub enum Feed {
 
 impl Subscriber {
     fn new(subscribe: &Subscribe, feed: Feed, window: Window) -> Subscriber {
-        let copying = feed == Feed::Chunks;
+        let gets_chunks = feed == Feed::Chunks;
         Subscriber {
             stream: subscribe.stream,
             sent: subscribe.position,
             window,
             catch_up_end: None,
             held_back: false,
-            copying,
+            copying: gets_chunks,
             waits: None,
             sent_chunk: None,
-            heard: None,
-            put_off: feed == Feed::RecordsForNow,
+            last_ack_sent: None,
+            delta_deferred: feed == Feed::RecordsForNow,
             whole: subscribe.whole,
             staging: subscribe.copying.is_some(),
-            given_back: GivenBack::default(),
+            reconciled: ReconciledOrphans::default(),
         }
     }
 
-    /// What this copy gets of a record.
+    /// Returns the replication format to use for this follower. The format `Components` sends each record as it was
+    /// logged, with the values of the changed components.
     fn format(&self, format: ReplicationFormat) -> ReplicationFormat {
         match self.whole || self.staging {
             true => ReplicationFormat::Components,
@@ -94,200 +111,214 @@ impl Subscriber {
         }
     }
 
-    fn acknowledges(&mut self, ack: &Ack) {
+    fn on_ack(&mut self, ack: &Ack) {
         self.staging = false;
-        self.heard = self.heard.max(Some(ack.sent));
-        self.window.acknowledges(ack.position);
+        self.last_ack_sent = self.last_ack_sent.max(Some(ack.sent));
+        self.window.on_ack(ack.position);
         self.catch_up_end.take_if(|end| *end <= ack.position);
     }
 
-    /// Whether its records give way to those of other shards. Writers wait for an in-sync copy, however much it lacks.
-    fn catches_up(&self, local: &LocalCopy, copy: CopyId) -> bool {
+    /// Whether this stream's records yield to those of other shards. A member of the in-sync set never yields, however
+    /// far it lags, because writers wait for it.
+    fn is_catching_up(&self, local: &LocalCopy, copy: CopyId) -> bool {
         let set = local.in_sync_set();
         self.catch_up_end.is_some() && !set.is_some_and(|set| set.members.contains(&copy))
     }
 }
 
 impl Streams {
-    /// Whether the copy subscribed under this number before, or under a later one.
-    pub fn is_overtaken(&self, copy: CopyId, stream: u64) -> bool {
-        let known = self.subscribers.get(&copy);
-        known.is_some_and(|known| known.stream >= stream)
+    /// Whether the follower has already subscribed with this stream number or a later one.
+    pub fn is_stale(&self, copy: CopyId, stream: u64) -> bool {
+        let follower = self.followers.get(&copy);
+        follower.is_some_and(|follower| follower.stream >= stream)
     }
 
-    /// Feeds the copy on the stream of that subscription, from where it is.
+    /// Starts the stream of a subscription at the follower's position, replacing any earlier stream.
     pub fn register(&mut self, local: &LocalCopy, subscribe: &Subscribe, feed: Feed) {
-        let before = self.subscribers.get(&subscribe.copy);
-        let sent_chunk = before.and_then(|s| s.sent_chunk.clone());
-        let (before, steps) = (before.map(|s| &s.window), local.settings().steps);
-        let acknowledges = feed != Feed::Chunks && subscribe.copying.is_none();
-        let window = match acknowledges && subscribe.waits_for_held_back {
-            true => Window::probing(subscribe.credit, steps, before),
+        let previous = self.followers.get(&subscribe.copy);
+        let sent_chunk = previous.and_then(|s| s.sent_chunk.clone());
+        // `steps` holds the byte sizes of messages and of reads from the store.
+        let (previous, steps) = (previous.map(|s| &s.window), local.settings().steps);
+        // `subscribe.copying` is set while the follower stages a transfer. A stream starts with a small window only if
+        // the follower will acknowledge, and is of a release that understands that records may be held back.
+        let will_ack = feed != Feed::Chunks && subscribe.copying.is_none();
+        let window = match will_ack && subscribe.knows_flow_control {
+            true => Window::slow_start(subscribe.credit, steps, previous),
             false => Window::new(subscribe.credit),
         };
-        let subscriber = Subscriber {
+        let follower = Subscriber {
             catch_up_end: Some(local.position()).filter(|end| subscribe.position < *end),
             sent_chunk: sent_chunk.filter(|_| feed == Feed::Chunks),
             ..Subscriber::new(subscribe, feed, window)
         };
-        self.subscribers.insert(subscribe.copy, subscriber);
+        self.followers.insert(subscribe.copy, follower);
     }
 
-    /// The copy is fed no more until it subscribes again.
+    /// Stops sending to the follower until it resubscribes.
     pub fn forget(&mut self, copy: CopyId) {
-        self.subscribers.remove(&copy);
+        self.followers.remove(&copy);
     }
 
-    /// The row changed. Who is not named is fed no more.
-    pub fn on_row(&mut self, row: &Assignment) {
-        self.subscribers.retain(|copy, _| row.has_follower(*copy));
+    /// Stops sending to the replicas that a new assignment no longer lists.
+    pub fn on_assignment(&mut self, assignment: &Assignment) {
+        self.followers
+            .retain(|copy, _| assignment.has_follower(*copy));
     }
 
-    /// No cut is open any more. Who is still far behind loses its stream, notices it with the next pulse, and subscribes again.
-    pub fn end_put_off(&mut self, is_far_behind: impl Fn(LogPosition, CopyId) -> bool) {
-        for (copy, subscriber) in &mut self.subscribers {
-            if subscriber.put_off && is_far_behind(subscriber.sent, *copy) {
-                // Under no number it takes nothing, and nothing of it is taken; where it stands the log is still needed.
-                subscriber.stream = NO_STREAM;
-                subscriber.window.close();
+    /// Closes the streams of followers whose delta was deferred, and that are still far behind. Called when no cut is
+    /// open any more. Each follower notices at the next heartbeat (pulse), and resubscribes.
+    pub fn close_deferred(&mut self, is_far_behind: impl Fn(LogPosition, CopyId) -> bool) {
+        for (copy, follower) in &mut self.followers {
+            if follower.delta_deferred && is_far_behind(follower.sent, *copy) {
+                // Without a stream number, neither side accepts the other's messages. The log is still retained from
+                // the follower's position.
+                follower.stream = NO_STREAM;
+                follower.window.close();
             }
         }
     }
 
     pub fn stream_of(&self, copy: CopyId) -> u64 {
-        self.subscribers.get(&copy).map_or(0, |s| s.stream)
+        self.followers.get(&copy).map_or(0, |s| s.stream)
     }
 
-    /// The nodes to which records from the store are under way.
-    pub fn fed_from_store(&self) -> impl Iterator<Item = NodeId> {
-        let fed = self
-            .subscribers
-            .iter()
-            .filter(|(_, s)| s.window.has_share());
-        fed.map(|(copy, _)| copy.node)
+    /// Returns the nodes that have catch-up records, read from the store, in flight.
+    pub fn catch_up_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let catching_up = self.followers.iter().filter(|(_, s)| s.window.has_share());
+        catching_up.map(|(copy, _)| copy.node)
     }
 
-    pub fn set_shares(&mut self, shares: &BTreeMap<NodeId, usize>) {
-        self.shares.clear();
-        self.shares
-            .extend(shares.iter().map(|(node, streams)| (*node, *streams)));
+    /// Stores the number of streams per node that share the limit for records from the store.
+    pub fn set_catch_ups(&mut self, catch_ups: &BTreeMap<NodeId, usize>) {
+        self.catch_ups.clear();
+        self.catch_ups
+            .extend(catch_ups.iter().map(|(node, streams)| (*node, *streams)));
     }
 
-    /// The last record that the copy was sent, if the next ones wait for its acknowledgement.
+    /// Returns the last record sent to the follower, if further records wait for its acknowledgement.
     pub fn held_back_after(&self, copy: CopyId) -> Option<LogPosition> {
-        let subscriber = self.subscribers.get(&copy)?;
-        let waits = subscriber.held_back && subscriber.window.can_open() && !subscriber.staging;
-        waits.then_some(subscriber.sent)
+        let follower = self.followers.get(&copy)?;
+        let is_blocked = follower.held_back && follower.window.can_open() && !follower.staging;
+        is_blocked.then_some(follower.sent)
     }
 
-    /// What to give back to a copy, so that it can tell its age.
+    /// Returns an *echo*: the send time of the follower's newest acknowledgement, to be sent back to it. The follower
+    /// can then bound its staleness on its own clock.
     pub fn echo(&self, copy: CopyId) -> Option<Echo> {
-        let subscriber = self.subscribers.get(&copy)?;
-        let (stream, sent) = (subscriber.stream, subscriber.heard?);
+        let follower = self.followers.get(&copy)?;
+        let (stream, sent) = (follower.stream, follower.last_ack_sent?);
         Some(Echo { stream, sent })
     }
 
-    /// How far the copy's orphans came on that stream. `None`: it is not the one on which the copy is fed.
-    pub fn given_back(&mut self, copy: CopyId, stream: u64) -> Option<&mut GivenBack> {
-        let subscriber = self.subscribers.get_mut(&copy)?;
-        (subscriber.stream == stream).then_some(&mut subscriber.given_back)
+    /// Returns the follower's reconciliation progress on `stream`, or `None` if that is not its current stream.
+    pub fn reconciled(&mut self, copy: CopyId, stream: u64) -> Option<&mut ReconciledOrphans> {
+        let follower = self.followers.get_mut(&copy)?;
+        (follower.stream == stream).then_some(&mut follower.reconciled)
     }
 
     // ---- full copies
 
-    /// The copy wants the chunk after this.
-    pub fn wait_for_chunk(&mut self, copy: CopyId, after: CopyProgress) {
-        if let Some(subscriber) = self.subscribers.get_mut(&copy) {
-            subscriber.waits = Some(after);
+    /// Queues the follower's request for the chunk after `after`.
+    pub fn request_chunk(&mut self, copy: CopyId, after: CopyProgress) {
+        if let Some(follower) = self.followers.get_mut(&copy) {
+            follower.waits = Some(after);
         }
     }
 
     pub fn sent_chunk(&self, copy: CopyId) -> Option<&SentChunk> {
-        self.subscribers.get(&copy)?.sent_chunk.as_ref()
+        self.followers.get(&copy)?.sent_chunk.as_ref()
     }
 
-    pub fn on_chunk_sent(&mut self, copy: CopyId, continues: CopyProgress, at: Instant) {
-        if let Some(subscriber) = self.subscribers.get_mut(&copy) {
-            subscriber.sent_chunk = Some(SentChunk { continues, at });
+    /// Remembers the chunk that was just sent, so that a retried request does not resend it needlessly.
+    pub fn on_chunk_sent(&mut self, copy: CopyId, starts_at: CopyProgress, at: Instant) {
+        if let Some(follower) = self.followers.get_mut(&copy) {
+            follower.sent_chunk = Some(SentChunk {
+                starts_at,
+                sent_at: at,
+            });
         }
     }
 
-    /// Who waits for a chunk of a full copy, on which stream, and after what: each in its turn, of those whose links have room.
-    pub fn take_waiting(
+    /// Takes the next chunk request, round-robin among the followers whose send queues have capacity. Returns the
+    /// follower, its stream and its progress.
+    pub fn take_chunk_request(
         &mut self,
-        has_room: impl Fn(NodeId) -> bool,
+        has_capacity: impl Fn(NodeId) -> bool,
     ) -> Option<(CopyId, u64, CopyProgress)> {
-        let waiting = self.subscribers.iter().filter(|(_, s)| s.waits.is_some());
-        let waiting = waiting.filter(|(copy, _)| has_room(copy.node));
-        let next = waiting.min_by_key(|(copy, _)| (Some(**copy) <= self.served, **copy));
+        let waiting = self.followers.iter().filter(|(_, s)| s.waits.is_some());
+        let waiting = waiting.filter(|(copy, _)| has_capacity(copy.node));
+        let next = waiting.min_by_key(|(copy, _)| (Some(**copy) <= self.last_chunk_to, **copy));
         let copy = *next?.0;
-        let subscriber = self.subscribers.get_mut(&copy)?;
-        self.served = Some(copy);
-        Some((copy, subscriber.stream, subscriber.waits.take()?))
+        let follower = self.followers.get_mut(&copy)?;
+        self.last_chunk_to = Some(copy);
+        Some((copy, follower.stream, follower.waits.take()?))
     }
 
-    pub fn has_waiting(&self) -> bool {
-        self.subscribers.values().any(|s| s.waits.is_some())
+    pub fn has_chunk_requests(&self) -> bool {
+        self.followers.values().any(|s| s.waits.is_some())
     }
 
     // ---- records
 
-    /// Whether the acknowledgement is of records that came on the copy's newest stream.
-    pub fn is_of_newest(&self, ack: &Ack) -> bool {
-        let subscriber = self.subscribers.get(&ack.copy);
-        ack.stream != NO_STREAM && subscriber.is_some_and(|s| s.stream == ack.stream && !s.copying)
+    /// Whether the acknowledgement is for records on the follower's newest stream.
+    pub fn is_current(&self, ack: &Ack) -> bool {
+        let follower = self.followers.get(&ack.copy);
+        ack.stream != NO_STREAM && follower.is_some_and(|s| s.stream == ack.stream && !s.copying)
     }
 
-    /// Such an acknowledgement came: more may be sent.
+    /// Releases window space for an acknowledgement that passed `is_current`.
     pub fn on_ack(&mut self, ack: &Ack) {
-        if let Some(subscriber) = self.subscribers.get_mut(&ack.copy) {
-            subscriber.acknowledges(ack);
+        if let Some(follower) = self.followers.get_mut(&ack.copy) {
+            follower.on_ack(ack);
         }
     }
 
-    /// The copy is waited for: what it gathers it is to write now.
-    pub fn hurry(&self, copy: CopyId, epoch: Epoch, out: &mut Vec<Effect>) {
-        let subscriber = self.subscribers.get(&copy);
-        if let Some(subscriber) = subscriber.filter(|s| !s.copying && !s.window.is_empty()) {
-            let nothing = Records {
+    /// Makes the follower write its buffered records now, by sending an empty message that forbids buffering.
+    pub fn request_flush(&self, copy: CopyId, epoch: Epoch, out: &mut Vec<Effect>) {
+        let follower = self.followers.get(&copy);
+        if let Some(follower) = follower.filter(|s| !s.copying && !s.window.is_empty()) {
+            let empty = Records {
                 epoch,
-                stream: subscriber.stream,
+                stream: follower.stream,
                 records: Vec::new(),
                 commit: LogPosition::ZERO,
                 may_wait: false,
-                catches_up: subscriber.catch_up_end.is_some(),
+                catches_up: follower.catch_up_end.is_some(),
             };
             out.push(Effect::Send {
                 to: copy.node,
-                message: Message::Records(nothing),
+                message: Message::Records(empty),
             });
         }
     }
 
-    /// in_sync: tells the copies how far everything is committed, unless records will soon.
-    pub fn tell_commit(&self, local: &LocalCopy, epoch: Epoch, out: &mut Vec<Effect>) {
+    /// Sends the commit point of an `in_sync` shard to the followers, unless uncommitted records mean that another
+    /// commit will follow soon.
+    pub fn send_commit(&self, local: &LocalCopy, epoch: Epoch, out: &mut Vec<Effect>) {
         let Some(commit) = local.committed().filter(|_| local.uncommitted() == 0) else {
             return;
         };
         let has_all = |(_, s): &(&CopyId, &Subscriber)| !s.copying && s.sent >= commit;
-        for (copy, subscriber) in self.subscribers.iter().filter(has_all) {
-            let told = Records {
+        for (copy, follower) in self.followers.iter().filter(has_all) {
+            let update = Records {
                 epoch,
-                stream: subscriber.stream,
+                stream: follower.stream,
                 records: Vec::new(),
                 commit,
                 may_wait: false,
-                catches_up: subscriber.catches_up(local, *copy),
+                catches_up: follower.is_catching_up(local, *copy),
             };
             out.push(Effect::Send {
                 to: copy.node,
-                message: Message::Records(told),
+                message: Message::Records(update),
             });
         }
     }
 
-    /// Sends every copy what fits its window: lazy what is durable here, in_sync every record as soon as it is formed.
-    pub fn feed(
+    /// Sends each follower the records that fit its window. A `lazy` shard sends only durable records. An `in_sync`
+    /// shard sends each record as soon as it is appended. `may_wait` allows the followers to buffer the records
+    /// briefly.
+    pub fn send_records(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -299,46 +330,48 @@ impl Streams {
             Some(committed) => (local.position(), committed),
             None => (local.durable(), LogPosition::ZERO),
         };
+        // `steps` holds the byte sizes of messages and of reads from the store.
         let steps = local.settings().steps;
-        let mut forms = SentForms::default();
-        for (copy, subscriber) in &mut self.subscribers {
-            let format = subscriber.format(log.format());
-            let shares = self.shares.iter().find(|(node, _)| *node == copy.node);
-            let streams = shares.map_or(0, |(_, streams)| *streams);
-            subscriber.held_back = false;
-            while !subscriber.copying && subscriber.sent < upto {
-                let Some(bytes_max) = subscriber.window.next_message() else {
-                    subscriber.held_back = true;
+        let mut encoder = WireEncoder::default();
+        for (copy, follower) in &mut self.followers {
+            let format = follower.format(log.format());
+            let entry = self.catch_ups.iter().find(|(node, _)| *node == copy.node);
+            let streams = entry.map_or(0, |(_, streams)| *streams);
+            follower.held_back = false;
+            while !follower.copying && follower.sent < upto {
+                let Some(bytes_max) = follower.window.next_message() else {
+                    follower.held_back = true;
                     break;
                 };
-                // While the link has a backlog, a copy that catches up gets one step for each acknowledgement.
-                let is_backlogged = subscriber.catches_up(local, *copy)
-                    && !context.pace.has_room(copy.node, Bulk::Records);
-                if is_backlogged && !subscriber.window.is_empty() {
-                    subscriber.held_back = true;
+                // While the link has a backlog, a follower that is catching up gets one small message per
+                // acknowledgement.
+                let is_backlogged = follower.is_catching_up(local, *copy)
+                    && !context.pace.has_capacity(copy.node, Bulk::Records);
+                if is_backlogged && !follower.window.is_empty() {
+                    follower.held_back = true;
                     break;
                 }
                 let bytes_max = match is_backlogged {
                     true => bytes_max.min(steps.records_bytes),
                     false => bytes_max,
                 };
-                let records = match log.tail_after(subscriber.sent, upto, bytes_max) {
+                let records = match log.tail_after(follower.sent, upto, bytes_max) {
                     Some(records) => records,
-                    None if !subscriber.window.is_below_share(steps, streams) => {
-                        subscriber.held_back = true;
+                    None if !follower.window.is_below_share(steps, streams) => {
+                        follower.held_back = true;
                         break;
                     }
-                    None => match read_after(local, context, subscriber.sent) {
+                    None => match read_after(local, context, follower.sent) {
                         Ok(records) => {
-                            subscriber.window.were_read(&records);
-                            let last = records.last().map(|cached| cached.record.pair);
-                            subscriber.catch_up_end = subscriber.catch_up_end.max(last);
+                            follower.window.on_store_read(&records);
+                            let last = records.last().map(|cached| cached.record.position);
+                            follower.catch_up_end = follower.catch_up_end.max(last);
                             records
                         }
                         Err(error) => {
-                            // It subscribes again when a pulse shows what it lacks.
-                            log.cannot_feed(local, *copy, subscriber.sent, error)?;
-                            subscriber.window.close();
+                            // The follower resubscribes when a pulse shows that it lacks records.
+                            log.on_unreadable(local, *copy, follower.sent, error)?;
+                            follower.window.close();
                             break;
                         }
                     },
@@ -346,17 +379,19 @@ impl Streams {
                 let Some(last) = records.last() else {
                     break;
                 };
-                subscriber.sent = last.record.pair;
-                subscriber.window.sends(&records);
-                let records = records.into_iter().map(|cached| forms.of(cached, format));
+                follower.sent = last.record.position;
+                follower.window.on_sent(&records);
+                let records = records
+                    .into_iter()
+                    .map(|cached| encoder.encode(cached, format));
                 let records: Vec<SentRecord> = records.collect();
                 let message = Message::Records(Records {
                     epoch: log.epoch(),
-                    stream: subscriber.stream,
+                    stream: follower.stream,
                     records,
                     commit,
                     may_wait,
-                    catches_up: subscriber.catches_up(local, *copy),
+                    catches_up: follower.is_catching_up(local, *copy),
                 });
                 out.push(Effect::Send {
                     to: copy.node,
@@ -364,16 +399,16 @@ impl Streams {
                 });
             }
         }
-        log.shorten(local.durable(), self.sent_to_all(local));
+        log.evict(local.durable(), self.sent_to_all(local));
         Ok(())
     }
 
-    /// Up to where every copy of the row was sent the log. `None`: there is no other copy.
+    /// Returns the position up to which every follower has been sent the log, or `None` if there are no followers.
     fn sent_to_all(&self, local: &LocalCopy) -> Option<LogPosition> {
-        let row = local.row();
-        let copies = row.secondaries.iter().chain(&row.joining);
+        let assignment = local.assignment();
+        let copies = assignment.secondaries.iter().chain(&assignment.joining);
         let others = copies.filter(|copy| **copy != local.id());
-        let sent = |copy: &CopyId| match self.subscribers.get(copy) {
+        let sent = |copy: &CopyId| match self.followers.get(copy) {
             Some(subscriber) if !subscriber.copying => subscriber.sent,
             _ => LogPosition::ZERO,
         };
@@ -381,7 +416,7 @@ impl Streams {
     }
 }
 
-/// Records that are no longer kept for the copies.
+/// Reads from the store the records that are no longer cached.
 fn read_after(
     local: &LocalCopy,
     context: &Context<'_>,
@@ -392,12 +427,13 @@ fn read_after(
     let bytes_max = local.settings().steps.records_bytes;
     let mut records = match context.stored.records(shard, generation, from, bytes_max) {
         Ok(records) => records,
-        // No full copy takes the place of what is not committed.
+        // A damaged primary (one that has found corrupt data, and that no healthy replica could replace) keeps serving.
+        // A full copy would not include the uncommitted records, so it sends those from memory.
         Err(error) => {
-            local.endures(error.clone())?;
+            local.ignore_if_damaged(error.clone())?;
             vec![local.next_from_memory(after).ok_or(error)?]
         }
     };
-    records.retain(|record| record.pair <= local.durable());
+    records.retain(|record| record.position <= local.durable());
     Ok(records.into_iter().map(CachedRecord::new).collect())
 }

@@ -1,4 +1,4 @@
-//! What clients, subscribers and people ask of a primary, and the answers.
+//! The primary's entry points for requests: client writes, subscriber calls and scrubs.
 
 use super::answers::{LoggedAnswer, ReplyTo};
 use super::distribution::{self, Distribution};
@@ -12,6 +12,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PENDING_RECORDS_MAX;
 
 impl Primary {
+    /// Runs a write unless it is rejected or held for a hand-over, and queues its response.
     pub fn on_write(
         &mut self,
         local: &mut LocalCopy,
@@ -19,77 +20,84 @@ impl Primary {
         write: Write,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let checked = self.check(local, context);
-        if let Err(failure) = checked.and_then(|()| self.check_room(local)) {
+        let checked = self.check_serving(local, context);
+        if let Err(failure) = checked.and_then(|()| self.check_capacity(local)) {
             write::refuse(write.caller, failure, out);
             return Ok(());
         }
         let Some(write) = self.hand_over.hold(write) else {
             return Ok(());
         };
-        let reply_to = ReplyTo::of(&write);
-        let parts = write::Parts {
+        let reply_to = ReplyTo::for_write(&write);
+        let parts = write::WriteParts {
             log: &mut self.log,
             expiry: &mut self.expiry,
             distribution: &mut self.distribution,
             tracker: &self.tracker,
         };
-        let run = write::run(local, context, parts, write, out)?;
-        let Some(run) = run else {
-            // It may have been opened.
+        let logged = write::run(local, context, parts, write, out)?;
+        let Some(logged) = logged else {
+            // The write was rejected, or it now waits for the consent of a distribution's subscribers (an *open
+            // update*). The record that opened the update must be replicated.
             return match self.distribution.has_open() {
-                true => self.feed(local, context, out),
+                true => self.replicate(local, context, out),
                 false => Ok(()),
             };
         };
-        let is_new = !run.answer.duplicate;
-        if self.answers.push(local, reply_to, run.batch, run.answer) {
-            self.answer(local, context, out);
+        let is_new = !logged.answer.duplicate;
+        if self
+            .answers
+            .push(local, reply_to, logged.batch, logged.answer)
+        {
+            self.send_answers(local, context, out);
         }
         if is_new && local.is_in_sync() {
-            self.feed(local, context, out)?;
+            self.replicate(local, context, out)?;
         }
         Ok(())
     }
 
-    fn check_room(&self, local: &LocalCopy) -> Result<(), Failure> {
-        let waiting = self.answers.len() + self.distribution.waiting();
+    /// Rejects a request if too many are already pending.
+    fn check_capacity(&self, local: &LocalCopy) -> Result<(), Failure> {
+        let waiting = self.answers.len() + self.distribution.waiting_callers();
         let full = waiting >= PENDING_RECORDS_MAX
             || local.uncommitted() >= PENDING_RECORDS_MAX
             || self.hand_over.is_full();
         match full {
             true => Err(Failure::no(
                 Reason::Overloaded,
-                "too many writes of this shard wait for the disk; ask again",
+                "too many writes of this shard wait for the disk; retry",
             )),
             false => Ok(()),
         }
     }
 
-    /// Answers what is durable, while the lease holds.
-    pub(super) fn answer(
+    /// Sends the responses that are ready, if the primary holds its lease.
+    pub(super) fn send_answers(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) {
         if self.may_answer(local, context) {
-            self.answers.give(local, &self.tracker, context.now, out);
-            self.distribution.answer(local, out);
+            self.answers
+                .send_ready(local, &self.tracker, context.now, out);
+            self.distribution.send_ready(local, out);
         }
     }
 
-    pub(super) fn feed(
+    /// Sends new records to the followers. They may buffer the records unless a response or a hand-over waits for them.
+    pub(super) fn replicate(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let may_wait = !local.is_in_sync()
-            && !self.answers.wait_for_copies()
-            && !self.hand_over.is_under_way();
+            && !self.answers.is_waiting_for_copies()
+            && !self.hand_over.is_active();
         self.streams
-            .feed(local, context, &mut self.log, may_wait, out)
+            .send_records(local, context, &mut self.log, may_wait, out)
     }
 
     pub fn on_subscriber(
@@ -99,19 +107,19 @@ impl Primary {
         call: SubscriberCall,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let checked = self.check(local, context);
-        let checked = checked.and_then(|()| Distribution::check(local, context));
-        if let Err(failure) = checked.and_then(|()| self.check_room(local)) {
+        let checked = self.check_serving(local, context);
+        let checked = checked.and_then(|()| Distribution::check_supported(local, context));
+        if let Err(failure) = checked.and_then(|()| self.check_capacity(local)) {
             distribution::refuse(call.caller, failure, out);
             return Ok(());
         }
         if let Err(error) = self.distribution.load(local, context) {
             distribution::refuse(call.caller, storage_failure(&error), out);
-            return local.endures(error);
+            return local.ignore_if_damaged(error);
         }
         self.distribution.on_call(context, call, out);
-        self.decide(local, context, out)?;
-        self.answer(local, context, out);
+        self.decide_updates(local, context, out)?;
+        self.send_answers(local, context, out);
         Ok(())
     }
 
@@ -119,8 +127,8 @@ impl Primary {
         self.distribution.report(now)
     }
 
-    /// Logs what became of updates that waited for consent.
-    fn decide(
+    /// Logs the outcomes of the open updates that have been decided.
+    fn decide_updates(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -136,54 +144,54 @@ impl Primary {
                 self.answers.push(local, reply_to, batch, answer);
             }
         }
-        self.feed(local, context, out)
+        self.replicate(local, context, out)
     }
 
-    /// What subscribers wait for, once in a while.
+    /// Does the periodic work for subscribers: expires waiting callers, decides updates, and logs subscriber changes.
     pub(super) fn serve_subscribers(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if self.distribution.next() > context.now {
+        if self.distribution.next_tick() > context.now {
             return Ok(());
         }
         self.distribution.expire(context.now, out);
-        self.decide(local, context, out)?;
+        self.decide_updates(local, context, out)?;
         if !self.may_log(local, context) {
             return Ok(());
         }
         let log = &mut self.log;
         self.distribution
             .log_subscribers(local, context, log, out)?;
-        self.feed(local, context, out)
+        self.replicate(local, context, out)
     }
 
-    /// Compares a page of objects with those of all copies.
+    /// Starts comparing one page of objects across all replicas.
     pub fn on_scrub(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
-        wanted: ScrubPage,
+        request: ScrubPage,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let refused = match self.scrubs.are_too_many() {
+        let checked = match self.scrubs.is_full() {
             true => Err(Failure::no(
                 Reason::Overloaded,
-                "pages of this shard are compared at the moment; ask again",
+                "too many pages of this shard are being compared; retry",
             )),
-            false => self.check(local, context),
+            false => self.check_serving(local, context),
         };
-        if let Err(failure) = refused {
+        if let Err(failure) = checked {
             out.push(Effect::Scrubbed {
-                caller: wanted.caller,
+                caller: request.caller,
                 answer: Err(failure),
             });
             return Ok(());
         }
         let (streams, tracker) = (&self.streams, &self.tracker);
         self.scrubs
-            .begin(local, context, streams, tracker, wanted, out)
+            .begin(local, context, streams, tracker, request, out)
     }
 }

@@ -1,8 +1,10 @@
-//! Whether an orphan had the same effect as the attempt that this log has under its request id. Only then may the orphan be dropped.
+//! Decides whether an orphan (a record that a failover left behind) had the same effect as the attempt that this log
+//! has under its request id. Only then may the orphan be dropped.
 //!
 //! # Why no write is dropped silently (I7)
 //!
-//! The fingerprint of an ordinary request covers its operations. Two attempts with the same fingerprint and outcome therefore did the same.
+//! The fingerprint of an ordinary request covers its operations. So two attempts with the same fingerprint and outcome
+//! had the same effect.
 //!
 //! The fingerprint of a computed request covers only the function and its input, and the outcome is only the function's result. Two prefix
 //! deletions can both return "1" for different keys. So a computed orphan counts as a duplicate only if one of these holds:
@@ -22,7 +24,8 @@ use crate::request::Op;
 use crate::store::StoreError;
 use understudy_proto::LogPosition;
 
-/// `is_salvaged`: the orphan was rebuilt from objects and dedup entries, so its operations are incomplete.
+/// Whether the orphan had the same effect as the attempt behind `entry`. `is_salvaged` means that the orphan was
+/// rebuilt from objects and dedup entries, so its operations are incomplete.
 pub fn has_same_effect(
     orphan: &RequestBody,
     is_salvaged: bool,
@@ -48,26 +51,27 @@ pub fn has_same_effect(
     Ok(operations_behind(entry, record_at)?.is_some_and(|ops| ops == orphan.ops))
 }
 
-/// Records do not name the function. But an ordinary request returns an object only for a `Get`, which a function never generates.
+/// Whether the request may have called a function. Records do not name the function. But an ordinary request returns an
+/// object only for a `Get`, which a function never generates.
 fn may_be_computed(request: &RequestBody) -> bool {
     let reads = request.ops.iter().any(|op| matches!(op, Op::Get { .. }));
     answer_of(&request.outcome).is_some() && !reads
 }
 
-/// The operations of the attempt whose outcome the entry has. `None`: they are no longer known.
+/// Returns the operations of the attempt whose outcome the entry has, or `None` if they are no longer known.
 fn operations_behind(
     entry: &DedupEntry,
     record_at: impl Fn(LogPosition) -> Result<Option<Record>, StoreError>,
 ) -> Result<Option<Vec<Op>>, StoreError> {
-    let mut position = entry.pair;
+    let mut position = entry.position;
     // Each conflict moved the entry to its own record, and names the entry that it replaced.
     for _ in 0..=entry.conflicts.len() {
         match record_at(position)?.map(|record| record.body) {
             Some(Body::Request(body)) => return Ok(Some(body.ops)),
             Some(Body::Conflict(body)) => match &body.replaced {
-                Some(replaced) => position = replaced.pair,
+                Some(replaced) => position = replaced.position,
                 None if body.conflict.lacks_its_record() => break,
-                None => return Ok(Some(body.conflict.cut_off.body.ops)),
+                None => return Ok(Some(body.conflict.orphan.body.ops)),
             },
             Some(Body::EpochStart | Body::Expiry(_)) | None => break,
         }
@@ -89,13 +93,19 @@ mod tests {
     fn attempt(epoch: u64, key: &'static str) -> RequestBody {
         let (client, sequence) = (ClientId(7), Sequence(1));
         let request = RequestId { client, sequence };
-        let pair = LogPosition::new(epoch, 5);
+        let position = LogPosition::new(epoch, 5);
         RequestBody {
             id: request,
             fingerprint: 9,
             ops: vec![Op::Delete { key: key.into() }],
             preconditions: Vec::new(),
-            outcome: outcome_of(Object::plain(Bytes::from("1"), LastWrite { pair, request })),
+            outcome: outcome_of(Object::plain(
+                Bytes::from("1"),
+                LastWrite {
+                    pair: position,
+                    request,
+                },
+            )),
             changes: Vec::new(),
             earlier: Vec::new(),
         }
@@ -105,7 +115,7 @@ mod tests {
         LogEntry {
             format: Format::Whole,
             shard: ShardId(1),
-            pair: LogPosition::new(epoch, version),
+            position: LogPosition::new(epoch, version),
             previous: LogPosition::ZERO,
             previous_epoch_start: LogPosition::ZERO,
             previous_checksum: 1,
@@ -128,7 +138,13 @@ mod tests {
 
     /// The dedup entry is that of `last`, and `log` has the records that were not trimmed.
     fn is_same(orphan: &RequestBody, is_salvaged: bool, last: &Record, log: &[&Record]) -> bool {
-        let find = |pair| Ok(log.iter().find(|it| it.pair == pair).copied().cloned());
+        let find = |position| {
+            Ok(log
+                .iter()
+                .find(|it| it.position == position)
+                .copied()
+                .cloned())
+        };
         has_same_effect(orphan, is_salvaged, &last.dedup().unwrap().1, find).unwrap()
     }
 

@@ -1,19 +1,24 @@
-//! Comparing the objects of all copies, a page of keys at a time: the scrub.
+//! The *scrub*: compares the objects of all replicas, one page of keys at a time, and repairs replicas that differ.
 //!
-//! The primary reads a page from its disk and asks each complete copy for the same keys. Writers are not held up, so two
-//! copies are never read at the same version; what each answer may and must hold follows from the positions between which it
-//! was read. The primary's page holds all objects as they were at some version from `from` to `at`. A copy answers only once
-//! its disk is at `at` at least. So whatever it has from before `from` the primary has too, or something newer; and whatever
-//! the primary has the copy has, or something newer, or it was deleted since, which a second look at the primary tells.
+//! The primary reads a page from its disk, and requests the same key range from each secondary. Writes continue, so no
+//! two replicas are read at the same version. The log positions of the reads determine which differences are
+//! legitimate. Each object in the primary's page is from a version between `from` and `at`, and a follower responds
+//! only once its disk has reached `at`. So:
 //!
-//! Whoever has what fewer copies have is wrong, and of two alone the other one than the primary. A copy that is wrong is rebuilt
-//! by a full copy, one at a time, once no vote that is missing could make it right. A primary that is outvoted asks to hand
-//! over to a copy that is right, and its successor finds it.
+//! - If the follower has an object from before `from`, the primary must have the same or a newer one.
+//! - If the primary has an object, the follower must have the same or a newer one, unless it was deleted since. A
+//!   second read at the primary checks for that.
+//!
+//! The minority is wrong, and the primary wins a tie. Wrong followers are rebuilt by a full copy, one at a time, once
+//! no missing vote could make them right. An outvoted primary requests a hand-over to a replica of the majority, and
+//! the new primary's scrub then finds it wrong.
 
 use super::joining::too_far_behind;
 use super::replication::Streams;
 use super::tracker::Tracker;
-use crate::shard::effect::{Ask, Caller, Context, Effect, ScrubPage, ScrubbedCopy, ScrubbedPage};
+use crate::shard::effect::{
+    AssignmentRequest, Caller, Context, Effect, ScrubPage, ScrubbedCopy, ScrubbedPage,
+};
 use crate::shard::local::scrub::{digest, entry};
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
@@ -25,18 +30,19 @@ use understudy_proto::failure::Failure;
 use understudy_proto::limits::{SCRUB_KEYS_TOLD_MAX, SCRUB_PAGE_BYTES, SCRUB_PAGES_MAX};
 use understudy_proto::{CopyId, LogPosition};
 
-/// The pages that a primary compares at the moment.
+/// The primary's scrubs in progress, and the repairs that result from them.
 #[derive(Debug, Default)]
 pub struct Scrubs {
-    last: u64,
+    /// The number of the last page.
+    last_page: u64,
     pages: BTreeMap<u64, PageScrub>,
-    /// Copies that are wrong and are to be rebuilt.
+    /// The followers that were outvoted, and must be rebuilt.
     differing: BTreeSet<CopyId>,
-    /// The one of them whose turn it is, until it is whole again.
-    mending: Option<CopyId>,
-    /// Copies that are right where this one is wrong.
-    right: BTreeSet<CopyId>,
-    /// How often it was asked to hand over to one of them.
+    /// The follower that is being rebuilt, until it is a secondary again.
+    repairing: Option<CopyId>,
+    /// The followers that outvoted this primary.
+    majority: BTreeSet<CopyId>,
+    /// The number of hand-over requests so far, which rotates their target.
     hand_overs: usize,
 }
 
@@ -44,51 +50,55 @@ pub struct Scrubs {
 struct PageScrub {
     caller: Caller,
     deadline: Instant,
+    /// The primary's visible log position when it read the page.
     from: LogPosition,
+    /// The last key of the page, or `None` for the last page.
     next: Option<Bytes>,
     entries: Vec<ScrubEntry>,
     bytes: u64,
-    asked: BTreeMap<CopyId, CopyReply>,
+    replies: BTreeMap<CopyId, CopyReply>,
 }
 
 #[derive(Debug)]
 enum CopyReply {
-    /// Of it nothing can be asked.
-    Not,
-    /// On this stream.
+    /// The follower cannot be compared.
+    Skipped,
+    /// The request was sent on this stream.
     Waiting(u64),
-    /// On that stream: the keys where it differs, each with what it has.
-    Told(u64, Differences),
+    /// The follower responded on this stream, with these differences.
+    Received(u64, Differences),
 }
 
+/// The keys on which a follower differs, each with the follower's entry, or `None` if it lacks the object.
 type Differences = BTreeMap<Bytes, Option<ScrubEntry>>;
 
-/// What follows from a page.
+/// The result of the vote on one page.
 #[derive(Debug, Default)]
 struct VoteResult {
+    /// The keys on which the primary was outvoted.
     outvoted: BTreeSet<Bytes>,
-    /// Copies that have what outvoted the primary.
-    right: BTreeSet<CopyId>,
-    wrong: BTreeSet<CopyId>,
+    /// The followers that outvoted the primary.
+    majority: BTreeSet<CopyId>,
+    minority: BTreeSet<CopyId>,
 }
 
 impl Scrubs {
-    pub fn are_none(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.pages.is_empty()
     }
 
-    pub fn are_too_many(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.pages.len() >= SCRUB_PAGES_MAX
     }
 
-    /// Compares the objects after a key with those of all copies.
+    /// Reads one page of objects, and requests the comparison from the secondaries.
     pub fn begin(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
         streams: &Streams,
         tracker: &Tracker,
-        wanted: ScrubPage,
+        request: ScrubPage,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let ScrubPage {
@@ -96,7 +106,7 @@ impl Scrubs {
             after,
             bytes_max,
             deadline,
-        } = wanted;
+        } = request;
         let (shard, generation) = (local.shard(), local.generation());
         let stored = context.stored;
         let bytes_max = bytes_max.min(SCRUB_PAGE_BYTES);
@@ -106,7 +116,7 @@ impl Scrubs {
             Err(error) => {
                 let answer = Err(storage_failure(&error));
                 out.push(Effect::Scrubbed { caller, answer });
-                return local.endures(error);
+                return local.ignore_if_damaged(error);
             }
         };
         let listed = read.items.iter().map(|(key, object)| entry(key, object));
@@ -119,25 +129,29 @@ impl Scrubs {
             next: last.filter(|_| !read.done),
             entries,
             bytes: sizes.into_iter().sum::<usize>() as u64,
-            asked: BTreeMap::new(),
+            replies: BTreeMap::new(),
         };
-        self.last += 1;
-        let row = local.row();
-        page.asked
-            .extend(row.joining.iter().map(|copy| (*copy, CopyReply::Not)));
+        self.last_page += 1;
+        let assignment = local.assignment();
+        page.replies.extend(
+            assignment
+                .joining
+                .iter()
+                .map(|copy| (*copy, CopyReply::Skipped)),
+        );
         let digest = digest(&page.entries);
-        for copy in row.secondaries.iter().copied() {
-            let follows = tracker.follows(local, copy, context.now);
+        for copy in assignment.secondaries.iter().copied() {
+            let follows = tracker.is_following(local, copy, context.now);
             if !follows || self.differing.contains(&copy) {
-                page.asked.insert(copy, CopyReply::Not);
+                page.replies.insert(copy, CopyReply::Skipped);
                 continue;
             }
             let stream = streams.stream_of(copy);
-            page.asked.insert(copy, CopyReply::Waiting(stream));
+            page.replies.insert(copy, CopyReply::Waiting(stream));
             let scrub = Scrub {
-                epoch: row.epoch,
+                epoch: assignment.epoch,
                 stream,
-                number: self.last,
+                number: self.last_page,
                 after: after.clone(),
                 last: page.next.clone(),
                 at: local.objects_upto(),
@@ -148,12 +162,12 @@ impl Scrubs {
                 message: Message::Scrub(scrub),
             });
         }
-        self.pages.insert(self.last, page);
+        self.pages.insert(self.last_page, page);
         self.finish(context.now, streams, out);
         Ok(())
     }
 
-    /// A copy told.
+    /// Handles a follower's response.
     pub fn on_scrubbed(
         &mut self,
         local: &LocalCopy,
@@ -165,21 +179,22 @@ impl Scrubs {
         let Some(page) = self.pages.get_mut(&scrubbed.number) else {
             return Ok(());
         };
-        let asked = page.asked.get(&scrubbed.copy);
-        if !matches!(asked, Some(CopyReply::Waiting(stream)) if *stream == scrubbed.stream) {
+        let reply = page.replies.get(&scrubbed.copy);
+        if !matches!(reply, Some(CopyReply::Waiting(stream)) if *stream == scrubbed.stream) {
             return Ok(());
         }
         let differs = match scrubbed.same {
             true => BTreeMap::new(),
             false => page.differences(local, context, &scrubbed)?,
         };
-        page.asked
-            .insert(scrubbed.copy, CopyReply::Told(scrubbed.stream, differs));
+        page.replies
+            .insert(scrubbed.copy, CopyReply::Received(scrubbed.stream, differs));
         self.finish(context.now, streams, out);
         Ok(())
     }
 
-    /// Tells what was compared, as far as all copies told or their time is over, and has what differs mended.
+    /// Completes the pages for which all followers have responded or the deadline has passed. Responds to their
+    /// callers, and records which replicas need repair.
     pub fn finish(&mut self, now: Instant, streams: &Streams, out: &mut Vec<Effect>) {
         if self.pages.is_empty() {
             return;
@@ -190,15 +205,15 @@ impl Scrubs {
         self.pages = open;
         for page in over.into_values() {
             let vote = page.vote();
-            for copy in &vote.wrong {
-                // One that began anew since then has other contents now.
+            for copy in &vote.minority {
+                // A follower that has resubscribed since may have different contents by now.
                 let stream = streams.stream_of(*copy);
-                if matches!(page.asked.get(copy), Some(CopyReply::Told(asked, _)) if *asked == stream)
+                if matches!(page.replies.get(copy), Some(CopyReply::Received(replied_on, _)) if *replied_on == stream)
                 {
                     self.differing.insert(*copy);
                 }
             }
-            self.right.extend(vote.right);
+            self.majority.extend(vote.majority);
             out.push(Effect::Scrubbed {
                 caller: page.caller,
                 answer: Ok(page.result(vote.outvoted)),
@@ -206,9 +221,9 @@ impl Scrubs {
         }
     }
 
-    /// Once an interval: a copy that is wrong is marked joining, and then fed no more until it begins anew; a primary that is
-    /// wrong itself asks to hand over.
-    pub fn mend(
+    /// Advances the repairs. Called once per heartbeat interval. An outvoted follower is demoted to joining, and then
+    /// gets no records until it starts a full copy. An outvoted primary requests a hand-over.
+    pub fn repair(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -216,53 +231,56 @@ impl Scrubs {
         tracker: &mut Tracker,
         out: &mut Vec<Effect>,
     ) {
-        let row = local.row();
-        let (secondaries, joining) = (&row.secondaries, &row.joining);
+        let assignment = local.assignment();
+        let (secondaries, joining) = (&assignment.secondaries, &assignment.joining);
         if local.is_damaged() {
-            // Promoted for want of another one: whoever follows can take over.
-            self.right.extend(secondaries);
+            // This replica was promoted only because no other was available. Any secondary that follows can take over.
+            self.majority.extend(secondaries);
         }
-        self.differing.retain(|copy| row.has_follower(*copy));
-        let is_mended = |copy: CopyId| !self.differing.contains(&copy) && !joining.contains(&copy);
-        if self.mending.is_none_or(is_mended) {
-            self.mending = self.differing.first().copied();
+        self.differing.retain(|copy| assignment.has_follower(*copy));
+        let is_repaired =
+            |copy: CopyId| !self.differing.contains(&copy) && !joining.contains(&copy);
+        if self.repairing.is_none_or(is_repaired) {
+            self.repairing = self.differing.first().copied();
         }
-        self.right.retain(|copy| secondaries.contains(copy));
-        // What is known to be wrong itself is no source.
-        let waits = |copy: &CopyId| self.differing.contains(copy) && self.right.is_empty();
-        if let Some(copy) = self.mending.filter(waits) {
+        self.majority.retain(|copy| secondaries.contains(copy));
+        // A primary that is known to be wrong must not be the source of a rebuild.
+        let needs_repair =
+            |copy: &CopyId| self.differing.contains(copy) && self.majority.is_empty();
+        if let Some(copy) = self.repairing.filter(needs_repair) {
             match secondaries.contains(&copy) {
-                true => out.push(Effect::Ask(too_far_behind(local, copy))),
+                true => out.push(Effect::Request(too_far_behind(local, copy))),
                 false => {
                     streams.forget(copy);
                     tracker.forget(copy);
                 }
             }
         }
-        let able = self.right.iter().copied().filter(|copy| {
-            let set = row.in_sync.as_ref();
+        let targets = self.majority.iter().copied().filter(|copy| {
+            let set = assignment.in_sync.as_ref();
             let member = set.is_none_or(|set| set.members.contains(copy));
-            member && tracker.follows(local, *copy, context.now)
+            member && tracker.is_following(local, *copy, context.now)
         });
-        let able: Vec<CopyId> = able.collect();
-        if !able.is_empty() {
-            let to = able[self.hand_overs % able.len()];
+        let targets: Vec<CopyId> = targets.collect();
+        if !targets.is_empty() {
+            let to = targets[self.hand_overs % targets.len()];
             self.hand_overs += 1;
-            let epoch = row.epoch;
-            out.push(Effect::Ask(Ask::HandOver { epoch, to }));
+            let epoch = assignment.epoch;
+            out.push(Effect::Request(AssignmentRequest::HandOver { epoch, to }));
         }
     }
 
-    /// Whether the copy that subscribes has to begin anew; it does, once.
-    pub fn is_to_begin_anew(&mut self, copy: CopyId, begins: bool) -> bool {
-        if begins {
+    /// Returns whether a subscribing follower still must be rebuilt. `is_rebuilding` means that its full copy has
+    /// started, which clears the requirement.
+    pub fn update_rebuild(&mut self, copy: CopyId, is_rebuilding: bool) -> bool {
+        if is_rebuilding {
             self.differing.remove(&copy);
         }
         self.differing.contains(&copy)
     }
 
-    /// Nobody compares any more.
-    pub fn dismiss(self, failure: &Failure, out: &mut Vec<Effect>) {
+    /// Fails all scrubs in progress, because the primary is stepping down.
+    pub fn abort(self, failure: &Failure, out: &mut Vec<Effect>) {
         out.extend(self.pages.into_values().map(|page| Effect::Scrubbed {
             caller: page.caller,
             answer: Err(failure.clone()),
@@ -272,8 +290,8 @@ impl Scrubs {
 
 impl PageScrub {
     fn is_answered(&self) -> bool {
-        let waits = |asked: &CopyReply| matches!(asked, CopyReply::Waiting(_));
-        !self.asked.values().any(waits)
+        let waits = |reply: &CopyReply| matches!(reply, CopyReply::Waiting(_));
+        !self.replies.values().any(waits)
     }
 
     fn entry(&self, key: &[u8]) -> Option<&ScrubEntry> {
@@ -281,7 +299,7 @@ impl PageScrub {
         Some(&self.entries[at])
     }
 
-    /// The keys where the copy has what it cannot have beside this primary, each with what it has.
+    /// Returns the keys on which the follower differs in a way that concurrent writes cannot explain.
     fn differences(
         &self,
         local: &LocalCopy,
@@ -292,42 +310,43 @@ impl PageScrub {
         for theirs in &scrubbed.entries {
             let same = match self.entry(&theirs.key) {
                 Some(mine) if mine.pair == theirs.pair => mine.digest == theirs.digest,
-                // Written after the primary was read.
+                // The object is fine if it was written after the primary's page was read.
                 _ => theirs.pair > self.from,
             };
             if !same {
                 differs.insert(theirs.key.clone(), Some(theirs.clone()));
             }
         }
-        let told: BTreeSet<&Bytes> = scrubbed.entries.iter().map(|entry| &entry.key).collect();
+        let listed: BTreeSet<&Bytes> = scrubbed.entries.iter().map(|entry| &entry.key).collect();
         let upto = scrubbed.entries.last().map(|entry| &entry.key);
         for mine in &self.entries {
             let beyond = scrubbed.more && upto.is_none_or(|upto| mine.key > *upto);
-            // What it deleted since is not here any more; as long as this disk may be behind it, nobody knows.
-            if told.contains(&mine.key) || beyond || local.visible() < scrubbed.at {
+            // The follower may lack the object because of a later deletion. That can be checked here only if this disk
+            // is not behind the follower.
+            if listed.contains(&mine.key) || beyond || local.visible() < scrubbed.at {
                 continue;
             }
             let (shard, generation) = (local.shard(), local.generation());
-            let here = context.stored.object(shard, generation, &mine.key)?;
-            let still = here.is_some_and(|object| object.last.pair == mine.pair);
-            if still {
+            let current = context.stored.object(shard, generation, &mine.key)?;
+            let unchanged = current.is_some_and(|object| object.last.pair == mine.pair);
+            if unchanged {
                 differs.insert(mine.key.clone(), None);
             }
         }
         Ok(differs)
     }
 
-    /// Counts, for each key where a copy differs, who has the same.
+    /// Counts, for each key on which a follower differs, the replicas that agree with each other.
     fn vote(&self) -> VoteResult {
         let mut votes: BTreeMap<&Bytes, BTreeMap<&Option<ScrubEntry>, BTreeSet<CopyId>>> =
             BTreeMap::new();
-        let (mut told, mut missing) = (0, 0);
-        for (copy, asked) in &self.asked {
-            let CopyReply::Told(_, differs) = asked else {
+        let (mut responded, mut missing) = (0, 0);
+        for (copy, reply) in &self.replies {
+            let CopyReply::Received(_, differs) = reply else {
                 missing += 1;
                 continue;
             };
-            told += 1;
+            responded += 1;
             for (key, theirs) in differs {
                 let voters = votes.entry(key).or_default().entry(theirs).or_default();
                 voters.insert(*copy);
@@ -336,28 +355,28 @@ impl PageScrub {
         let mut result = VoteResult::default();
         for (key, others) in votes {
             let against: usize = others.values().map(BTreeSet::len).sum();
-            let with_the_primary = 1 + told - against;
+            let with_the_primary = 1 + responded - against;
             let most = others.values().map(BTreeSet::len).max().unwrap_or(0);
             if most > with_the_primary {
                 result.outvoted.insert(key.clone());
-                let right = others.into_values().filter(|voters| voters.len() == most);
-                result.right.extend(right.flatten());
+                let majority = others.into_values().filter(|voters| voters.len() == most);
+                result.majority.extend(majority.flatten());
                 continue;
             }
-            // Those that have the same, with all who were not heard, would still be no more than those with the primary.
+            // This group loses if it could not outnumber the primary's group even with all missing votes.
             let lost = |voters: &BTreeSet<CopyId>| voters.len() + missing <= with_the_primary;
             result
-                .wrong
+                .minority
                 .extend(others.into_values().filter(lost).flatten());
         }
         result
     }
 
     fn result(self, outvoted: BTreeSet<Bytes>) -> ScrubbedPage {
-        let found = |asked: CopyReply| match asked {
-            CopyReply::Not | CopyReply::Waiting(_) => ScrubbedCopy::NotCompared,
-            CopyReply::Told(_, differs) if differs.is_empty() => ScrubbedCopy::Same,
-            CopyReply::Told(_, differs) => ScrubbedCopy::Differs {
+        let to_result = |reply: CopyReply| match reply {
+            CopyReply::Skipped | CopyReply::Waiting(_) => ScrubbedCopy::NotCompared,
+            CopyReply::Received(_, differs) if differs.is_empty() => ScrubbedCopy::Same,
+            CopyReply::Received(_, differs) => ScrubbedCopy::Differs {
                 objects: differs.len() as u64,
                 keys: differs.into_keys().take(SCRUB_KEYS_TOLD_MAX).collect(),
             },
@@ -366,7 +385,11 @@ impl PageScrub {
             next: self.next,
             objects: self.entries.len() as u64,
             bytes: self.bytes,
-            copies: self.asked.into_iter().map(|(c, a)| (c, found(a))).collect(),
+            copies: self
+                .replies
+                .into_iter()
+                .map(|(c, a)| (c, to_result(a)))
+                .collect(),
             primary_differs: outvoted.into_iter().take(SCRUB_KEYS_TOLD_MAX).collect(),
         }
     }
@@ -384,21 +407,22 @@ mod tests {
         }
     }
 
-    /// What each copy has at one key: `s` the same as the primary, `-` it was not heard, else another value of that name.
-    fn vote(told: &str) -> (bool, Vec<u64>, Vec<u64>) {
+    /// Votes on one key. Each character is a follower: `s` agrees with the primary, `-` did not respond, and any other
+    /// letter is a different value.
+    fn vote(followers: &str) -> (bool, Vec<u64>, Vec<u64>) {
         let key = Bytes::from_static(b"k");
-        let asked = told.chars().zip(1..).map(|(what, n)| {
+        let replies = followers.chars().zip(1..).map(|(what, n)| {
             let other = ScrubEntry {
                 key: key.clone(),
                 pair: LogPosition::new(1, 1),
                 digest: u64::from(what),
             };
-            let asked = match what {
-                's' => CopyReply::Told(1, BTreeMap::new()),
+            let reply = match what {
+                's' => CopyReply::Received(1, BTreeMap::new()),
                 '-' => CopyReply::Waiting(1),
-                _ => CopyReply::Told(1, BTreeMap::from([(key.clone(), Some(other))])),
+                _ => CopyReply::Received(1, BTreeMap::from([(key.clone(), Some(other))])),
             };
-            (copy(n), asked)
+            (copy(n), reply)
         });
         let page = PageScrub {
             caller: Caller(1),
@@ -407,19 +431,19 @@ mod tests {
             next: None,
             entries: Vec::new(),
             bytes: 0,
-            asked: asked.collect(),
+            replies: replies.collect(),
         };
         let VoteResult {
             outvoted,
-            right,
-            wrong,
+            majority,
+            minority: wrong,
         } = page.vote();
         let nodes = |copies: BTreeSet<CopyId>| copies.iter().map(|copy| copy.node.0).collect();
-        (!outvoted.is_empty(), nodes(right), nodes(wrong))
+        (!outvoted.is_empty(), nodes(majority), nodes(wrong))
     }
 
     #[test]
-    fn whoever_has_what_fewer_have_is_wrong() {
+    fn minority_is_wrong_and_the_primary_wins_ties() {
         assert_eq!(vote("ss"), (false, vec![], vec![]));
         assert_eq!(vote("xs"), (false, vec![], vec![1]));
         assert_eq!(vote("xx"), (true, vec![1, 2], vec![]));
@@ -432,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_wrong_as_long_as_a_missing_vote_could_make_it_right() {
+    fn no_follower_is_wrong_while_a_missing_vote_could_make_it_right() {
         assert_eq!(vote("x-"), (false, vec![], vec![]));
         assert_eq!(vote("x-s"), (false, vec![], vec![1]));
         assert_eq!(vote("xx-s"), (false, vec![], vec![]));

@@ -1,28 +1,32 @@
-//! The last chunk of a full copy or a delta that was sent to a copy, so that a repeated request does not get it again.
+//! Remembers the last chunk of a full copy or a delta that was sent to a follower, so that a retried request does not
+//! resend it needlessly.
 //!
-//! A copy repeats its request after a timeout, because it cannot tell a slow link from a lost chunk. The primary can. A shard's
-//! messages arrive in order in both directions. So once the copy has answered a pulse that was sent after the chunk, a further request
-//! for that chunk means that the chunk was lost or refused. An earlier request may just have crossed the chunk, and is ignored.
+//! A follower retries its request after a timeout, because it cannot distinguish a slow link from a lost chunk. The
+//! primary can. A shard's messages arrive in order in both directions. So once the follower has responded to a
+//! heartbeat (pulse) that was sent after the chunk, a further request for that chunk means that the chunk was lost or
+//! rejected. An earlier request may just have crossed the chunk, and is ignored.
 //!
-//! Ignoring a request is safe, because it is the same as losing it. If messages are reordered, a chunk is sent twice, which is also safe.
+//! Ignoring a request is safe, because it is the same as losing it. If messages are reordered, a chunk is sent twice,
+//! which is also safe.
 
 use crate::shard::effect::Context;
 use crate::shard::local::LocalCopy;
 use crate::store::CopyProgress;
 use crate::time::Instant;
 
-/// A copy that answers no beacons gets its chunk again after this many intervals.
+/// A follower that responds to no lease requests (beacons) gets its chunk again after this many heartbeat intervals.
 const IN_FLIGHT_INTERVALS_MAX: u64 = 300;
 
 #[derive(Clone, Debug)]
 pub struct SentChunk {
-    pub continues: CopyProgress,
-    pub at: Instant,
+    /// The point of the transfer from which the chunk continues.
+    pub starts_at: CopyProgress,
+    pub sent_at: Instant,
 }
 
 impl SentChunk {
-    /// Whether this is the chunk that the copy asks for, and it may still arrive. Holds only at the moment when the request arrives.
-    /// `answered_beacon`: when the newest beacon that the copy has answered was sent.
+    /// Whether this is the requested chunk, and it may still arrive. The result is valid only at the moment when the
+    /// request arrives. `answered_beacon` is the send time of the newest beacon to which the follower has responded.
     pub fn is_in_flight(
         &self,
         local: &LocalCopy,
@@ -31,11 +35,11 @@ impl SentChunk {
         requested: &CopyProgress,
     ) -> bool {
         // Without beacons nothing would show a loss.
-        let sends_beacons = context.lease.beacon(context.now).is_some();
+        let sends_beacons = context.lease.beacon_lease(context.now).is_some();
         let limit = local.interval().scale(IN_FLIGHT_INTERVALS_MAX, 1);
-        self.continues == *requested
+        self.starts_at == *requested
             && sends_beacons
-            && answered_beacon.is_none_or(|sent| sent <= self.at)
-            && context.now.since(self.at) < limit
+            && answered_beacon.is_none_or(|sent| sent <= self.sent_at)
+            && context.now.since(self.sent_at) < limit
     }
 }

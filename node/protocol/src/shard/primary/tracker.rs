@@ -1,12 +1,12 @@
-//! What a primary knows of the copies that follow it: the role of each, what it has on its disk, what it only staged, and whether it
-//! goes on. Who counts, and up to where, is answered here and nowhere else; there is one function for each question of a rule.
+//! Tracks the primary's followers: how much of the log each has on disk, what it has only staged, and whether it is
+//! making progress. All rules about which followers count, and up to which position, use the queries here.
 //!
-//! The managers' row may be newer than the one that is here. But a joining copy becomes a secondary only when this primary asks for
-//! it, at the very revision that it knows. So the secondaries of the row here, with those that were asked for upon it, are all copies that
-//! may be promoted in this epoch's place: the *candidates* of these rules.
+//! The managers may have a newer assignment than this primary. But a joining replica becomes a secondary only at this
+//! primary's request, at exactly the revision that the primary knows. So the secondaries of the local assignment, plus
+//! the replicas requested under it, include every replica that a failover may promote. These are the *candidates*.
 //!
-//! What counts is only what a copy acknowledged on its newest stream of this epoch. What it stages beside its contents may be given
-//! up again, and counts for nothing but for the log that it needs.
+//! Only acknowledgements on a follower's newest stream of this epoch count. Staged data (a full copy or delta in
+//! progress) may still be discarded, so they count only for log retention.
 
 use super::replication::Feed;
 use crate::assignment::Assignment;
@@ -17,170 +17,178 @@ use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::{CopyId, LogPosition, Revision};
 
-/// Who did not go on for so many intervals is stuck.
+/// A follower is stuck after this many heartbeat intervals without progress.
 const STUCK_INTERVALS: u64 = 10;
-/// Who went on within so many may be relied on.
+/// A follower is considered live if it made progress within this many heartbeat intervals.
 pub(super) const RECENT_INTERVALS: u64 = 3;
 
 #[derive(Debug, Default)]
 pub struct Tracker {
     copies: BTreeMap<CopyId, Progress>,
-    /// Joining copies that count like secondaries.
+    /// The joining replicas that are already treated as secondaries.
     completing: BTreeMap<CopyId, Completing>,
-    /// Where the log ended when the last pulse went.
+    /// The end of the log at the last heartbeat (pulse).
     pulsed: LogPosition,
 }
 
-/// How far one copy is.
+/// The progress of one follower.
 #[derive(Debug, Default)]
 struct Progress {
-    /// On its disk, as it acknowledged on its newest stream.
+    /// The durable position that the follower acknowledged on its newest stream.
     durable: LogPosition,
-    /// The newest row by which it acknowledged on that stream, if it told.
-    row: Option<Revision>,
-    /// The most that it ever acknowledged in this epoch.
+    /// The newest assignment revision in its acknowledgements on that stream, if they include one.
+    revision: Option<Revision>,
+    /// The highest position that the follower has acknowledged in this epoch.
     furthest: LogPosition,
-    /// It ever acknowledged something in this epoch, if only that it has nothing. Before that it may have a tail to undo.
+    /// Whether the follower has sent any acknowledgement in this epoch, even of an empty log. Until then it may be
+    /// undoing records.
     acknowledged: bool,
-    /// It takes something from this log.
+    /// Whether the follower has subscribed to this log.
     subscribed: bool,
-    /// Something is staged there that needs the log after this.
+    /// If the follower is staging a transfer, the position after which that transfer needs the log.
     staged: Option<LogPosition>,
-    /// It takes a full copy, or was told to.
-    begins_anew: bool,
-    /// Its log begins after this: what lies before it cannot undo.
+    /// Whether the follower is receiving a full copy, or was instructed to start one.
+    rebuilding: bool,
+    /// The position after which the follower's log begins. It cannot undo earlier records.
     base: LogPosition,
-    /// Since the last pulse it got further, or said that it lacks nothing.
-    goes_on: bool,
-    /// When it last did.
-    went_on: Option<Instant>,
-    /// When it last answered a beacon, whatever it has.
-    answered: Option<Instant>,
-    /// When the newest beacon that it answered was sent.
+    /// Whether the follower has advanced, or confirmed that it is up to date, since the last pulse.
+    progressed: bool,
+    /// The time of its last progress.
+    progress_at: Option<Instant>,
+    /// The arrival time of its last response to a lease request (beacon), regardless of its position.
+    answered_at: Option<Instant>,
+    /// The send time of the newest beacon to which it responded.
     beacon_sent: Option<Instant>,
-    /// Since when it does not, as far as pulses showed it.
-    stands_since: Option<Instant>,
-    /// The copy has subscribed since its last progress. Records in transit may then be retransmissions, such as those of a record that
-    /// the copy's full disk refused, and do not count as progress.
+    /// The time of the first pulse since which it has made no progress.
+    stalled_since: Option<Instant>,
+    /// Whether the follower has resubscribed since its last progress. Records in transit may then be retransmissions,
+    /// such as those of a record that its full disk rejected, and do not count as progress.
     resubscribed: bool,
 }
 
-/// A joining copy that is about to be a secondary.
+/// A joining replica that is about to become a secondary.
 #[derive(Debug)]
 struct Completing {
-    /// Where the log ended here when it began to count. From then on nobody is told that all candidates have a record before this copy
-    /// has it. So with everything up to here it lacks nothing of which that was told.
+    /// The durable end of the log when the replica began to count as a candidate. From then on, no record is reported
+    /// as being on all candidates before this replica has it. So once it reaches this position, it has every record
+    /// that was so reported.
     since: LogPosition,
-    /// The managers were asked, and may have let it be a secondary.
-    asked: bool,
+    /// Whether the request was sent, so that the managers may already have made the replica a secondary.
+    requested: bool,
 }
 
-/// What a copy needs of the log, after the last record that it has.
+/// How strongly a follower needs the log after its last record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogNeeded {
-    /// It may be promoted: what it lacks then could be kept nowhere else.
-    Certainly { after: LogPosition },
-    /// Else it needs a full copy.
-    Gladly { after: LogPosition },
-    /// It takes nothing at the moment, and gets a full copy when it does.
+    /// The follower may be promoted, and the records that it lacks might then exist nowhere else.
+    Required { after: LogPosition },
+    /// The follower would need a full copy without these records.
+    Preferred { after: LogPosition },
+    /// The follower is not subscribed, and gets a full copy if the log is trimmed before it subscribes.
     No,
 }
 
 impl Tracker {
-    // ---- what happens
+    // ---- events
 
-    /// The row changed. It answers all that was asked upon an older one.
-    pub fn on_row(&mut self, row: &Assignment) {
-        self.copies.retain(|copy, _| row.has_follower(*copy));
+    /// Handles a newer assignment, which settles all earlier requests.
+    pub fn on_assignment(&mut self, assignment: &Assignment) {
+        self.copies.retain(|copy, _| assignment.has_follower(*copy));
         self.completing.clear();
-        for copy in &row.joining {
-            // It may have been deleted and placed again since the last row that came here. What is there still, it
-            // acknowledges upon the pulse.
+        for copy in &assignment.joining {
+            // The replica may have been deleted and placed again since the last assignment seen here. It will
+            // acknowledge its actual position at the next pulse.
             if let Some(progress) = self.copies.get_mut(copy) {
                 (progress.durable, progress.furthest) = Default::default();
             }
         }
     }
 
-    /// It begins anew to take something from this log.
+    /// Resets a follower's progress for a new stream.
     pub fn on_subscribe(&mut self, subscribe: &Subscribe, feed: Feed) {
         let stages = subscribe.copying.is_some() || feed == Feed::Chunks;
         let progress = self.copies.entry(subscribe.copy).or_default();
         progress.subscribed = true;
         progress.resubscribed = true;
-        progress.row = None;
-        // Its position may still be on its way to its disk; it acknowledges as soon as it knows its branch.
+        progress.revision = None;
+        // The subscribed position may not be durable yet. The follower acknowledges as soon as it knows its branch.
         progress.durable = LogPosition::ZERO;
-        // Of a delta the log is needed from its beginning.
+        // A delta needs the log from its starting position.
         progress.staged = stages.then(|| subscribe.delta_since.unwrap_or(subscribe.position));
-        progress.begins_anew = subscribe.copying.is_some() && subscribe.delta_since.is_none();
+        progress.rebuilding = subscribe.copying.is_some() && subscribe.delta_since.is_none();
         progress.base = subscribe.base;
     }
 
-    /// It is told to take a full copy.
-    pub fn on_begins_anew(&mut self, copy: CopyId) {
-        self.copies.entry(copy).or_default().begins_anew = true;
+    /// Records that the follower was instructed to start a full copy.
+    pub fn on_rebuild(&mut self, copy: CopyId) {
+        self.copies.entry(copy).or_default().rebuilding = true;
     }
 
-    /// It is fed no more until it subscribes again.
+    /// Drops the progress of a follower that gets no records until it resubscribes.
     pub fn forget(&mut self, copy: CopyId) {
         self.copies.remove(&copy);
     }
 
-    /// It acknowledged on its newest stream. False: that was overtaken.
+    /// Records an acknowledgement on the follower's newest stream. Returns false if it is older than one already
+    /// received.
     pub fn on_ack(&mut self, local: &LocalCopy, ack: &Ack, now: Instant) -> bool {
         let progress = self.copies.entry(ack.copy).or_default();
         if ack.position < progress.durable {
             return false;
         }
-        let end = end(local);
+        let end = replicated_end(local);
         assert!(
             ack.position <= end,
-            "{}: {} has {}, the primary only {end}",
+            "{}: {} acknowledged {}, but the primary's log ends at {end}",
             local.shard(),
             ack.copy,
             ack.position
         );
-        // An answer alone is no progress: a full or hung disk lets a copy answer, and one that hears nothing may ask how old it is.
+        // A response alone is not progress. A follower with a full or hung disk still responds, and one that receives
+        // nothing may acknowledge just to request a staleness bound.
         if ack.position > progress.furthest || ack.position >= self.pulsed {
-            (progress.goes_on, progress.went_on) = (true, Some(now));
-            progress.stands_since = None;
+            (progress.progressed, progress.progress_at) = (true, Some(now));
+            progress.stalled_since = None;
             progress.resubscribed = false;
         }
         progress.acknowledged = true;
-        progress.row = progress.row.max(ack.row);
+        progress.revision = progress.revision.max(ack.revision);
         (progress.durable, progress.staged) = (ack.position, None);
-        progress.begins_anew = false;
+        progress.rebuilding = false;
         progress.furthest = progress.furthest.max(ack.position);
         true
     }
 
-    /// It answered a beacon. That alone is no progress.
+    /// Records a response to a beacon, which does not count as progress.
     pub fn on_beacon_answer(&mut self, copy: CopyId, answer: BeaconAnswer, now: Instant) {
         let progress = self.copies.entry(copy).or_default();
-        progress.answered = Some(now);
+        progress.answered_at = Some(now);
         progress.beacon_sent = progress.beacon_sent.max(Some(answer.sent));
     }
 
-    /// A pulse goes to all copies of the row. Who did not go on since the last one begins to stand still now: neither a pause of
-    /// this process nor a long rest between two pulses is anybody's silence.
+    /// Records that a pulse is sent to all followers. A follower without progress since the previous pulse counts as
+    /// stalled from now on. So neither a pause of this process nor a long idle gap between pulses counts against a
+    /// follower.
     pub fn on_pulse(&mut self, local: &LocalCopy, now: Instant) {
-        let row = local.row();
-        for copy in others(local, row.secondaries.iter().chain(&row.joining)) {
+        let assignment = local.assignment();
+        for copy in others(
+            local,
+            assignment.secondaries.iter().chain(&assignment.joining),
+        ) {
             let progress = self.copies.entry(copy).or_default();
-            if !std::mem::take(&mut progress.goes_on) {
-                progress.stands_since.get_or_insert(now);
+            if !std::mem::take(&mut progress.progressed) {
+                progress.stalled_since.get_or_insert(now);
             }
         }
-        self.pulsed = end(local);
+        self.pulsed = replicated_end(local);
     }
 
-    /// A copy that has acknowledged all that reached it, and whose next record is arriving piece by piece, does not stand still. A copy
-    /// whose disk hangs, or whose link carries nothing, still does. This only delays the request to drop a copy, so nothing is committed
-    /// that would not be otherwise.
+    /// Counts a slow transfer as progress: a follower is not stalled if it has acknowledged everything that arrived,
+    /// and its next record is arriving piece by piece. A follower with a hung disk or a dead link still stalls. This
+    /// only delays the request to remove a follower, so it cannot cause any additional commit.
     pub fn count_transfers(&mut self, local: &LocalCopy, pace: &dyn Pace) {
         for (copy, progress) in &mut self.copies {
-            if let Some(since) = &mut progress.stands_since
+            if let Some(since) = &mut progress.stalled_since
                 && !progress.resubscribed
                 && let Some(transit) = pace.in_transit(copy.node, local.shard())
                 && transit.first.version <= progress.durable.version.next()
@@ -190,102 +198,110 @@ impl Tracker {
         }
     }
 
-    /// From now on the joining copy counts like a secondary: it is nearly one.
-    pub fn begin_to_complete(&mut self, local: &LocalCopy, copy: CopyId) {
+    /// Starts treating a joining replica that has nearly caught up as a secondary.
+    pub fn start_completing(&mut self, local: &LocalCopy, copy: CopyId) {
         let since = local.durable();
         let completing = || Completing {
             since,
-            asked: false,
+            requested: false,
         };
         self.completing.entry(copy).or_insert_with(completing);
     }
 
-    /// It fell back before anybody was asked to let it be a secondary.
-    pub fn give_up_completing(&mut self, copy: CopyId) {
+    /// Stops treating a replica that fell behind as a secondary, unless the request to the managers was already sent.
+    pub fn cancel_completing(&mut self, copy: CopyId) {
         self.completing
-            .retain(|other, it| *other != copy || it.asked);
+            .retain(|other, it| *other != copy || it.requested);
     }
 
-    /// Whether the managers are to be asked to let the joining copy be a secondary. Once they were, it counts as one until a newer
-    /// row answers: nobody can tell whether they heard it.
-    pub fn ask_to_complete(&mut self, copy: CopyId) -> bool {
+    /// Returns whether to request that the joining replica become a secondary. Once requested, it counts as a secondary
+    /// until a newer assignment arrives, because the managers may have applied the request.
+    pub fn request_completion(&mut self, copy: CopyId) -> bool {
         let durable = self.durable(copy);
         let completing = self.completing.get_mut(&copy);
         completing.is_some_and(|it| {
-            it.asked |= durable >= it.since;
-            it.asked
+            it.requested |= durable >= it.since;
+            it.requested
         })
     }
 
-    // ---- who counts
+    // ---- durability and candidates
 
-    /// Up to where the copy has everything on its disk.
+    /// Returns the position up to which the follower has the log on disk.
     pub fn durable(&self, copy: CopyId) -> LogPosition {
         self.copies
             .get(&copy)
             .map_or(LogPosition::ZERO, |progress| progress.durable)
     }
 
-    /// Whether it acknowledged by an older row than the one here. Then it may be deleted, or have been, with all that it acknowledged.
-    pub fn has_older_row(&self, local: &LocalCopy, copy: CopyId) -> bool {
-        let row = self.copies.get(&copy).and_then(|progress| progress.row);
-        row.is_some_and(|revision| revision < local.row().revision)
+    /// Whether the follower acknowledged under an older assignment than the current one. It may then be deleted, or
+    /// already have been, with everything that it acknowledged.
+    pub fn has_older_assignment(&self, local: &LocalCopy, copy: CopyId) -> bool {
+        let acked_at = self
+            .copies
+            .get(&copy)
+            .and_then(|progress| progress.revision);
+        acked_at.is_some_and(|revision| revision < local.assignment().revision)
     }
 
-    /// The copies that may be promoted when this primary is gone.
+    /// Returns the replicas that a failover may promote in place of this primary.
     fn candidates<'a>(&'a self, local: &'a LocalCopy) -> impl Iterator<Item = CopyId> + 'a {
-        others(local, local.row().secondaries.iter()).chain(self.completing.keys().copied())
+        others(local, local.assignment().secondaries.iter()).chain(self.completing.keys().copied())
     }
 
-    /// Up to where everything is on the disk here and of every candidate; in_sync also committed.
-    pub fn everywhere(&self, local: &LocalCopy) -> LogPosition {
-        let here = local.visible().min(local.durable());
-        let there = self.candidates(local).map(|copy| self.durable(copy));
-        there.fold(here, LogPosition::min)
+    /// Returns the position up to which the log is durable on the primary and all candidates and, in an `in_sync`
+    /// shard, committed.
+    pub fn durable_on_all(&self, local: &LocalCopy) -> LogPosition {
+        let local_end = local.visible().min(local.durable());
+        let acked = self.candidates(local).map(|copy| self.durable(copy));
+        acked.fold(local_end, LogPosition::min)
     }
 
-    /// How many secondaries have the record on their disks.
-    pub fn secondaries_at(&self, local: &LocalCopy, pair: LogPosition) -> u32 {
-        let secondaries = others(local, local.row().secondaries.iter());
+    /// Returns the number of secondaries that have the record on disk.
+    pub fn secondaries_at(&self, local: &LocalCopy, position: LogPosition) -> u32 {
+        let secondaries = others(local, local.assignment().secondaries.iter());
         secondaries
-            .filter(|copy| self.durable(*copy) >= pair)
+            .filter(|copy| self.durable(*copy) >= position)
             .count() as u32
     }
 
-    /// Whether every candidate has it on its disk.
-    pub fn is_at_all_candidates(&self, local: &LocalCopy, pair: LogPosition) -> bool {
+    /// Whether every candidate has the record on disk.
+    pub fn is_at_all_candidates(&self, local: &LocalCopy, position: LogPosition) -> bool {
         self.candidates(local)
-            .all(|copy| self.durable(copy) >= pair)
+            .all(|copy| self.durable(copy) >= position)
     }
 
-    /// What the copy still needs of the log. A candidate needs what its own contents lack, whatever is staged beside them.
+    /// Returns the part of the log that the follower still needs. A candidate needs everything that its live contents
+    /// lack, whatever it has staged.
     pub fn needs_log(&self, local: &LocalCopy, copy: CopyId) -> LogNeeded {
         if self.candidates(local).any(|candidate| candidate == copy) {
             let after = self.durable(copy);
-            return LogNeeded::Certainly { after };
+            return LogNeeded::Required { after };
         }
         match self.copies.get(&copy).filter(|it| it.subscribed) {
-            Some(progress) => LogNeeded::Gladly {
+            Some(progress) => LogNeeded::Preferred {
                 after: progress.staged.unwrap_or(progress.durable),
             },
             None => LogNeeded::No,
         }
     }
 
-    /// How far the copy is known to have come in this epoch. `None`: it did not tell yet.
+    /// Returns the highest position that the follower has acknowledged in this epoch, or `None` if it has not reported
+    /// one.
     pub fn furthest(&self, copy: CopyId) -> Option<LogPosition> {
         let progress = self.copies.get(&copy);
         let furthest = progress.map(|progress| progress.furthest);
         furthest.filter(|at| *at > LogPosition::ZERO)
     }
 
-    /// What the slowest candidate has. One that was not heard in this epoch may have nothing. `None`: there is no other copy.
+    /// Returns the position of the slowest candidate, or `None` if there are no candidates. A candidate that has not
+    /// reported in this epoch is assumed to have nothing.
     pub fn slowest(&self, local: &LocalCopy) -> Option<LogPosition> {
         self.slowest_of(self.candidates(local))
     }
 
-    /// The same without this copy.
-    pub fn slowest_but(&self, local: &LocalCopy, copy: CopyId) -> Option<LogPosition> {
+    /// Like `slowest`, but ignores `copy`.
+    pub fn slowest_except(&self, local: &LocalCopy, copy: CopyId) -> Option<LogPosition> {
         self.slowest_of(self.candidates(local).filter(|other| *other != copy))
     }
 
@@ -294,66 +310,70 @@ impl Tracker {
         furthest.min()
     }
 
-    /// What lies at or before this the copy cannot undo.
+    /// Returns the position after which the follower's log begins. It cannot undo records at or before it.
     pub fn base(&self, copy: CopyId) -> LogPosition {
         self.copies
             .get(&copy)
             .map_or(LogPosition::ZERO, |progress| progress.base)
     }
 
-    // ---- who goes on
+    // ---- liveness
 
-    /// Whether it has everything, and said so since the last pulse.
-    pub fn is_settled(&self, local: &LocalCopy, copy: CopyId) -> bool {
+    /// Whether the follower has the whole log, and has confirmed that since the last pulse.
+    pub fn is_up_to_date(&self, local: &LocalCopy, copy: CopyId) -> bool {
         let progress = self.copies.get(&copy);
-        progress.is_some_and(|it| it.goes_on && it.durable == local.position())
+        progress.is_some_and(|it| it.progressed && it.durable == local.position())
     }
 
-    /// Whether it went on a moment ago.
-    pub fn goes_on(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let went_on = self.copies.get(&copy).and_then(|progress| progress.went_on);
-        went_on.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
+    /// Whether the follower made progress recently.
+    pub fn is_progressing(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+        let progress_at = self
+            .copies
+            .get(&copy)
+            .and_then(|progress| progress.progress_at);
+        progress_at.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
-    /// Whether it leaves pulses unanswered, or lacks records and gets no further, for so long that nobody is to wait for it.
+    /// Whether the follower has been silent, or lagging without progress, for too long to be waited for.
     pub fn is_stuck(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let since = self.copies.get(&copy).and_then(|it| it.stands_since);
+        let since = self.copies.get(&copy).and_then(|it| it.stalled_since);
         since.is_some_and(|since| now.since(since) >= intervals(local, STUCK_INTERVALS))
     }
 
-    /// Whether nobody is to wait for what it lacks. Who undoes a tail acknowledges nothing, and answers beacons. Who did acknowledge
-    /// something follows this log: if it is stuck, its disk may be full for long.
+    /// Whether the follower is stuck and should not be waited for. A follower that is undoing records is exempt: it
+    /// acknowledges nothing, but responds to beacons. A follower that has acknowledged is on this branch, so if it is
+    /// stuck, its disk may stay full for a long time.
     pub fn is_left_behind(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
         let acknowledged = self.copies.get(&copy).is_some_and(|it| it.acknowledged);
-        let undoes = !acknowledged && self.answers(local, copy, now);
+        let undoes = !acknowledged && self.is_responsive(local, copy, now);
         !undoes && self.is_stuck(local, copy, now)
     }
 
-    /// Whether it answered a beacon a moment ago.
-    pub fn answers(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
-        let answered = self.copies.get(&copy).and_then(|it| it.answered);
+    /// Whether the follower responded to a beacon recently.
+    pub fn is_responsive(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+        let answered = self.copies.get(&copy).and_then(|it| it.answered_at);
         answered.is_some_and(|at| now.since(at) <= intervals(local, RECENT_INTERVALS))
     }
 
-    /// When the newest beacon that the copy has answered was sent.
+    /// Returns the send time of the newest beacon to which the follower has responded.
     pub fn answered_beacon(&self, copy: CopyId) -> Option<Instant> {
         self.copies.get(&copy)?.beacon_sent
     }
 
-    /// Whether a candidate lacks something that is logged here, and may still get it. One that has not subscribed yet, or begins anew,
-    /// has acknowledged nothing, and counts like the others.
-    pub fn lacks_something(&self, local: &LocalCopy, now: Instant) -> bool {
+    /// Whether a candidate that is not stuck lacks records of this log. A candidate that has not subscribed yet, or is
+    /// being rebuilt, has acknowledged nothing and so counts as lagging.
+    pub fn has_lagging_candidate(&self, local: &LocalCopy, now: Instant) -> bool {
         self.candidates(local)
             .any(|copy| self.durable(copy) < local.position() && !self.is_stuck(local, copy, now))
     }
 
-    /// Whether a full copy takes the place of its contents.
-    pub fn begins_anew(&self, copy: CopyId) -> bool {
-        self.copies.get(&copy).is_some_and(|it| it.begins_anew)
+    /// Whether the follower's contents are being replaced by a full copy.
+    pub fn is_rebuilding(&self, copy: CopyId) -> bool {
+        self.copies.get(&copy).is_some_and(|it| it.rebuilding)
     }
 
-    /// Whether it takes records, and is not stuck.
-    pub fn follows(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
+    /// Whether the follower has acknowledged records on its stream, and is not stuck.
+    pub fn is_following(&self, local: &LocalCopy, copy: CopyId, now: Instant) -> bool {
         self.durable(copy) > LogPosition::ZERO && !self.is_stuck(local, copy, now)
     }
 }
@@ -362,7 +382,7 @@ fn intervals(local: &LocalCopy, intervals: u64) -> Duration {
     local.interval().scale(intervals, 1)
 }
 
-/// All but this copy itself.
+/// Filters out the primary's own replica.
 fn others<'a>(
     local: &LocalCopy,
     copies: impl Iterator<Item = &'a CopyId>,
@@ -371,8 +391,9 @@ fn others<'a>(
     copies.copied().filter(move |copy| *copy != me)
 }
 
-/// The end of the log that the copies get. in_sync: they may have on their disks what is still on its way to this one.
-fn end(local: &LocalCopy) -> LogPosition {
+/// Returns the end of the log that may be sent to followers. In an `in_sync` shard, a follower may have records on disk
+/// before the primary does.
+fn replicated_end(local: &LocalCopy) -> LogPosition {
     match local.is_in_sync() {
         true => local.position(),
         false => local.durable(),

@@ -1,41 +1,42 @@
-//! How long a log is kept: by size and age, never what a copy of the row still needs, never past an open cut. While the disk has
-//! little room it is kept for the copies only, and less is held for those that lag.
+//! Trims the primary's log by size and age. Trimming never removes records that a follower still needs, and never
+//! passes an *open cut* (the divergence point of a failover whose orphans may still return). While disk space is low,
+//! the log is retained only for followers, and less of it for those that lag.
 //!
-//! The primary decides; the others trim to the primary's base, which its pulse tells.
+//! The primary decides. Followers trim to the primary's base, which they learn from its heartbeats (pulses).
 
-use super::joining::JoinAnew;
+use super::joining::Demotions;
 use super::log::Log;
 use super::tracker::{LogNeeded, Tracker};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
-use crate::store::{Room, StoreError};
+use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeSet;
 use understudy_proto::{CopyId, LogPosition};
 
 const TRIM_EVERY: Duration = Duration::from_millis(1_000);
 
-/// With little room on the disk a copy that lags has this part of the usual log held for it.
-const HELD_WITH_LITTLE_ROOM: u64 = 8;
+/// While disk space is low, the log retained for a lagging follower is divided by this factor.
+const LOW_SPACE_DIVISOR: u64 = 8;
 
-/// When the log is looked at again.
+/// The schedule for trimming the log, and the demotions that trimming has requested.
 #[derive(Debug, Default)]
 pub struct Trimming {
-    next: Instant,
-    /// Secondaries that lack more than is kept for them.
-    anew: JoinAnew,
+    next_trim: Instant,
+    /// The secondaries that lag by more log than is retained for them.
+    demotions: Demotions,
 }
 
 impl Trimming {
-    pub fn next(&self) -> Instant {
-        self.next
+    pub fn next_trim_at(&self) -> Instant {
+        self.next_trim
     }
 
-    pub fn on_row(&mut self) {
-        self.anew.on_row();
+    pub fn on_assignment(&mut self) {
+        self.demotions.on_assignment();
     }
 
-    /// At a serving primary, about once a second.
+    /// Trims the log if a trim is due, which is about once a second. Only a serving primary calls this.
     pub fn trim(
         &mut self,
         local: &mut LocalCopy,
@@ -44,14 +45,14 @@ impl Trimming {
         tracker: &Tracker,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if context.now < self.next {
+        if context.now < self.next_trim {
             return Ok(());
         }
-        self.next = context.now.next_beat(TRIM_EVERY);
-        log.look_back(local, context)?;
-        let mut lack_much = BTreeSet::new();
-        let upto = upto(local, context, log, tracker, &mut lack_much);
-        self.anew.ask(local, lack_much, out);
+        self.next_trim = context.now.next_beat(TRIM_EVERY);
+        log.sample_inherited(local, context)?;
+        let mut lagging = BTreeSet::new();
+        let upto = trim_target(local, context, log, tracker, &mut lagging);
+        self.demotions.update(local, lagging, out);
         match upto {
             Some(upto) => log.trim_to(local, context, upto, out),
             None => Ok(()),
@@ -59,57 +60,71 @@ impl Trimming {
     }
 }
 
-/// How much log is kept where nobody needs more.
-pub fn kept_bytes(local: &LocalCopy, context: &Context<'_>) -> u64 {
-    let kept = context.clients.log_retention(local.shard()).bytes;
-    kept.unwrap_or(local.settings().log_bytes)
+/// Returns the size of the log that is retained even if no follower needs it.
+pub fn retained_bytes(local: &LocalCopy, context: &Context<'_>) -> u64 {
+    let retention = context.clients.log_retention(local.shard()).bytes;
+    retention.unwrap_or(local.settings().log_bytes)
 }
 
-/// The last record that nobody needs any more. `lack_much`: the secondaries for which it can no longer be kept.
-fn upto(
+/// Returns the last record that can be trimmed. Adds to `lagging` the secondaries for which the log can no longer be
+/// retained.
+fn trim_target(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     tracker: &Tracker,
-    lack_much: &mut BTreeSet<CopyId>,
+    lagging: &mut BTreeSet<CopyId>,
 ) -> Option<LogPosition> {
-    let kept = context.clients.log_retention(local.shard());
-    let log_bytes = kept_bytes(local, context);
-    let log_age_ms = kept.age.unwrap_or(local.settings().log_age).as_millis();
+    let retention = context.clients.log_retention(local.shard());
+    let log_bytes = retained_bytes(local, context);
+    let log_age_ms = retention
+        .age
+        .unwrap_or(local.settings().log_age)
+        .as_millis();
     let trim_points = log.trim_points();
-    let (wanted, log_bytes) = match context.stored.room() {
-        Room::Enough => {
-            let wanted = trim_points.wanted(log_bytes, log_age_ms, context.wall_ms);
-            (wanted, log_bytes)
+    let (target, log_bytes) = match context.stored.disk_space() {
+        DiskSpace::Enough => {
+            let target = trim_points.last_expired(log_bytes, log_age_ms, context.wall_ms);
+            (target, log_bytes)
         }
-        Room::Tight | Room::Short { .. } => (
+        DiskSpace::Tight | DiskSpace::Short { .. } => (
             trim_points.last_before(local.visible()),
-            log_bytes / HELD_WITH_LITTLE_ROOM,
+            log_bytes / LOW_SPACE_DIVISOR,
         ),
     };
-    let row = local.row();
-    let wanted = wanted?.min(local.visible());
-    let mut upto = row.oldest_open_cut.map_or(wanted, |cut| wanted.min(cut));
-    let is_over = |after, times| trim_points.bytes_after(after) > log_bytes.saturating_mul(times);
-    // One that did not tell yet how far it is gets time to do so. It has what was trimmed, like every secondary.
-    let lacks_much = |copy| match tracker.furthest(copy) {
+    let assignment = local.assignment();
+    let target = target?.min(local.visible());
+    let mut upto = assignment
+        .oldest_open_cut
+        .map_or(target, |cut| target.min(cut));
+    let is_over = |after, factor| trim_points.bytes_after(after) > log_bytes.saturating_mul(factor);
+    // A secondary that has not reported its position yet is given time to do so. Like every secondary, it has the
+    // trimmed records.
+    let lags_too_far = |copy| match tracker.furthest(copy) {
         Some(furthest) => is_over(furthest, 2),
         None => tracker.is_stuck(local, copy, context.now) && is_over(local.base(), 2),
     };
-    for copy in row.secondaries.iter().chain(&row.joining).copied() {
+    for copy in assignment
+        .secondaries
+        .iter()
+        .chain(&assignment.joining)
+        .copied()
+    {
         match tracker.needs_log(local, copy) {
-            LogNeeded::Certainly { after } => {
-                // While a cut is open, too: it may stay open because of this copy, which lacks what was given back.
-                let lacks = after.max(local.base()) < wanted;
-                let may_leave = row.secondaries.contains(&copy) && local.may_join_anew(copy);
-                if lacks && may_leave && lacks_much(copy) {
-                    lack_much.insert(copy);
+            LogNeeded::Required { after } => {
+                // This applies while a cut is open, too. The cut may stay open only because this secondary lacks the
+                // orphans' outcomes.
+                let lacks = after.max(local.base()) < target;
+                let may_demote = assignment.secondaries.contains(&copy) && local.may_demote(copy);
+                if lacks && may_demote && lags_too_far(copy) {
+                    lagging.insert(copy);
                 }
                 upto = upto.min(after);
             }
-            // A joining copy that makes progress is waited for; one that is not here is rebuilt anyway.
-            LogNeeded::Gladly { after } if !is_over(after, 4) => upto = upto.min(after),
-            LogNeeded::Gladly { .. } | LogNeeded::No => {}
+            // Retain the log for a joining replica that keeps up. One that is absent or too far behind is rebuilt
+            // anyway.
+            LogNeeded::Preferred { after } if !is_over(after, 4) => upto = upto.min(after),
+            LogNeeded::Preferred { .. } | LogNeeded::No => {}
         }
     }
     Some(upto)

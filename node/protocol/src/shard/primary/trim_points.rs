@@ -1,9 +1,11 @@
-//! Places to which a log could be trimmed: how old each is, and how much comes after it.
+//! Tracks *trim points*: positions to which the log could be trimmed, each with its age and the size of the log after
+//! it.
 //!
-//! A primary counts what it writes itself. Of the log that it found it looks at a few records, one at a time: where primaries change
-//! more often than a log grows old or large, nothing would ever go else.
+//! A primary counts the records that it writes itself. For the log that it inherited, it samples a few records, one at
+//! a time. Otherwise a shard whose primary changes more often than its log grows old or large would never be trimmed.
 //!
-//! A record that cannot be read is passed over. So a damaged record that no copy needs does no harm, and goes when the log is trimmed.
+//! An unreadable sample is skipped. So a damaged record that no follower needs is harmless, and disappears when the log
+//! is trimmed.
 
 use crate::record::Record;
 use crate::shard::effect::Context;
@@ -12,43 +14,47 @@ use crate::store::StoreError;
 use std::collections::VecDeque;
 use understudy_proto::{LogPosition, Version};
 
-/// There is one for every step in bytes of log, and every so long; trimming goes from one to the next.
+/// The maximum time between trim points while records are written. A point is also added every `step_bytes`. Trimming
+/// moves from one point to the next.
 const POINT_MS: u64 = 10 * 60 * 1_000;
-/// Into so many parts the records divide that are looked at in what was found.
-const PARTS_FOUND: u64 = 16;
+/// The number of evenly spaced samples taken from the inherited log.
+const SAMPLES: u64 = 16;
 
 #[derive(Debug)]
 pub struct TrimPoints {
-    found: FoundLog,
-    /// (the record, the bytes of log up to it since this process became primary, the primary's time)
+    inherited: InheritedLog,
+    /// The points of this epoch: a position, the bytes logged in this epoch up to it, and the wall-clock time.
     points: VecDeque<(LogPosition, u64, u64)>,
+    /// The number of bytes logged in this epoch.
     bytes: u64,
+    /// The number of logged bytes after which a new point is added.
     step_bytes: u64,
 }
 
 /// The log as it was when this process became primary.
 #[derive(Debug)]
-struct FoundLog {
+struct InheritedLog {
     end: LogPosition,
-    /// What is still to be looked at, the oldest first.
-    unseen: VecDeque<Version>,
-    /// What was: the record, and its time.
-    seen: VecDeque<(LogPosition, u64)>,
-    /// Bytes and number of all records that were looked at.
+    /// The versions that are still to be sampled, oldest first.
+    unsampled: VecDeque<Version>,
+    /// The samples taken so far: the record's position and its timestamp.
+    samples: VecDeque<(LogPosition, u64)>,
+    /// The total size of the sampled records. `records` is their number.
     bytes: u64,
     records: u64,
 }
 
-/// A place as it counts now.
+/// A trim point, with the current size of the log after it.
 #[derive(Clone, Copy)]
-struct Place {
-    pair: LogPosition,
+struct TrimPoint {
+    position: LogPosition,
     bytes_after: u64,
     written_ms: u64,
 }
 
 impl TrimPoints {
-    /// The log goes on with the record `start`. What was found lies after `base`, up to `end`.
+    /// Creates the points for an epoch that begins with the record `start`. The inherited log is after `base`, up to
+    /// `end`.
     pub fn new(
         base: LogPosition,
         end: LogPosition,
@@ -57,79 +63,92 @@ impl TrimPoints {
         step_bytes: u64,
     ) -> Self {
         TrimPoints {
-            found: FoundLog::new(base, end),
+            inherited: InheritedLog::new(base, end),
             points: VecDeque::from([(start, 0, wall_ms)]),
             bytes: 0,
             step_bytes,
         }
     }
 
-    /// Looks at one more record of what was found.
-    pub fn look_back(
+    /// Samples one more record of the inherited log.
+    pub fn sample_inherited(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
     ) -> Result<(), StoreError> {
-        self.found.look_back(local, context)
+        self.inherited.sample_next(local, context)
     }
 
-    pub fn note(&mut self, pair: LogPosition, bytes: usize, wall_ms: u64) {
+    pub fn on_logged(&mut self, position: LogPosition, bytes: usize, wall_ms: u64) {
         self.bytes += bytes as u64;
         if self.points.back().is_none_or(|(_, upto, at)| {
             self.bytes - upto >= self.step_bytes || wall_ms.saturating_sub(*at) >= POINT_MS
         }) {
-            self.points.push_back((pair, self.bytes, wall_ms));
+            self.points.push_back((position, self.bytes, wall_ms));
         }
     }
 
-    /// From the oldest on.
-    fn places(&self) -> impl DoubleEndedIterator<Item = Place> {
-        let found = self.found.seen.iter().map(|(pair, written_ms)| Place {
-            pair: *pair,
-            bytes_after: self.found.bytes_after(*pair) + self.bytes,
-            written_ms: *written_ms,
-        });
-        let written = self.points.iter().map(|(pair, upto, written_ms)| Place {
-            pair: *pair,
-            bytes_after: self.bytes - upto,
-            written_ms: *written_ms,
-        });
-        found.chain(written)
+    /// Returns all trim points, oldest first.
+    fn all_points(&self) -> impl DoubleEndedIterator<Item = TrimPoint> {
+        let inherited = self
+            .inherited
+            .samples
+            .iter()
+            .map(|(position, written_ms)| TrimPoint {
+                position: *position,
+                bytes_after: self.inherited.bytes_after(*position) + self.bytes,
+                written_ms: *written_ms,
+            });
+        let written = self
+            .points
+            .iter()
+            .map(|(position, upto, written_ms)| TrimPoint {
+                position: *position,
+                bytes_after: self.bytes - upto,
+                written_ms: *written_ms,
+            });
+        inherited.chain(written)
     }
 
-    /// The last one that size or age want gone.
-    pub fn wanted(&self, log_bytes: u64, log_age_ms: u64, wall_ms: u64) -> Option<LogPosition> {
+    /// Returns the last point that exceeds the size limit or the age limit.
+    pub fn last_expired(
+        &self,
+        log_bytes: u64,
+        log_age_ms: u64,
+        wall_ms: u64,
+    ) -> Option<LogPosition> {
         let is_old = |at: u64| wall_ms.saturating_sub(at) > log_age_ms;
-        let goes = |place: &Place| place.bytes_after > log_bytes || is_old(place.written_ms);
-        let last = self.places().take_while(goes).last();
-        last.map(|place| place.pair)
+        let is_expired =
+            |point: &TrimPoint| point.bytes_after > log_bytes || is_old(point.written_ms);
+        let last = self.all_points().take_while(is_expired).last();
+        last.map(|point| point.position)
     }
 
-    /// The last one before a record.
+    /// Returns the last point before `end`.
     pub fn last_before(&self, end: LogPosition) -> Option<LogPosition> {
-        let mut places = self.places().rev().map(|place| place.pair);
-        places.find(|pair| *pair < end)
+        let mut points = self.all_points().rev().map(|point| point.position);
+        points.find(|position| *position < end)
     }
 
-    /// Whether anything is known yet of the size of the log after a record.
-    pub fn tell_of(&self, pair: LogPosition) -> bool {
-        pair >= self.found.end || self.found.records > 0
+    /// Whether the size of the log after `position` can be estimated yet.
+    pub fn can_estimate(&self, position: LogPosition) -> bool {
+        position >= self.inherited.end || self.inherited.records > 0
     }
 
-    /// Bytes of log after a record, as far as the points tell.
-    pub fn bytes_after(&self, pair: LogPosition) -> u64 {
-        if pair < self.found.end {
-            return self.found.bytes_after(pair) + self.bytes;
+    /// Returns the estimated size of the log after `position`.
+    pub fn bytes_after(&self, position: LogPosition) -> u64 {
+        if position < self.inherited.end {
+            return self.inherited.bytes_after(position) + self.bytes;
         }
-        let mut places = self.places();
-        places
-            .find(|place| place.pair >= pair)
-            .map_or(0, |place| place.bytes_after)
+        let mut points = self.all_points();
+        points
+            .find(|point| point.position >= position)
+            .map_or(0, |point| point.bytes_after)
     }
 
-    /// The log was trimmed to there.
-    pub fn forget(&mut self, base: LogPosition) {
-        self.found.forget(base);
+    /// Drops the points up to `base`, to which the log was trimmed.
+    pub fn on_trimmed(&mut self, base: LogPosition) {
+        self.inherited.on_trimmed(base);
         while self
             .points
             .front()
@@ -140,28 +159,28 @@ impl TrimPoints {
     }
 }
 
-impl FoundLog {
-    fn new(base: LogPosition, end: LogPosition) -> FoundLog {
+impl InheritedLog {
+    fn new(base: LogPosition, end: LogPosition) -> InheritedLog {
         let (first, records) = (base.version.0, end.version.0 - base.version.0);
-        let ends_of_parts = (1..=PARTS_FOUND).map(|part| first + records * part / PARTS_FOUND);
-        let mut unseen: Vec<Version> = ends_of_parts.map(Version).collect();
-        unseen.dedup();
-        unseen.retain(|version| version.0 > first);
-        FoundLog {
+        let ends_of_parts = (1..=SAMPLES).map(|part| first + records * part / SAMPLES);
+        let mut unsampled: Vec<Version> = ends_of_parts.map(Version).collect();
+        unsampled.dedup();
+        unsampled.retain(|version| version.0 > first);
+        InheritedLog {
             end,
-            unseen: unseen.into(),
-            seen: VecDeque::new(),
+            unsampled: unsampled.into(),
+            samples: VecDeque::new(),
             bytes: 0,
             records: 0,
         }
     }
 
-    fn look_back(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
-        let Some(version) = self.unseen.pop_front() else {
+    fn sample_next(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
+        let Some(version) = self.unsampled.pop_front() else {
             return Ok(());
         };
         let stored = context.stored;
-        // Whoever needs a damaged record finds that out; here another one tells as much.
+        // Skip a corrupt record, because another sample is as good. Code that needs the record will detect the damage.
         let encoded = match stored.record(local.shard(), local.generation(), version) {
             Err(StoreError::Corrupt(_)) => None,
             read => read?,
@@ -171,20 +190,20 @@ impl FoundLog {
         {
             self.bytes += encoded.bytes.len() as u64;
             self.records += 1;
-            self.seen.push_back((record.pair, record.time_ms));
+            self.samples.push_back((record.position, record.time_ms));
         }
         Ok(())
     }
 
-    /// As much as so many records of those that were looked at.
-    fn bytes_after(&self, pair: LogPosition) -> u64 {
-        let records = self.end.version.0.saturating_sub(pair.version.0);
+    /// Estimates the size of the inherited log after `position`, from the mean size of the samples.
+    fn bytes_after(&self, position: LogPosition) -> u64 {
+        let records = self.end.version.0.saturating_sub(position.version.0);
         let bytes = u128::from(records) * u128::from(self.bytes) / u128::from(self.records.max(1));
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
-    fn forget(&mut self, base: LogPosition) {
-        self.unseen.retain(|version| *version > base.version);
-        self.seen.retain(|(pair, _)| *pair > base);
+    fn on_trimmed(&mut self, base: LogPosition) {
+        self.unsampled.retain(|version| *version > base.version);
+        self.samples.retain(|(position, _)| *position > base);
     }
 }

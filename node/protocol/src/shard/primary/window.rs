@@ -1,17 +1,20 @@
-//! Flow control of one stream: what was sent and not acknowledged, and how much that may be.
+//! Flow control for one replication *stream* (a follower's subscription to the primary's log): limits the bytes that
+//! are sent but not acknowledged.
 //!
-//! | the stream | may have under way |
+//! | situation | limit |
 //! |---|---|
-//! | before its first acknowledgement | one step. The copy may have subscribed again by now, and then drops all of it |
-//! | before it, if the stream before got none | nothing. The way is slow, and each repeated subscription would make it slower |
-//! | of records that are read from the store | its share of what all such streams from the driver to that node may have |
-//! | of the newest records | the copy's credit |
+//! | before the stream's first acknowledgement | one small message (a *step*, `Steps::records_bytes`). The follower may have resubscribed by now, and then drops everything |
+//! | the same, if the previous stream got no acknowledgement either | zero bytes. The link is slow, and each resubscription would make it slower |
+//! | old records, read from the store | the stream's *share*: all such streams from this thread to one node divide one limit equally |
+//! | the newest records, from the cache | the follower's credit |
 //!
-//! The last message may pass the bound. These bounds limit what the primary reads ahead and what the copy has to hold. How much of it is
-//! in the network at a time, and in which order, is decided for all shards together in [`crate::flow`].
+//! The last message may exceed the limit. These limits bound how much the primary reads ahead, and how much the
+//! follower must hold. [`crate::flow`] decides, for all shards together, how much is on the network at a time and in
+//! which order.
 //!
-//! Two kinds of copies subscribe again for more, and so get no smaller first step: one that is staging, for it acknowledges nothing, and one
-//! of a version that takes what is held back for lost.
+//! Two kinds of followers start with a full window, because they would resubscribe if the primary waited for a first
+//! acknowledgement: a follower that is receiving a full copy or a delta, which acknowledges nothing, and a follower of
+//! an older release, which treats held-back records as lost.
 
 use super::cached_record::CachedRecord;
 use crate::shard::local::Steps;
@@ -21,13 +24,13 @@ use understudy_proto::limits::RECORDS_MESSAGE_BYTES_MAX;
 
 #[derive(Debug)]
 pub struct Window {
-    /// What the copy is ready to hold.
+    /// The number of unacknowledged bytes that the follower is prepared to hold.
     credit: u64,
-    /// Positions with the bytes of their records.
-    under_way: VecDeque<(LogPosition, u64)>,
+    /// The position and size of each unacknowledged record.
+    in_flight: VecDeque<(LogPosition, u64)>,
     bytes: u64,
-    /// Until the first acknowledgement: so many bytes may go.
-    first: Option<usize>,
+    /// The byte limit until the first acknowledgement. `None` afterwards.
+    initial_limit: Option<usize>,
     /// The last record that was read from the store.
     from_store: LogPosition,
 }
@@ -36,77 +39,80 @@ impl Window {
     pub fn new(credit: u64) -> Window {
         Window {
             credit,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             bytes: 0,
-            first: None,
+            initial_limit: None,
             from_store: LogPosition::ZERO,
         }
     }
 
-    /// It opens fully with the first acknowledgement. `before`: of the copy's last stream.
-    pub fn probing(credit: u64, steps: Steps, before: Option<&Window>) -> Window {
-        let is_repeated = before.is_some_and(|before| before.first.is_some());
+    /// Creates a small window that opens fully at the first acknowledgement. `previous` is the window of the follower's
+    /// previous stream.
+    pub fn slow_start(credit: u64, steps: Steps, previous: Option<&Window>) -> Window {
+        let is_repeated = previous.is_some_and(|window| window.initial_limit.is_some());
         Window {
-            first: Some(if is_repeated { 0 } else { steps.records_bytes }),
+            initial_limit: Some(if is_repeated { 0 } else { steps.records_bytes }),
             ..Window::new(credit)
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.under_way.is_empty()
+        self.in_flight.is_empty()
     }
 
-    /// Nothing more goes on this stream.
+    /// Stops all further sending on this stream.
     pub fn close(&mut self) {
         self.credit = 0;
     }
 
-    /// Whether an acknowledgement can make room.
+    /// Whether an acknowledgement could allow more records to be sent.
     pub fn can_open(&self) -> bool {
-        self.credit > 0 && (self.first.is_some() || !self.is_empty())
+        self.credit > 0 && (self.initial_limit.is_some() || !self.is_empty())
     }
 
-    /// The bytes of the next message of the newest records. `None`: it has to wait.
+    /// Returns the size limit for the next message of cached records, or `None` if the window is full.
     pub fn next_message(&self) -> Option<usize> {
-        let most = self.first.map_or(u64::MAX, |first| first as u64);
-        let message = self.first.unwrap_or(RECORDS_MESSAGE_BYTES_MAX);
-        (self.bytes < self.credit.min(most)).then_some(message)
+        let limit = self.initial_limit.map_or(u64::MAX, |first| first as u64);
+        let message = self.initial_limit.unwrap_or(RECORDS_MESSAGE_BYTES_MAX);
+        (self.bytes < self.credit.min(limit)).then_some(message)
     }
 
-    /// Whether records may be read from the store for it, while so many streams to its node have some under way. The share is never less
-    /// than a step, so that all go on.
+    /// Whether this stream may read more records from the store, given that `streams` streams to the same node have
+    /// such records in flight. A share is at least one step, so that every stream makes progress.
     pub fn is_below_share(&self, steps: Steps, streams: usize) -> bool {
         let share = steps.catch_up_bytes / streams.max(1) as u64;
         self.bytes < share.max(steps.records_bytes as u64)
     }
 
-    /// Whether records from the store are under way, or may be with the first acknowledgement. Else the first stream that gets one would
-    /// take all.
+    /// Whether this stream counts towards the shares: it has store-read records in flight, or may have after its first
+    /// acknowledgement. Without the second case, the first stream to be acknowledged would take the whole limit.
     pub fn has_share(&self) -> bool {
-        let oldest = self.under_way.front();
-        self.first == Some(0) || oldest.is_some_and(|(pair, _)| *pair <= self.from_store)
+        let oldest = self.in_flight.front();
+        self.initial_limit == Some(0)
+            || oldest.is_some_and(|(position, _)| *position <= self.from_store)
     }
 
-    pub fn were_read(&mut self, records: &[CachedRecord]) {
+    pub fn on_store_read(&mut self, records: &[CachedRecord]) {
         if let Some(last) = records.last() {
-            self.from_store = last.record.pair;
+            self.from_store = last.record.position;
         }
     }
 
-    pub fn sends(&mut self, records: &[CachedRecord]) {
+    pub fn on_sent(&mut self, records: &[CachedRecord]) {
         for cached in records {
-            // Whatever is sent of it: the credit bounds what the copy has to hold, and that is the record.
-            self.under_way
-                .push_back((cached.record.pair, cached.size()));
+            // Count the full record whatever form is sent, because the credit bounds the data that the follower must
+            // hold.
+            self.in_flight
+                .push_back((cached.record.position, cached.size()));
             self.bytes += cached.size();
         }
     }
 
-    pub fn acknowledges(&mut self, position: LogPosition) {
-        self.first = None;
-        let has = |(pair, _): &(LogPosition, u64)| *pair <= position;
-        while self.under_way.front().is_some_and(has) {
-            let (_, size) = self.under_way.pop_front().expect("it has a front");
+    pub fn on_ack(&mut self, position: LogPosition) {
+        self.initial_limit = None;
+        let is_acked = |(sent, _): &(LogPosition, u64)| *sent <= position;
+        while self.in_flight.front().is_some_and(is_acked) {
+            let (_, size) = self.in_flight.pop_front().expect("the queue is not empty");
             self.bytes -= size;
         }
     }

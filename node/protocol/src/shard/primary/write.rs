@@ -1,12 +1,17 @@
 //! The primary's handling of one write: it repeats the stored outcome, refuses the write, or executes and logs it.
+//! `check_and_log` lists the steps in order.
 //!
-//! - A *dedup entry* stores the outcome of a request id, so that a retry does not execute again (I8).
-//! - A *fence* is a dedup entry that an outcome lookup stored for an id before the request arrived. The request then never executes.
-//! - An *open cut* is a failover after which another store may still hold records that this log lacks.
-//! - An *open update* is a write to a distribution that waits for the consent of its subscribers.
+//! Clients retry with the same request id, and no request may take effect twice (I8). Three things complicate that:
+//!
+//! - A *fence* blocks a request id. When a client looks up the outcome of a request that never arrived, the lookup
+//!   writes a fence under that id, so that the request cannot execute later. `is_fence(request)` means that the
+//!   incoming request is itself a fence. `is_fenced(entry)` means that a fence has already blocked the id.
+//! - While a cut is open, a store that the failover left behind may hold an earlier attempt, which this log lacks. The
+//!   assignment's `oldest_open_cut` is the log position at which the earliest such failover diverged.
+//! - An *open update* is a write to a distribution that still waits for the consent of the subscribers.
 
 use super::answers::LoggedAnswer;
-use super::compute::{Worked, compute};
+use super::compute::{CallResult, compute};
 use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
 use super::log::Log;
@@ -21,18 +26,19 @@ use crate::record::Body;
 use crate::record::conflict::conflict_key;
 use crate::request::Request;
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteAnswer};
-use crate::shard::local::disk_space::refused_for_room;
+use crate::shard::local::disk_space::reject_if_no_space;
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, RequestId};
 
 /// The message for a request whose outcome an open cut leaves in doubt.
-const LEFT_BEHIND: &str = "a copy that a failover left behind may hold the request; retry when that copy is back or declared lost";
+const OPEN_CUT_MESSAGE: &str = "a copy that a failover left behind may hold the request; retry when that copy is back or declared lost";
 
 /// The parts of the primary's state that a write uses.
-pub struct Parts<'a> {
+pub struct WriteParts<'a> {
     pub log: &'a mut Log,
+    /// Looks up dedup entries and the clients' floors, and expires old entries.
     pub expiry: &'a mut DedupExpiry,
     pub distribution: &'a mut Distribution,
     pub tracker: &'a Tracker,
@@ -63,18 +69,18 @@ impl From<StoreError> for WriteError {
 pub fn run(
     local: &mut LocalCopy,
     context: &Context<'_>,
-    parts: Parts<'_>,
+    parts: WriteParts<'_>,
     write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, StoreError> {
     let caller = write.caller;
-    match decide(local, context, parts, write, out) {
+    match check_and_log(local, context, parts, write, out) {
         Ok(answer) => return Ok(answer),
         Err(WriteError::Refused(failure)) => refuse(caller, failure, out),
         Err(WriteError::Store(error)) => {
             refuse(caller, storage_failure(&error), out);
             // All reads for a record precede its first change, so the failed read has left the state intact.
-            local.endures(error)?;
+            local.ignore_if_damaged(error)?;
         }
     }
     Ok(None)
@@ -87,10 +93,10 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
 }
 
 /// Takes a write through all checks, and logs it if it passes them. Returns `None` if the write waits for consent.
-fn decide(
+fn check_and_log(
     local: &mut LocalCopy,
     context: &Context<'_>,
-    parts: Parts<'_>,
+    parts: WriteParts<'_>,
     mut write: Write,
     out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedAnswer>, WriteError> {
@@ -106,41 +112,45 @@ fn decide(
 
     // A retry of an open update waits together with the earlier attempt.
     parts.distribution.check_readable()?;
-    if let Some(joined) = parts.distribution.join(&write) {
-        joined?;
+    if let Some(result) = parts.distribution.join(&write) {
+        result?;
         return Ok(None);
     }
 
-    // The request is new. An id at or below its client's floor is refused, because its dedup entry may have expired.
+    // The request is new.
     check_admission(local, context, &write)?;
+    // An id at or below its client's floor is refused, because its dedup entry may have expired. `answered_upto` is the
+    // sequence number up to which the client needs no more responses.
     let answered_upto = write.request.answered_upto;
     parts.expiry.check(local, context, id, answered_upto)??;
 
-    let computed = call_function(local, context, parts.log, &mut write)?
-        .map_err(|failure| state_refusal(local, is_first, failure))?;
-    // A call that changes nothing needs no record, unless another attempt could still execute and get another result.
+    let call_result = call_function(local, context, parts.log, &mut write)?
+        .map_err(|failure| qualify_refusal(local, is_first, failure))?;
+    // A function call that changes nothing needs no record if this is its first attempt. After a retry, another attempt
+    // could still execute and get a different result, so the outcome must be logged.
     let needs_no_record = write.request.ops.is_empty() && is_first;
-    if needs_no_record && let Some(computed) = computed {
-        return Ok(Some(unlogged_answer(local, id, computed)));
+    if needs_no_record && let Some(result) = call_result {
+        return Ok(Some(unlogged_answer(local, id, result)));
     }
 
     // The write must not collide with an open update, and may itself need consent.
     let distribution = parts.distribution;
-    distribution.may_run(&write)?;
+    distribution.check_write(&write)?;
     match distribution.open(local, context, parts.log, &write, out)? {
-        Opening::AsUsual => {}
+        Opening::NotNeeded => {}
         Opening::Opened => return Ok(None),
-        Opening::Refused(failure) => return Err(state_refusal(local, is_first, failure).into()),
+        Opening::Refused(failure) => return Err(qualify_refusal(local, is_first, failure).into()),
     }
 
-    let answer = execute_and_log(local, context, parts.log, write.request, computed, out)?;
+    let answer = execute_and_log(local, context, parts.log, write.request, call_result, out)?;
     parts.expiry.on_entry(id.client);
     Ok(Some(answer))
 }
 
 // ---- requests that have a dedup entry
 
-/// Fails if the entry is a fence that does not prove that the request never executed.
+/// Fails if the entry is a fence, but the request may have executed anyway: a record with its id became a conflict, or
+/// a store that an earlier failover left behind may hold one.
 fn check_fence(local: &LocalCopy, request: &Request, entry: &DedupEntry) -> Result<(), Failure> {
     if !is_fenced(entry) {
         return Ok(());
@@ -149,17 +159,19 @@ fn check_fence(local: &LocalCopy, request: &Request, entry: &DedupEntry) -> Resu
         let why = "a record with this request id became a conflict after a failover; the request may have run, and will not run again";
         return Err(Failure::unknown(Reason::RequestExpired, why));
     }
-    if !has_open_cut_before(local, entry.pair) {
+    if !has_open_cut_before(local, entry.position) {
         return Ok(());
     }
+    // A lookup is refused. A write gets `Starting`, which here only means "not available yet, retry".
     let reason = match is_fence(request) {
         true => Reason::NotAllowed,
         false => Reason::Starting,
     };
-    Err(Failure::no(reason, LEFT_BEHIND))
+    Err(Failure::no(reason, OPEN_CUT_MESSAGE))
 }
 
-/// Fails if the entry was stored for other content, such as a fence. `batch` is the store batch that writes the entry.
+/// Fails if the request id was already used by a different request or by a fence. The fingerprint is the hash of a
+/// request's content. `batch` is the store batch that writes the entry.
 fn check_same_content(
     local: &LocalCopy,
     tracker: &Tracker,
@@ -170,8 +182,9 @@ fn check_same_content(
     if entry.fingerprint == request.fingerprint {
         return Ok(());
     }
-    let survives_failover = local.is_settled(batch, entry.pair)
-        && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.pair));
+    // A *settled* record is durable and, in an `in_sync` shard, committed.
+    let survives_failover = local.is_settled(batch, entry.position)
+        && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.position));
     if is_fenced(entry) && !survives_failover {
         // A failover could still drop the fence, and another attempt could then execute.
         let why = "an outcome lookup fenced this request id, and the fence has not reached every copy yet; retry";
@@ -182,16 +195,19 @@ fn check_same_content(
         false => "this request id was used before with other content",
     };
     let mut failure = Failure::no(Reason::RequestIdReused, why);
-    // This content may have executed under the same id in a former primary's unreplicated tail.
-    let may_have_run = has_open_cut_before(local, entry.pair) || !entry.conflicts.is_empty();
+    // An old primary may have executed this content under the same id, in a record that this log lacks. The error then
+    // says that only this attempt did not run, and that an earlier one may have: the argument of `for_this_attempt` is
+    // `earlier_may_have_run`.
+    let may_have_run = has_open_cut_before(local, entry.position) || !entry.conflicts.is_empty();
     if may_have_run && !is_fence(request) {
         failure = failure.for_this_attempt(true);
     }
-    Err(failure.with("first_pair", entry.pair.to_string()))
+    Err(failure.with("first_pair", entry.position.to_string()))
 }
 
+/// Whether a failover that may still have orphans diverged before `position`.
 fn has_open_cut_before(local: &LocalCopy, position: LogPosition) -> bool {
-    let oldest = local.row().oldest_open_cut;
+    let oldest = local.assignment().oldest_open_cut;
     oldest.is_some_and(|cut| cut < position)
 }
 
@@ -203,7 +219,7 @@ fn duplicate_answer(
     batch: u64,
     entry: DedupEntry,
 ) -> Result<LoggedAnswer, StoreError> {
-    let mut answer = new_answer(entry.outcome, entry.pair);
+    let mut answer = new_answer(entry.outcome, entry.position);
     answer.duplicate = true;
     for position in entry.conflicts {
         // The resolution of a conflict deletes the conflict's object, while the entry still lists the conflict.
@@ -225,9 +241,9 @@ fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> R
         let why = "the request's deadline passed before it could begin; it did not run";
         return Err(Failure::no(Reason::DeadlinePassed, why));
     }
-    if is_fence(&write.request) && local.row().oldest_open_cut.is_some() {
+    if is_fence(&write.request) && local.assignment().oldest_open_cut.is_some() {
         // If the missing store returns with the request, the fence would only turn that record into a conflict.
-        return Err(Failure::no(Reason::NotAllowed, LEFT_BEHIND));
+        return Err(Failure::no(Reason::NotAllowed, OPEN_CUT_MESSAGE));
     }
     if local.too_few_in_sync() {
         let why = "too few copies are in sync for this namespace's min_in_sync; retry later";
@@ -242,7 +258,7 @@ fn call_function(
     context: &Context<'_>,
     log: &Log,
     write: &mut Write,
-) -> Result<Result<Option<Worked>, Failure>, StoreError> {
+) -> Result<Result<Option<CallResult>, Failure>, StoreError> {
     let Some(call) = write.request.call.clone() else {
         return Ok(Ok(None));
     };
@@ -259,24 +275,29 @@ fn is_first_attempt(request: &Request) -> bool {
     request.call.as_ref().is_some_and(|call| call.first_attempt)
 }
 
-/// Limits a final refusal that depends on the shard's state (by a function, or of an update with consent) to this attempt.
+/// Adds to a final refusal whether an earlier attempt of the request may have run.
 ///
-/// This log has no earlier attempt, because there is no dedup entry and the id is above the floor. But a store that an open cut lists
-/// may have executed one in another state.
-fn state_refusal(local: &LocalCopy, is_first_attempt: bool, failure: Failure) -> Failure {
+/// A refusal by a function, or of an update that needs consent, depends on the shard's current state. So an earlier
+/// attempt may have succeeded in a different state. This log has no such attempt, because there is no dedup entry and
+/// the id is above the floor. But while a cut is open, a store that was left behind may have one.
+fn qualify_refusal(local: &LocalCopy, is_first_attempt: bool, failure: Failure) -> Failure {
     if is_first_attempt || !failure.ends_retries() {
         return failure;
     }
-    failure.for_this_attempt(local.row().oldest_open_cut.is_some())
+    // The argument is `earlier_may_have_run`.
+    failure.for_this_attempt(local.assignment().oldest_open_cut.is_some())
 }
 
 /// Returns the result of a call that changed nothing. The result reflects the entire log, so it waits for the log's last batch.
-fn unlogged_answer(local: &LocalCopy, id: RequestId, computed: Worked) -> LoggedAnswer {
-    let pair = local.position();
-    let last = LastWrite { pair, request: id };
-    let mut answer = new_answer(outcome_of(Object::plain(computed.answer, last)), pair);
+fn unlogged_answer(local: &LocalCopy, id: RequestId, result: CallResult) -> LoggedAnswer {
+    let position = local.position();
+    let last = LastWrite {
+        pair: position,
+        request: id,
+    };
+    let mut answer = new_answer(outcome_of(Object::plain(result.answer, last)), position);
     answer.recorded = false;
-    let batch = local.batch_of_end();
+    let batch = local.last_log_batch();
     LoggedAnswer { batch, answer }
 }
 
@@ -286,25 +307,26 @@ fn execute_and_log(
     context: &Context<'_>,
     log: &mut Log,
     request: Request,
-    computed: Option<Worked>,
+    call_result: Option<CallResult>,
     out: &mut Vec<Effect>,
 ) -> Result<LoggedAnswer, WriteError> {
-    let position = log.next_pair(local);
-    let (body, written) = match computed {
+    let position = log.next_position(local);
+    let (body, written) = match call_result {
         None => perform(request, position, |key| local.newest(context, key))?,
         // The objects that the function has read are not read again.
-        Some(Worked { answer, seen }) => {
-            perform_computed(request, answer, position, |key| match seen.get(key) {
-                Some(object) => Ok(object.clone()),
-                None => local.newest(context, key),
-            })?
-        }
+        Some(CallResult {
+            answer,
+            read_objects: seen,
+        }) => perform_computed(request, answer, position, |key| match seen.get(key) {
+            Some(object) => Ok(object.clone()),
+            None => local.newest(context, key),
+        })?,
     };
-    if let Some(failure) = refused_for_room(context.stored.room(), &body) {
+    if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
         return Err(failure.into());
     }
     let answer = new_answer(body.outcome.clone(), position);
-    let record = local.form(context, position.epoch, Body::Request(Box::new(body)));
+    let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
     let batch = log.append(local, context, record, written, out);
     Ok(LoggedAnswer { batch, answer })
 }

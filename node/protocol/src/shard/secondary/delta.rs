@@ -1,12 +1,13 @@
-//! A coalesced delta that is staged at a copy: when it is put in, and when the copy goes on without it.
+//! Completes or abandons a follower's staged *delta*: the latest state of the objects that changed while the follower
+//! lagged.
 
 use super::subscription::Subscription;
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::{LocalCopy, StagedDelta};
 use crate::store::StoreError;
 
-/// Gives a delta up that became too large, or switches one in that is complete, once all of it is on the disk. False: the
-/// copy goes on as before.
+/// Abandons a staged delta that has grown too large, or merges a complete one once all its batches are durable. Returns
+/// false if there was nothing to do.
 pub fn advance(
     subscription: &mut Subscription,
     local: &mut LocalCopy,
@@ -14,14 +15,14 @@ pub fn advance(
     out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
     match local.staged_delta() {
-        StagedDelta::Open => return Ok(false),
+        StagedDelta::Incomplete => return Ok(false),
         StagedDelta::TooLarge => {
             local.drop_staging(out);
             subscription.refuse_delta();
             subscription.subscribe(local, context, out);
         }
         StagedDelta::Complete => {
-            if local.is_at_rest() {
+            if local.is_flushed() {
                 local.switch_delta(context, out)?;
             }
             subscription.on_staged(local.emitted(), context.now);
@@ -30,18 +31,19 @@ pub fn advance(
     Ok(true)
 }
 
-/// `staged`: a delta was, before the step that came to this. When it is damaged, or what it goes over, the copy takes a full
-/// copy instead: it joins, and nothing of it is cut off.
+/// Falls back to a full copy if `result` is a corruption error and a delta was staged before the step (`has_delta`).
+/// The corruption may be in the delta or in the live contents. No data are lost, because the replica is joining and has
+/// no diverged records.
 pub fn or_begin_full_copy(
     subscription: &mut Subscription,
     local: &mut LocalCopy,
     context: &Context<'_>,
-    staged: bool,
-    done: Result<(), StoreError>,
+    has_delta: bool,
+    result: Result<(), StoreError>,
     out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
-    match done {
-        Err(StoreError::Corrupt(_)) if staged => {
+    match result {
+        Err(StoreError::Corrupt(_)) if has_delta => {
             local.drop_staging(out);
             let batch = local.begin_full_copy(out);
             subscription.on_staged(batch, context.now);

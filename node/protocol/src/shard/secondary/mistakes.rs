@@ -1,5 +1,8 @@
-//! Mutant hooks for the secondary (see [`crate::mutant`]).
-//! Each hook returns its first argument, the correct value, unless its mutant is active.
+//! Hooks for the mutants (deliberate bugs) in a follower. Each hook returns its first argument, the correct value,
+//! unless its mutant is active.
+//!
+//! A build with mutants inserts the calls (see [`crate::mutant`]). The comment `in <file>: <code>` above a hook quotes
+//! the place. The part in backticks becomes the hook's argument.
 
 use crate::mutant::Mutant;
 
@@ -18,7 +21,7 @@ pub fn may_compare(is_far_enough: bool) -> bool {
 }
 
 /// Returns whether a replica also resubmits changes whose records its log no longer holds.
-// in undo.rs: let after = match `local.may_be_alone(cut)` {
+// in undo.rs: let after = match `local.may_have_acked_after(diverged_at)` {
 pub fn resubmits_trimmed(resubmits: bool) -> bool {
     resubmits && !Mutant::SkipWhatIsTrimmed.on()
 }

@@ -1,9 +1,14 @@
-//! A copy that follows a primary: it appends records in order, acknowledges what is durable, and gives back what was cut off.
+//! The follower role, for secondaries and joining replicas: appends the primary's records in order, and acknowledges
+//! them when they are durable. After a failover, it undoes the records that the new primary lacks, and submits them as
+//! orphans.
 //!
-//! - `subscription` is its stream from the primary, `record_buffer` what it has not appended yet.
-//! - `undo` takes back the end of the log that a failover cut off, `submit` gives it to the new primary.
-//! - `delta` is about a coalesced delta that is staged, `scrub` compares the copy's objects with the primary's.
-//! - `mistakes` are built in on purpose.
+//! A *stream* is one numbered subscription to the primary's log. A full copy or a delta is *staged* beside the old
+//! contents until it is complete.
+//!
+//! - `subscription` manages the stream from the primary, and `record_buffer` holds records that are not appended yet.
+//! - `undo` removes the records after the divergence point, and `submit` sends them to the new primary.
+//! - `delta` completes or abandons a staged delta. `scrub` compares the replica's objects with the primary's.
+//! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
 mod delta;
 #[cfg(feature = "mutants")]
@@ -25,21 +30,21 @@ use submit::OrphanSubmission;
 use subscription::{Phase, Subscription};
 use understudy_proto::{Epoch, NodeId};
 
-/// The state of a copy that follows.
+/// The state of a follower.
 #[derive(Debug)]
 pub struct Secondary {
     subscription: Subscription,
     buffer: RecordBuffer,
     orphans: OrphanSubmission,
-    /// What an undo of all records would not save.
+    /// The salvage in progress, for diverged records that an undo cannot save.
     salvage: Option<Salvage>,
     scrubs: ScrubQueue,
-    /// When it last asked how old it is.
-    asked_age: Option<Instant>,
+    /// The time of the last request for a staleness bound.
+    age_requested_at: Option<Instant>,
 }
 
 impl Secondary {
-    /// Begins to follow that primary.
+    /// Starts following `primary`.
     pub fn new(
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -53,7 +58,7 @@ impl Secondary {
             orphans: OrphanSubmission::default(),
             salvage: None,
             scrubs: ScrubQueue::default(),
-            asked_age: None,
+            age_requested_at: None,
         }
     }
 
@@ -61,48 +66,55 @@ impl Secondary {
         self.subscription.epoch()
     }
 
-    /// Whether a tail is being taken back.
+    /// Whether the follower is undoing diverged records.
     pub fn is_undoing(&self) -> bool {
         matches!(self.subscription.phase(), Phase::Undoing { .. })
     }
 
-    /// The row changed, and the primary is the same.
-    pub fn on_row(&mut self, local: &mut LocalCopy, context: &Context<'_>, out: &mut Vec<Effect>) {
-        if self.subscription.phase() == Phase::Streaming && local.begins_anew() {
+    /// Handles a new assignment with the same primary and epoch.
+    pub fn on_assignment(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) {
+        if self.subscription.phase() == Phase::Streaming && local.needs_rebuild() {
             self.subscription.subscribe(local, context, out);
         }
     }
 
-    /// Whether the message is from the primary, and on the stream that this copy listens to.
-    pub fn listens_to(&self, message: &Message) -> bool {
+    /// Whether the message belongs to the current epoch and stream.
+    pub fn accepts(&self, message: &Message) -> bool {
         let (epoch, stream) = (self.subscription.epoch(), self.subscription.stream());
-        let is = |of: Epoch, on: u64| of == epoch && on == stream;
-        // A chunk says itself what it continues, so that one which was asked for under an earlier number is as good: over a slow
-        // link the question is asked again while the answer is on its way.
-        let is_part = |of: Epoch, on: u64| of == epoch && on <= stream;
+        let is_current =
+            |msg_epoch: Epoch, msg_stream: u64| msg_epoch == epoch && msg_stream == stream;
+        // A chunk states which progress it continues, so a chunk from an earlier stream is just as good. On a slow
+        // link, the follower resubscribes while the chunk is still in flight.
+        let is_known =
+            |msg_epoch: Epoch, msg_stream: u64| msg_epoch == epoch && msg_stream <= stream;
         match message {
-            Message::Branch(branch) => is(branch.epoch, branch.stream),
-            Message::Records(records) => is(records.epoch, records.stream),
-            Message::CopyChunk(chunk) => is_part(chunk.epoch, chunk.stream),
-            Message::Delta(chunk) => is_part(chunk.epoch, chunk.stream),
-            Message::Submitted(submitted) => is(submitted.epoch, submitted.stream),
-            Message::Scrub(scrub) => is(scrub.epoch, scrub.stream),
+            Message::Branch(branch) => is_current(branch.epoch, branch.stream),
+            Message::Records(records) => is_current(records.epoch, records.stream),
+            Message::CopyChunk(chunk) => is_known(chunk.epoch, chunk.stream),
+            Message::Delta(chunk) => is_known(chunk.epoch, chunk.stream),
+            Message::Submitted(submitted) => is_current(submitted.epoch, submitted.stream),
+            Message::Scrub(scrub) => is_current(scrub.epoch, scrub.stream),
             Message::Pulse(pulse) => pulse.epoch == epoch,
             _ => false,
         }
     }
 
-    /// As in [`Replica::next_tick`](crate::shard::Replica::next_tick). A copy that streams and has nothing to give back only
-    /// answers its primary.
+    /// See [`Replica::next_tick`](crate::shard::Replica::next_tick). A streaming follower without pending work needs no
+    /// ticks, because it only reacts to its primary.
     pub fn next_tick(&self, local: &LocalCopy) -> Option<Instant> {
-        let rests = self.subscription.phase() == Phase::Streaming
-            && local.staged_delta() == StagedDelta::Open
+        let is_idle = self.subscription.phase() == Phase::Streaming
+            && local.staged_delta() == StagedDelta::Incomplete
             && local.orphans() == 0
             && self.buffer.is_empty();
-        (!rests).then_some(Instant::ZERO)
+        (!is_idle).then_some(Instant::ZERO)
     }
 
-    /// Appends what is buffered: before anything else happens to the copy, and with each tick.
+    /// Appends the buffered records. Called on each tick, and before any other input changes the replica.
     pub fn append_buffered(
         &mut self,
         local: &mut LocalCopy,
@@ -112,26 +124,38 @@ impl Secondary {
         let Some(message) = self.buffer.take() else {
             return Ok(());
         };
-        let staged = local.has_delta_staged();
-        let done = self.append(local, context, message, out);
-        delta::or_begin_full_copy(&mut self.subscription, local, context, staged, done, out)
+        let has_delta = local.has_delta_staged();
+        let result = self.append(local, context, message, out);
+        delta::or_begin_full_copy(
+            &mut self.subscription,
+            local,
+            context,
+            has_delta,
+            result,
+            out,
+        )
     }
 
-    /// A reader waits for a copy that is not as old. Of a shard that rests the next pulse may be far, unless somebody acknowledges
-    /// without being asked.
-    pub fn ask_age(&mut self, local: &LocalCopy, context: &Context<'_>, out: &mut Vec<Effect>) {
-        let asked = self.asked_age.map(|at| context.now.since(at));
+    /// Requests a new staleness bound for a waiting read. The next heartbeat (pulse) of an idle shard may be far off,
+    /// but an unprompted acknowledgement makes the primary send one at once.
+    pub fn request_freshness(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) {
+        let elapsed = self.age_requested_at.map(|at| context.now.since(at));
         if self.subscription.phase() == Phase::Streaming
-            && asked.is_none_or(|ago| ago >= local.interval())
+            && elapsed.is_none_or(|ago| ago >= local.interval())
         {
-            self.asked_age = Some(context.now);
+            self.age_requested_at = Some(context.now);
             self.subscription.acknowledge(local, context, None, out);
         }
     }
 
     // ---- inputs
 
-    /// A message that it listens to.
+    /// Handles a message that passed `accepts`.
     pub fn on_message(
         &mut self,
         local: &mut LocalCopy,
@@ -139,21 +163,35 @@ impl Secondary {
         message: Message,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let staged = local.has_delta_staged();
-        let done = self.handle(local, context, message, out);
-        delta::or_begin_full_copy(&mut self.subscription, local, context, staged, done, out)
+        let has_delta = local.has_delta_staged();
+        let result = self.handle(local, context, message, out);
+        delta::or_begin_full_copy(
+            &mut self.subscription,
+            local,
+            context,
+            has_delta,
+            result,
+            out,
+        )
     }
 
-    /// Something became durable.
+    /// Handles newly durable batches.
     pub fn on_persisted(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let staged = local.has_delta_staged();
-        let done = self.advance(local, context, out);
-        delta::or_begin_full_copy(&mut self.subscription, local, context, staged, done, out)
+        let has_delta = local.has_delta_staged();
+        let result = self.advance(local, context, out);
+        delta::or_begin_full_copy(
+            &mut self.subscription,
+            local,
+            context,
+            has_delta,
+            result,
+            out,
+        )
     }
 
     pub fn on_tick(
@@ -162,12 +200,19 @@ impl Secondary {
         context: &Context<'_>,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let staged = local.has_delta_staged();
-        let done = self.ask_again(local, context, out);
-        delta::or_begin_full_copy(&mut self.subscription, local, context, staged, done, out)
+        let has_delta = local.has_delta_staged();
+        let result = self.retry_if_due(local, context, out);
+        delta::or_begin_full_copy(
+            &mut self.subscription,
+            local,
+            context,
+            has_delta,
+            result,
+            out,
+        )
     }
 
-    // ---- what comes of them
+    // ---- handlers
 
     fn handle(
         &mut self,
@@ -181,14 +226,14 @@ impl Secondary {
             Message::Records(records) => self.on_records(local, context, records, out),
             Message::Pulse(pulse) => self.on_pulse(local, context, pulse, out),
             Message::CopyChunk(chunk) if self.subscription.phase() == Phase::Subscribing => {
-                if let Some(batch) = local.take_chunk(context, chunk, out) {
+                if let Some(batch) = local.stage_copy_chunk(context, chunk, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())
             }
             Message::Delta(chunk) if self.subscription.phase() == Phase::Subscribing => {
                 let refuses = self.subscription.refuses_delta();
-                if let Some(batch) = local.take_delta(context, chunk, refuses, out) {
+                if let Some(batch) = local.stage_delta_chunk(context, chunk, refuses, out) {
                     self.subscription.on_staged(batch, context.now);
                 }
                 Ok(())
@@ -229,7 +274,7 @@ impl Secondary {
         Ok(())
     }
 
-    fn ask_again(
+    fn retry_if_due(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -250,7 +295,7 @@ impl Secondary {
         Ok(())
     }
 
-    /// The primary said how the two logs relate.
+    /// Handles the primary's response to a subscription: starts streaming, undoing or rebuilding.
     fn on_branch(
         &mut self,
         local: &mut LocalCopy,
@@ -262,21 +307,22 @@ impl Secondary {
             return Ok(());
         }
         self.subscription.on_answer();
-        let anew = local.begins_anew();
-        if branch.mode == BranchMode::Records && !anew {
+        let needs_rebuild = local.needs_rebuild();
+        if branch.mode == BranchMode::Records && !needs_rebuild {
             self.subscription.start_streaming(local, context.now);
             self.subscription.acknowledge(local, context, None, out);
             return Ok(());
         }
         if local.is_staging() {
-            // What was staged is not on the primary's branch, or the log no longer reaches back to it: begin again.
+            // The staged data are not on the primary's branch, or its log no longer reaches back to them. Restart the
+            // transfer.
             local.drop_staging(out);
             self.subscription.subscribe(local, context, out);
             return Ok(());
         }
-        let rebuild = anew || branch.mode == BranchMode::Rebuild;
+        let rebuild = needs_rebuild || branch.mode == BranchMode::Rebuild;
         self.salvage = undo::begin(&mut self.subscription, local, branch.cut, rebuild);
-        // What is undone now comes into the orphan log behind what was read of it.
+        // The undo may add orphans before the submission's cursor, so restart the submission.
         self.orphans = OrphanSubmission::default();
         self.undo(local, context, out)
     }
@@ -314,21 +360,21 @@ impl Secondary {
         message: Records,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        // The records may overtake the answer to the subscription: they say the same.
-        let waits = matches!(
+        // Records may overtake the response to the subscription, and they imply that response.
+        let is_ready = matches!(
             self.subscription.phase(),
             Phase::Streaming | Phase::Subscribing
         );
-        // What there is no room for is asked for again, as much of it as fits then.
-        let fits = disk_space::has_room_for(context.stored.room(), &message.records);
-        if !waits || local.begins_anew() || !fits || local.awaits_chunks() {
+        // Records that do not fit on the disk are requested again later, with a credit that fits.
+        let fits = disk_space::has_space_for(context.stored.disk_space(), &message.records);
+        if !is_ready || local.needs_rebuild() || !fits || local.awaits_chunks() {
             return Ok(());
         }
         let appended = local.append_records(context, message.records, message.commit, out)?;
         if appended.differs {
-            self.subscription.want_whole();
+            self.subscription.require_full_records();
         }
-        if appended.any {
+        if appended.progressed {
             self.subscription.start_streaming(local, context.now);
         }
         if !delta::advance(&mut self.subscription, local, context, out)? && appended.gap {
@@ -344,38 +390,39 @@ impl Secondary {
         pulse: Pulse,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        local.hear_echo(&pulse);
+        local.on_echo(&pulse);
         let answer = local.answer_beacon(context, &pulse);
         let subscription = &mut self.subscription;
         let primary = subscription.primary();
-        let streams = subscription.phase() == Phase::Streaming;
-        // What the primary holds back is not lost: it comes upon the acknowledgement below.
+        let is_streaming = subscription.phase() == Phase::Streaming;
+        // Records that flow control holds back are not lost. The acknowledgement below releases them.
         let held_back_after = pulse.held_back_after.filter(|_| !local.is_staging());
         let sent = held_back_after.unwrap_or(pulse.position);
-        // A primary forgets the stream of a copy that a row left out, though the copy may never hear of that row.
-        let missing = (sent > local.received() && local.is_at_rest())
+        // The primary drops the stream of a replica that an assignment omitted, even if the replica never sees that
+        // assignment.
+        let resubscribe = (sent > local.received() && local.is_flushed())
             || pulse.stream != subscription.stream();
-        let missing = (missing && subscription.is_stalled(local.interval(), context.now))
+        let resubscribe = (resubscribe && subscription.is_stalled(local.interval(), context.now))
             || (held_back_after.is_some() && subscription.has_more_credit(context));
-        if !streams || missing || local.is_staging() {
-            local.only_answer(context, primary, pulse.epoch, answer, out);
+        if !is_streaming || resubscribe || local.is_staging() {
+            local.send_beacon_answer(context, primary, pulse.epoch, answer, out);
         }
-        if !streams {
+        if !is_streaming {
             return Ok(());
         }
-        if missing {
+        if resubscribe {
             subscription.subscribe(local, context, out);
             return Ok(());
         }
-        // in_sync: it tells the commit point when there are no records to tell it.
-        if local.take_commit(context, pulse.commit, out)? {
+        // In an `in_sync` shard, the pulse carries the commit point when no records do.
+        if local.advance_commit(context, pulse.commit, out)? {
             delta::advance(subscription, local, context, out)?;
         }
         if subscription.phase() != Phase::Streaming {
-            local.only_answer(context, primary, pulse.epoch, answer, out);
+            local.send_beacon_answer(context, primary, pulse.epoch, answer, out);
             return Ok(());
         }
-        // An acknowledgement may have been lost, and the primary counts on it.
+        // Repeat the acknowledgement, because the primary depends on it and it may have been lost.
         subscription.acknowledge(local, context, answer, out);
         local.trim_to(context, pulse.base, out)?;
         Ok(())

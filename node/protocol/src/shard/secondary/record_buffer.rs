@@ -1,12 +1,13 @@
-//! Records that came while nobody waits for the copy: buffered for a moment, and appended together.
+//! Briefly buffers the records for which no write is waiting, so that the follower appends them together.
 //!
-//! One batch for many records costs the copy less, and an object that several of them wrote is written once. What is buffered is
-//! neither durable nor acknowledged: as if it were still on its way. It is appended before the copy does anything else.
+//! One batch for many records is cheaper, and an object that several records change is written once. Buffered records
+//! are neither durable nor acknowledged, as if they were still in transit. They are appended before the replica does
+//! anything else.
 
 use crate::record::sent::SentRecord;
 use crate::shard::message::Records;
 
-/// So much is buffered at most.
+/// The maximum size of the buffer.
 const BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Debug, Default)]
@@ -16,12 +17,14 @@ pub struct RecordBuffer {
 }
 
 impl RecordBuffer {
-    /// `None`: the records may wait here. Else they come back, with those before them.
+    /// Buffers the message and returns `None` if its records may wait. Otherwise returns them, preceded by the buffered
+    /// records.
     pub fn push(&mut self, message: Records, may_buffer: bool) -> Option<Records> {
         let bytes: usize = message.records.iter().map(SentRecord::size).sum();
-        let waits = message.may_wait && may_buffer && self.bytes + bytes <= BYTES_MAX;
-        let together = match self.message.take() {
-            // Of another subscription nothing is here: it is appended before the copy subscribes.
+        let keep_buffered = message.may_wait && may_buffer && self.bytes + bytes <= BYTES_MAX;
+        let merged = match self.message.take() {
+            // The buffer never holds records of another stream, because it is appended before the follower
+            // resubscribes.
             Some(mut earlier) => {
                 earlier.records.extend(message.records);
                 earlier.commit = earlier.commit.max(message.commit);
@@ -29,20 +32,20 @@ impl RecordBuffer {
             }
             None => message,
         };
-        if waits {
+        if keep_buffered {
             self.bytes += bytes;
-            self.message = Some(together);
+            self.message = Some(merged);
             return None;
         }
         self.bytes = 0;
-        Some(together)
+        Some(merged)
     }
 
     pub fn is_empty(&self) -> bool {
         self.message.is_none()
     }
 
-    /// What is here, to be appended now.
+    /// Removes and returns the buffered records, which the caller must append now.
     pub fn take(&mut self) -> Option<Records> {
         self.bytes = 0;
         self.message.take()

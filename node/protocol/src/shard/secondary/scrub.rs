@@ -1,4 +1,5 @@
-//! Comparing the copy's objects with a page of its primary's, once its disk is far enough.
+//! The follower's side of a *scrub*: compares its objects with a page of the primary's, once its disk has reached the
+//! page's log position.
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
@@ -9,7 +10,7 @@ use crate::store::StoreError;
 use bytes::Bytes;
 use understudy_proto::limits::{SCRUB_PAGE_BYTES, SCRUB_PAGES_MAX};
 
-/// Pages that are to be compared.
+/// The pages that wait to be compared.
 #[derive(Debug, Default)]
 pub struct ScrubQueue {
     pages: Vec<Scrub>,
@@ -22,7 +23,7 @@ impl ScrubQueue {
         }
     }
 
-    /// Answers whatever the copy is far enough for by now.
+    /// Responds to the requests whose log position the follower has reached.
     pub fn answer(
         &mut self,
         local: &LocalCopy,
@@ -32,13 +33,13 @@ impl ScrubQueue {
     ) -> Result<(), StoreError> {
         let stream = subscription.stream();
         self.pages.retain(|scrub| scrub.stream == stream);
-        let whole = !local.is_staging() && !local.is_switching();
-        if subscription.phase() != Phase::Streaming || !whole {
+        let is_stable = !local.is_staging() && !local.is_switching();
+        if subscription.phase() != Phase::Streaming || !is_stable {
             return Ok(());
         }
         let is_due = |scrub: &mut Scrub| scrub.at <= local.visible();
         for scrub in self.pages.extract_if(.., is_due) {
-            let message = Message::Scrubbed(compared(local, context, scrub)?);
+            let message = Message::Scrubbed(compare(local, context, scrub)?);
             out.push(Effect::Send {
                 to: subscription.primary(),
                 message,
@@ -48,16 +49,12 @@ impl ScrubQueue {
     }
 }
 
-fn compared(
-    local: &LocalCopy,
-    context: &Context<'_>,
-    scrub: Scrub,
-) -> Result<Scrubbed, StoreError> {
+fn compare(local: &LocalCopy, context: &Context<'_>, scrub: Scrub) -> Result<Scrubbed, StoreError> {
     let (shard, generation) = (local.shard(), local.generation());
     let inside = |key: &Bytes| scrub.last.as_ref().is_none_or(|last| key <= last);
     let (mut entries, mut bytes): (Vec<ScrubEntry>, usize) = (Vec::new(), 0);
     let mut after = scrub.after.clone();
-    // A copy that has more between the same keys is told of as far as a page and a half goes.
+    // A follower with extra keys in the range lists at most one and a half pages.
     let more = loop {
         let stored = context.stored;
         let page =

@@ -1,8 +1,8 @@
-//! Giving back what a failover cut off: a copy that follows submits its orphans to its primary, in the order of their
-//! positions, and keeps each until the record with its outcome is durable wherever it has to be.
+//! Submits a follower's *orphans* (records that a failover left behind) to its primary, in position order. Each orphan
+//! is kept until the record with its outcome is durable on this replica, the primary and all secondaries.
 //!
-//! One message is under way at a time, and is sent again when nothing comes back: the primary's answer to the same orphan
-//! is the same.
+//! One message is in flight at a time, and is resent after a timeout. That is safe, because the primary gives the same
+//! orphan the same outcome.
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
@@ -11,20 +11,20 @@ use crate::shard::message::{Message, Submit, Submitted};
 use crate::store::StoreError;
 use crate::time::Instant;
 
-/// So many intervals are given to a page that nothing came back to, before all of it is sent once more.
-const PATIENCE_INTERVALS: u64 = 10;
+/// The number of heartbeat intervals to wait for a response before the page is resent.
+const TIMEOUT_INTERVALS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub struct OrphanSubmission {
     progress: OrphanProgress,
-    /// When the last message went out.
-    asked: Option<Instant>,
-    /// Nothing came back to it yet.
-    waits: bool,
+    /// The send time of the last message.
+    sent_at: Option<Instant>,
+    /// Whether that message still has no response.
+    awaits_response: bool,
 }
 
 impl OrphanSubmission {
-    /// Submits the next orphans, or asks how far those that were reconciled are durable.
+    /// Submits the next orphans. If there are none, the message polls how far the earlier outcomes are durable.
     fn submit(
         &mut self,
         local: &LocalCopy,
@@ -36,11 +36,11 @@ impl OrphanSubmission {
         if local.orphans() == 0 || local.is_staging() || !follows {
             return Ok(());
         }
-        if self.progress.is_new() && !local.orphan_log_is_settled() {
+        if self.progress.is_new() && !local.is_orphan_log_flushed() {
             return Ok(());
         }
-        let orphans = self.progress.next(local.shard(), context)?;
-        (self.asked, self.waits) = (Some(context.now), true);
+        let orphans = self.progress.next_page(local.shard(), context)?;
+        (self.sent_at, self.awaits_response) = (Some(context.now), true);
         let submit = Submit {
             epoch: subscription.epoch(),
             stream: subscription.stream(),
@@ -54,7 +54,7 @@ impl OrphanSubmission {
         Ok(())
     }
 
-    /// Once an interval, for as long as there are orphans.
+    /// Submits once per heartbeat interval while there are orphans, or after the timeout if a response is outstanding.
     pub fn submit_when_due(
         &mut self,
         local: &LocalCopy,
@@ -62,12 +62,12 @@ impl OrphanSubmission {
         subscription: &Subscription,
         out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let pause = match self.waits {
-            true => local.interval().scale(PATIENCE_INTERVALS, 1),
+        let pause = match self.awaits_response {
+            true => local.interval().scale(TIMEOUT_INTERVALS, 1),
             false => local.interval(),
         };
-        let early = |asked| context.now.since(asked) < pause;
-        if self.asked.is_some_and(early) {
+        let early = |sent_at| context.now.since(sent_at) < pause;
+        if self.sent_at.is_some_and(early) {
             return Ok(());
         }
         self.submit(local, context, subscription, out)
@@ -84,11 +84,11 @@ impl OrphanSubmission {
         if subscription.phase() != Phase::Streaming || local.is_staging() {
             return Ok(());
         }
-        self.waits = false;
-        let went_on = self.progress.note(&submitted.reconciled);
-        let upto = local.durable().min(submitted.everywhere);
+        self.awaits_response = false;
+        let progressed = self.progress.on_reconciled(&submitted.reconciled);
+        let upto = local.durable().min(submitted.durable_on_all);
         local.drop_orphans(self.progress.take_settled(upto), out);
-        if went_on {
+        if progressed {
             self.submit(local, context, subscription, out)?;
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! The stream on which a copy follows its primary: what it waits for, how it asks, and how it acknowledges.
+//! A follower's subscription to its primary: its phase, its retries, and its acknowledgements.
 //!
-//! Messages may be lost, repeated and reordered. Whoever misses something subscribes again with its position, under a new number,
-//! and the primary's answer says how the two logs relate.
+//! Messages may be lost, duplicated and reordered. A follower that misses one resubscribes from its position with a new
+//! *stream* number, and the primary's response says where the two logs diverge.
 
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::{LocalCopy, disk_space};
@@ -9,22 +9,23 @@ use crate::shard::message::{Ack, BeaconAnswer, Message, Subscribe};
 use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
 
-/// How often the time doubles after which a subscription is sent again.
-const PATIENCE_DOUBLINGS_MAX: u32 = 5;
+/// The maximum number of times that the subscription timeout doubles.
+const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
-/// So many subscriptions wait equally long for their answer before the next ones wait twice as long.
-const QUESTIONS_OF_EACH_PATIENCE: u32 = 4;
+/// The number of retries with the same timeout before it doubles.
+const RETRIES_PER_DOUBLING: u32 = 4;
 
-/// What a copy that follows waits for.
+/// The event for which a follower is waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// For the answer to a subscription.
+    /// Waits for the response to a subscription.
     Subscribing,
-    /// For records.
+    /// Waits for records.
     Streaming,
-    /// For the disk, between two steps of undoing the records after a position; then perhaps for a rebuild.
+    /// Waits for the disk between two rounds of undoing the records after `to`. A full copy follows if `then_rebuild`
+    /// is set.
     Undoing { to: LogPosition, then_rebuild: bool },
-    /// For the disk, before the next chunk of a full copy or a delta is asked for, or a delta is switched in.
+    /// Waits for `batch` to be durable, before requesting the next chunk of a full copy or a delta, or merging a delta.
     Staging { batch: u64 },
 }
 
@@ -33,23 +34,24 @@ pub struct Subscription {
     epoch: Epoch,
     primary: NodeId,
     phase: Phase,
-    /// The number of the newest subscription.
+    /// The stream number of the newest subscription.
     stream: u64,
-    /// When there last was progress: a subscription sent, records or a chunk taken.
-    progress: Instant,
-    /// So often a subscription was sent again since the last answer.
-    again: u32,
-    /// A delta became too large: the records are taken.
+    /// The time of the last progress: a subscription was sent, or records or a chunk were accepted.
+    progress_at: Instant,
+    /// The number of retries since the last response.
+    retries: u32,
+    /// Whether a delta grew too large, so that the follower wants records instead.
     refuses_delta: bool,
-    /// What was sent came to another record here: records are wanted as they are logged.
-    whole: bool,
-    /// As the newest subscription told it.
+    /// Whether the follower needs full records in their logged form, because it could not reproduce a record from
+    /// another form.
+    needs_logged_form: bool,
+    /// The flow control credit announced in the newest subscription.
     credit: u64,
 }
 
 impl Subscription {
-    /// Begins to follow that primary. Chunks that an earlier role staged have to be on the disk first, as always: a record looks for its
-    /// objects there, and is passed over where they are not as it found them.
+    /// Starts following `primary`. Chunks that an earlier role staged must be durable first, as always: a record reads
+    /// its objects from the disk, and is skipped if they are not in the state that it expects.
     pub fn new(
         local: &mut LocalCopy,
         context: &Context<'_>,
@@ -62,13 +64,13 @@ impl Subscription {
             primary,
             phase: Phase::Subscribing,
             stream: 0,
-            progress: context.now,
-            again: 0,
+            progress_at: context.now,
+            retries: 0,
             refuses_delta: false,
-            whole: false,
+            needs_logged_form: false,
             credit: 0,
         };
-        match local.is_staging() && !local.is_at_rest() {
+        match local.is_staging() && !local.is_flushed() {
             true => subscription.on_staged(local.emitted(), context.now),
             false => subscription.subscribe(local, context, out),
         }
@@ -95,54 +97,54 @@ impl Subscription {
         self.refuses_delta
     }
 
-    // ---- what it waits for
+    // ---- phases
 
-    /// The primary knows where the copy stands: records come.
+    /// Enters the streaming phase, after the primary has accepted the follower's position.
     pub fn start_streaming(&mut self, local: &mut LocalCopy, now: Instant) {
         self.phase = Phase::Streaming;
-        self.progress = now;
-        local.follows(self.epoch);
+        self.progress_at = now;
+        local.set_followed(self.epoch);
     }
 
-    /// Records have to go that a failover cut off.
+    /// Starts undoing the records after `to`, which the new primary lacks.
     pub fn start_undo(&mut self, to: LogPosition, then_rebuild: bool) {
         self.phase = Phase::Undoing { to, then_rebuild };
     }
 
-    /// More is staged, with that batch.
+    /// Waits for `batch`, which stages more data.
     pub fn on_staged(&mut self, batch: u64, now: Instant) {
         self.phase = Phase::Staging { batch };
-        self.progress = now;
-        self.again = 0;
+        self.progress_at = now;
+        self.retries = 0;
     }
 
-    /// The primary answered.
+    /// Resets the retry count after a response from the primary.
     pub fn on_answer(&mut self) {
-        self.again = 0;
+        self.retries = 0;
     }
 
     pub fn refuse_delta(&mut self) {
         self.refuses_delta = true;
     }
 
-    /// Records are wanted as they are logged.
-    pub fn want_whole(&mut self) {
-        self.whole = true;
+    /// Requests full records in their logged form from the next subscription on.
+    pub fn require_full_records(&mut self) {
+        self.needs_logged_form = true;
     }
 
-    /// Whether there was no progress for so long.
-    pub fn is_stalled(&self, time: Duration, now: Instant) -> bool {
-        now.since(self.progress) > time
+    /// Whether there has been no progress for longer than `timeout`.
+    pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
+        now.since(self.progress_at) > timeout
     }
 
-    /// Whether the disk has room for far more than the primary was told. Only another subscription tells it.
+    /// Whether the disk now allows more than twice the announced credit. Only a new subscription can raise the credit.
     pub fn has_more_credit(&self, context: &Context<'_>) -> bool {
-        disk_space::credit(context.stored.room()) > 2 * self.credit
+        disk_space::credit(context.stored.disk_space()) > 2 * self.credit
     }
 
-    // ---- what it says
+    // ---- messages to the primary
 
-    /// Asks the primary for what comes after this copy's position, under a new stream number.
+    /// Subscribes to everything after the follower's position, with a new stream number.
     pub fn subscribe(
         &mut self,
         local: &mut LocalCopy,
@@ -150,14 +152,15 @@ impl Subscription {
         out: &mut Vec<Effect>,
     ) {
         if local.is_staging() {
-            // What is staged is of this epoch, and began when nothing past the cut was left. There may never be room for the rest.
-            local.follows(self.epoch);
+            // The staged data belong to this epoch, and staging began after all diverged records were undone. So the
+            // follower counts as being on this branch now, because the rest of the transfer may never fit on the disk.
+            local.set_followed(self.epoch);
         }
         let resume_point = local.resume_point();
         self.stream = local.next_stream();
-        self.progress = context.now;
+        self.progress_at = context.now;
         self.phase = Phase::Subscribing;
-        self.credit = disk_space::credit(context.stored.room());
+        self.credit = disk_space::credit(context.stored.disk_space());
         let message = Message::Subscribe(Subscribe {
             epoch: self.epoch,
             stream: self.stream,
@@ -168,9 +171,9 @@ impl Subscription {
             credit: self.credit,
             copying: resume_point.copying,
             base: resume_point.base,
-            delta_since: local.takes_delta_since(self.refuses_delta),
-            whole: self.whole,
-            waits_for_held_back: true,
+            delta_since: local.delta_since(self.refuses_delta),
+            whole: self.needs_logged_form,
+            knows_flow_control: true,
         });
         out.push(Effect::Send {
             to: self.primary,
@@ -178,7 +181,7 @@ impl Subscription {
         });
     }
 
-    /// Subscribes again when nothing came back.
+    /// Resubscribes if the response has timed out.
     pub fn subscribe_when_due(
         &mut self,
         local: &mut LocalCopy,
@@ -186,21 +189,22 @@ impl Subscription {
         out: &mut Vec<Effect>,
     ) {
         let interval = local.interval();
-        // An answer may be longer on its way than an interval, and only the one to the newest question counts, or brings a
-        // chunk once more. So the questions get rarer: at once for a chunk, otherwise after a few, because a primary that
-        // has just been named may not know it yet.
+        // A response may take longer than an interval, and each retry invalidates the previous response or causes a
+        // chunk to be resent. So retries back off: immediately for chunks, and otherwise after a few attempts, because
+        // a newly assigned primary may not know its role yet.
         let doublings = match local.is_staging() {
-            true => self.again,
-            false => self.again / QUESTIONS_OF_EACH_PATIENCE,
+            true => self.retries,
+            false => self.retries / RETRIES_PER_DOUBLING,
         };
-        let patience = interval.scale(1 << doublings.min(PATIENCE_DOUBLINGS_MAX), 1);
-        if self.is_stalled(patience, context.now) {
-            self.again += 1;
+        let timeout = interval.scale(1 << doublings.min(TIMEOUT_DOUBLINGS_MAX), 1);
+        if self.is_stalled(timeout, context.now) {
+            self.retries += 1;
             self.subscribe(local, context, out);
         }
     }
 
-    /// Tells what is durable here, with the answer to a beacon. What is staged is told of once it is live.
+    /// Acknowledges the durable position, together with the response to a lease request (beacon) if there is one.
+    /// Staged data are acknowledged only once they are live.
     pub fn acknowledge(
         &self,
         local: &LocalCopy,
@@ -211,8 +215,8 @@ impl Subscription {
         if local.is_staging() {
             return;
         }
-        // What leaves the log counts for nothing, though the disk still has it.
-        let position = match local.is_leaving() {
+        // Records that are being removed from the log must not be acknowledged, although they are still on disk.
+        let position = match local.is_truncating() {
             true => LogPosition::ZERO,
             false => local.durable(),
         };
@@ -223,7 +227,7 @@ impl Subscription {
             position,
             sent: context.now,
             beacon,
-            row: Some(local.row().revision),
+            revision: Some(local.assignment().revision),
         };
         out.push(Effect::Send {
             to: self.primary,

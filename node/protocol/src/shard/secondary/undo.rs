@@ -1,4 +1,5 @@
-//! Giving back a tail that a failover cut off: the records after the cut go, from the last to the first, a few at a time.
+//! Undoes a follower's unreplicated tail after a failover: removes the records after the divergence point, newest
+//! first, a few at a time.
 
 use super::subscription::{Phase, Subscription};
 use crate::shard::effect::{Context, Effect};
@@ -6,28 +7,30 @@ use crate::shard::local::{LocalCopy, Salvage};
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
-/// Records that are undone before the disk is waited for.
-const ROUND: usize = 256;
+/// The number of records undone before waiting for the disk.
+const RECORDS_PER_ROUND: usize = 256;
 
-/// Begins, at the cut with the primary's log. What is left to save before a rebuild, where an undo of all records does not.
+/// Starts an undo back to the divergence point. Returns a salvage if the undo cannot save all diverged records before
+/// the rebuild.
 pub fn begin(
     subscription: &mut Subscription,
     local: &LocalCopy,
-    cut: LogPosition,
+    diverged_at: LogPosition,
     rebuild: bool,
 ) -> Option<Salvage> {
     let base = local.base();
-    let to = cut.max(base);
-    let is_whole = !local.keeps_tail() || local.position() == to;
-    let after = match local.may_be_alone(cut) {
-        true => cut,
+    let to = diverged_at.max(base);
+    let can_undo = !local.cannot_undo() || local.position() == to;
+    let after = match local.may_have_acked_after(diverged_at) {
+        true => diverged_at,
         false => to,
     };
-    subscription.start_undo(to, rebuild || base > cut || !is_whole);
-    (base > after || !is_whole).then(|| Salvage::new(after, base))
+    subscription.start_undo(to, rebuild || base > diverged_at || !can_undo);
+    (base > after || !can_undo).then(|| Salvage::new(after, base))
 }
 
-/// Undoes the next records once everything that was emitted is durable; then subscribes again or begins a rebuild.
+/// Undoes the next records once all emitted batches are durable. When the undo is complete, resubscribes or starts a
+/// full copy.
 pub fn advance(
     subscription: &mut Subscription,
     salvage: &mut Option<Salvage>,
@@ -38,30 +41,30 @@ pub fn advance(
     let Phase::Undoing { to, then_rebuild } = subscription.phase() else {
         return Ok(());
     };
-    if !local.is_at_rest() {
+    if !local.is_flushed() {
         return Ok(());
     }
-    if local.position().version > to.version && !local.keeps_tail() {
+    if local.position().version > to.version && !local.cannot_undo() {
         if undo_round(local, context, to, out)? {
             return Ok(());
         }
         salvage.get_or_insert_with(|| Salvage::new(to, local.base()));
         subscription.start_undo(to, true);
     }
-    while let Some(left) = salvage {
-        if !local.is_at_rest() {
+    while let Some(pending) = salvage {
+        if !local.is_flushed() {
             return Ok(());
         }
-        if local.salvage(context, left, out)? {
+        if local.salvage(context, pending, out)? {
             *salvage = None;
         }
     }
     assert!(
-        local.position() == to || local.keeps_tail(),
-        "{}: the undo ends at the cut",
+        local.position() == to || local.cannot_undo(),
+        "{}: the undo must end at the divergence point",
         local.shard()
     );
-    if then_rebuild || local.keeps_tail() {
+    if then_rebuild || local.cannot_undo() {
         let batch = local.begin_full_copy(out);
         subscription.on_staged(batch, context.now);
     } else {
@@ -70,7 +73,7 @@ pub fn advance(
     Ok(())
 }
 
-/// False: a record cannot be read.
+/// Undoes one round of records. Returns false if a record is unreadable.
 fn undo_round(
     local: &mut LocalCopy,
     context: &Context<'_>,
@@ -78,8 +81,10 @@ fn undo_round(
     out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
     let last = local.position().version.0;
-    let first = last.saturating_sub(ROUND as u64 - 1).max(to.version.0 + 1);
-    if !local.can_undo_from(context, Version(first))? {
+    let first = last
+        .saturating_sub(RECORDS_PER_ROUND as u64 - 1)
+        .max(to.version.0 + 1);
+    if !local.check_undo_from(context, Version(first))? {
         return Ok(false);
     }
     for version in (first..=last).rev() {

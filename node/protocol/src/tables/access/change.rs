@@ -1,18 +1,18 @@
-//! What an admin may change of the access table, and what refuses it.
+//! Validates an admin's changes to the access table and turns them into updates.
 //!
-//! Whoever changes something is an admin before and after it. So somebody always is, also when two admins revoke each other at the same
-//! time: the one whose command comes second is none any more.
+//! The author of a change must be an admin before and after it, so the cluster always has an admin. If two admins
+//! revoke each other concurrently, the second command is rejected because its author is no longer an admin.
 
 use super::{AccessTable, AccessUpdate, Grant, TokenRow};
 use crate::tables::refusal::{Refusal, check_name, invalid, not_allowed};
 use serde::{Deserialize, Serialize};
 use understudy_proto::limits::{GRANTS_MAX, TOKENS_MAX};
 
-/// Who asks for a change, as a manager knows it.
+/// The caller that requests a change, as authenticated by a manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Administrator {
     pub name: String,
-    /// By certificate, which no change of this table takes away.
+    /// True if the caller's certificate makes it an admin. No change to this table removes that right.
     pub certified: bool,
 }
 
@@ -21,11 +21,11 @@ pub enum AccessChange {
     Switch {
         on: bool,
     },
-    /// One that is there already changes nothing.
+    /// Adding an existing grant changes nothing.
     Grant(Grant),
-    /// Exactly this one.
+    /// Revokes exactly this grant.
     Revoke(Grant),
-    /// All grants and tokens of a name.
+    /// Revokes all grants and tokens of a name.
     RevokeAll {
         name: String,
     },
@@ -36,7 +36,8 @@ pub enum AccessChange {
 }
 
 impl AccessTable {
-    /// What the change comes to. Nothing is changed yet. `has_namespace` knows the cluster's.
+    /// Returns the updates that the change requires, without applying them. `has_namespace` checks whether a namespace
+    /// exists.
     pub(in crate::tables) fn plan(
         &self,
         by: &Administrator,
@@ -53,18 +54,18 @@ impl AccessTable {
                     let what = format!("namespace {namespace}");
                     return Err(Refusal::NotFound { what });
                 }
-                self.granting(grant)?
+                self.plan_grant(grant)?
             }
             AccessChange::Revoke(grant) if !self.grants.contains(grant) => {
-                let what = format!("grant like that; {}", self.known_of(&grant.name));
+                let what = format!("grant like that; {}", self.describe_grants(&grant.name));
                 return Err(Refusal::NotFound { what });
             }
             AccessChange::Revoke(grant) => vec![AccessUpdate::Revoked(grant.clone())],
-            AccessChange::RevokeAll { name } => self.revoking_all(name)?,
-            AccessChange::CreateToken(token) => self.creating(token, clock_ms)?,
-            AccessChange::RevokeToken { id } => self.revoking_token(id)?,
+            AccessChange::RevokeAll { name } => self.plan_revoke_all(name)?,
+            AccessChange::CreateToken(token) => self.plan_create_token(token, clock_ms)?,
+            AccessChange::RevokeToken { id } => self.plan_revoke_token(id)?,
         };
-        let last_right = AccessUpdate::Revoked(Grant::of_admin(&by.name));
+        let last_right = AccessUpdate::Revoked(Grant::cluster_admin(&by.name));
         match !by.certified && updates.contains(&last_right) {
             true => Err(not_allowed(
                 "this would end your own right to administrate the cluster, and nobody might be left who has it: another admin can do it",
@@ -84,8 +85,11 @@ impl AccessTable {
         }
     }
 
-    /// For a namespace that may come later.
-    pub(in crate::tables) fn granting(&self, grant: &Grant) -> Result<Vec<AccessUpdate>, Refusal> {
+    /// Plans a grant without checking that its namespace exists: a restore creates the namespace later.
+    pub(in crate::tables) fn plan_grant(
+        &self,
+        grant: &Grant,
+    ) -> Result<Vec<AccessUpdate>, Refusal> {
         grant.check()?;
         if self.grants.contains(grant) {
             return Ok(Vec::new());
@@ -96,14 +100,14 @@ impl AccessTable {
         Ok(vec![AccessUpdate::Granted(grant.clone())])
     }
 
-    /// A namespace of the same name that is made later is another one.
-    pub(in crate::tables) fn namespace_deleted(&self, name: &str) -> Vec<AccessUpdate> {
+    /// Revokes the grants of a deleted namespace, so that a new namespace of the same name does not inherit them.
+    pub(in crate::tables) fn plan_namespace_deletion(&self, name: &str) -> Vec<AccessUpdate> {
         let grants = self.grants.iter();
         let grants = grants.filter(|grant| grant.namespace() == Some(name));
         grants.cloned().map(AccessUpdate::Revoked).collect()
     }
 
-    fn known_of(&self, name: &str) -> String {
+    fn describe_grants(&self, name: &str) -> String {
         let mut grants = self.grants.iter().filter(|grant| grant.name == name);
         let rest = "`understudy grants list` has all";
         match (grants.next(), grants.next()) {
@@ -113,7 +117,7 @@ impl AccessTable {
         }
     }
 
-    fn revoking_all(&self, name: &str) -> Result<Vec<AccessUpdate>, Refusal> {
+    fn plan_revoke_all(&self, name: &str) -> Result<Vec<AccessUpdate>, Refusal> {
         let grants = self.grants.iter().filter(|grant| grant.name == name);
         let grants = grants.cloned().map(AccessUpdate::Revoked);
         let tokens = self.tokens.values().filter(|token| token.name == name);
@@ -127,20 +131,24 @@ impl AccessTable {
         }
     }
 
-    /// Tokens that have ended make room.
-    fn creating(&self, token: &TokenRow, clock_ms: u64) -> Result<Vec<AccessUpdate>, Refusal> {
+    /// Plans a new token. If the table is full, expired tokens are removed first.
+    fn plan_create_token(
+        &self,
+        token: &TokenRow,
+        clock_ms: u64,
+    ) -> Result<Vec<AccessUpdate>, Refusal> {
         check_name("name", &token.name)?;
         if token.until_ms <= clock_ms {
             return Err(invalid("until_ms", "has passed"));
         }
-        if self.has_token_like(token) {
+        if self.has_token_id(token) {
             let what = format!("token {}", token.id());
             return Err(Refusal::AlreadyExists { what });
         }
         let mut updates = Vec::new();
         if self.tokens.len() >= TOKENS_MAX {
-            let ended = self.tokens.values().filter(|it| it.until_ms <= clock_ms);
-            updates.extend(ended.map(|token| AccessUpdate::TokenRevoked(token.sha256)));
+            let expired = self.tokens.values().filter(|it| it.until_ms <= clock_ms);
+            updates.extend(expired.map(|token| AccessUpdate::TokenRevoked(token.sha256)));
             if updates.is_empty() {
                 return Err(too_many("tokens", TOKENS_MAX));
             }
@@ -149,7 +157,7 @@ impl AccessTable {
         Ok(updates)
     }
 
-    fn revoking_token(&self, id: &str) -> Result<Vec<AccessUpdate>, Refusal> {
+    fn plan_revoke_token(&self, id: &str) -> Result<Vec<AccessUpdate>, Refusal> {
         let token = self.tokens.values().find(|token| token.id() == id);
         let missing = || Refusal::NotFound {
             what: format!("token {id}; `understudy token list` has all"),

@@ -1,4 +1,5 @@
-//! What can be granted, and how a person types it: a refusal names the grant that is missing, as the command that makes it.
+//! Defines rights, scopes and grants. A grant is displayed as the CLI command that creates it, so that a permission
+//! error can show the fix.
 
 use crate::tables::refusal::{Refusal, check_name, invalid};
 use bytes::Bytes;
@@ -6,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write};
 use understudy_proto::limits::KEY_BYTES_MAX;
 
-/// Each includes those before it.
+/// A level of permission. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Right {
     Read,
@@ -15,8 +16,8 @@ pub enum Right {
 }
 
 impl Right {
-    /// As people write it.
-    pub fn word(self) -> &'static str {
+    /// Returns the spelling used on the command line.
+    pub fn as_str(self) -> &'static str {
         match self {
             Right::Read => "read",
             Right::Write => "write",
@@ -25,39 +26,43 @@ impl Right {
     }
 }
 
-/// What a grant is for.
+/// The resources that a grant covers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Scope {
-    /// The objects of a namespace whose keys begin so, and with the empty prefix all that belongs to it.
+    /// The objects of a namespace with this key prefix. The empty prefix covers everything that belongs to the
+    /// namespace.
     Namespace {
         name: String,
         prefix: Bytes,
     },
     AllNamespaces,
-    /// The names that applications bind and that begin so.
+    /// The bindings whose names have this prefix.
     Naming {
         prefix: String,
     },
-    /// What the request log of a namespace tells, of all its keys.
+    /// The request log of a namespace, for all keys.
     Log {
         namespace: String,
     },
-    /// The cluster itself. Its `admin` may do everything.
+    /// The cluster itself. `admin` on this scope implies all rights.
     Cluster,
 }
 
 impl Scope {
-    /// Whether something is in both.
-    fn meets(&self, other: &Scope) -> bool {
+    /// Whether some resource is in both scopes.
+    fn overlaps(&self, other: &Scope) -> bool {
         match (self, other) {
             (
                 Scope::Namespace { name, prefix },
                 Scope::Namespace {
                     name: other,
-                    prefix: to,
+                    prefix: other_prefix,
                 },
-            ) => name == other && (prefix.starts_with(to) || to.starts_with(prefix)),
-            // Who may see all of a namespace may see its log.
+            ) => {
+                name == other
+                    && (prefix.starts_with(other_prefix) || other_prefix.starts_with(prefix))
+            }
+            // Access to a whole namespace includes its log.
             (Scope::Namespace { name, prefix }, Scope::Log { namespace })
             | (Scope::Log { namespace }, Scope::Namespace { name, prefix }) => {
                 name == namespace && prefix.is_empty()
@@ -67,15 +72,21 @@ impl Scope {
                 Scope::Namespace { .. } | Scope::Log { .. } | Scope::AllNamespaces,
             )
             | (Scope::Namespace { .. } | Scope::Log { .. }, Scope::AllNamespaces) => true,
-            (Scope::Naming { prefix }, Scope::Naming { prefix: to }) => {
-                prefix.starts_with(to.as_str()) || to.starts_with(prefix.as_str())
+            (
+                Scope::Naming { prefix },
+                Scope::Naming {
+                    prefix: other_prefix,
+                },
+            ) => {
+                prefix.starts_with(other_prefix.as_str())
+                    || other_prefix.starts_with(prefix.as_str())
             }
             _ => self == other,
         }
     }
 }
 
-/// Whoever bears the name has the right.
+/// Gives a right on a scope to every caller that authenticates as `name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Grant {
     pub name: String,
@@ -84,7 +95,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    pub fn of_admin(name: &str) -> Grant {
+    pub fn cluster_admin(name: &str) -> Grant {
         Grant {
             name: name.to_string(),
             scope: Scope::Cluster,
@@ -92,7 +103,7 @@ impl Grant {
         }
     }
 
-    /// The namespace that it is for, if it is for a single one.
+    /// Returns the grant's namespace, if the grant covers a single one.
     pub fn namespace(&self) -> Option<&str> {
         match &self.scope {
             Scope::Namespace { name, .. } | Scope::Log { namespace: name } => Some(name),
@@ -100,9 +111,9 @@ impl Grant {
         }
     }
 
-    /// Whether it gives a right on something of that.
-    pub fn counts_for(&self, scope: &Scope) -> bool {
-        *self == Grant::of_admin(&self.name) || self.scope.meets(scope)
+    /// Whether the grant gives a right on any part of the scope.
+    pub fn applies_to(&self, scope: &Scope) -> bool {
+        *self == Grant::cluster_admin(&self.name) || self.scope.overlaps(scope)
     }
 
     pub(super) fn check(&self) -> Result<(), Refusal> {
@@ -122,7 +133,8 @@ impl Grant {
     }
 }
 
-/// The command that makes it. No name is taken for a flag, whatever it begins with.
+/// Prints the command that creates the grant. Names that begin with `-` go after `--`, so that they are not parsed as
+/// flags.
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (namespace, flags) = match &self.scope {
@@ -137,13 +149,13 @@ impl fmt::Display for Grant {
         };
         let names = [Some(&self.name), namespace];
         let is_like_flag = names.iter().flatten().any(|name| name.starts_with('-'));
-        let mut words = format!(" {} {}", quoted(&self.name), self.right.word());
+        let mut args = format!(" {} {}", quoted(&self.name), self.right.as_str());
         if let Some(namespace) = namespace {
-            words = format!("{words} {}", quoted(namespace));
+            args = format!("{args} {}", quoted(namespace));
         }
         match is_like_flag {
-            true => write!(f, "understudy grant{flags} --{words}"),
-            false => write!(f, "understudy grant{words}{flags}"),
+            true => write!(f, "understudy grant{flags} --{args}"),
+            false => write!(f, "understudy grant{args}{flags}"),
         }
     }
 }
@@ -163,7 +175,7 @@ fn in_hex(prefix: &[u8]) -> String {
     format!(" --prefix {digits} --encoding hex")
 }
 
-/// For a shell.
+/// Quotes the text for a shell.
 fn quoted(text: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:@%+=,".contains(c);
     if !text.is_empty() && text.chars().all(plain) {
@@ -173,7 +185,9 @@ fn quoted(text: &str) -> String {
     for character in text.chars() {
         match character {
             '\'' => quoted.push_str("'\\''"),
-            other => quoted.write_char(other).expect("a text takes more"),
+            other => quoted
+                .write_char(other)
+                .expect("writing to a String cannot fail"),
         }
     }
     quoted + "'"
@@ -184,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wider_and_a_narrower_grant_meet() {
+    fn a_wider_and_a_narrower_scope_overlap() {
         let keys = |name: &str, prefix: &'static str| Scope::Namespace {
             name: name.to_string(),
             prefix: prefix.into(),
@@ -195,7 +209,7 @@ mod tests {
         let log = |name: &str| Scope::Log {
             namespace: name.to_string(),
         };
-        for (one, other, meet) in [
+        for (one, other, overlap) in [
             (keys("shop", "a/"), keys("shop", ""), true),
             (keys("shop", "a/"), keys("shop", "b/"), false),
             (keys("shop", ""), keys("main", ""), false),
@@ -206,14 +220,14 @@ mod tests {
             (naming("a"), naming("ab"), true),
             (naming("a"), keys("a", "a"), false),
         ] {
-            assert_eq!(one.meets(&other), meet, "{one:?} {other:?}");
-            assert_eq!(other.meets(&one), meet, "{other:?} {one:?}");
+            assert_eq!(one.overlaps(&other), overlap, "{one:?} {other:?}");
+            assert_eq!(other.overlaps(&one), overlap, "{other:?} {one:?}");
         }
     }
 
     #[test]
     fn a_grant_is_shown_as_the_command_that_makes_it() {
-        let shown = |name: &str, right, scope| {
+        let command = |name: &str, right, scope| {
             let name = name.to_string();
             Grant { name, scope, right }.to_string()
         };
@@ -222,31 +236,31 @@ mod tests {
             prefix: Bytes::from_static(prefix),
         };
         assert_eq!(
-            shown("alice", Right::Write, keys(b"a/")),
+            command("alice", Right::Write, keys(b"a/")),
             "understudy grant alice write shop --prefix a/"
         );
         assert_eq!(
-            shown("Bob's", Right::Read, keys(b"")),
+            command("Bob's", Right::Read, keys(b"")),
             r"understudy grant 'Bob'\''s' read shop"
         );
         assert_eq!(
-            shown("a", Right::Admin, keys(b"\xff\n")),
+            command("a", Right::Admin, keys(b"\xff\n")),
             "understudy grant a admin shop --prefix ff0a --encoding hex"
         );
         assert_eq!(
-            shown("a", Right::Admin, Scope::Cluster),
+            command("a", Right::Admin, Scope::Cluster),
             "understudy grant a admin --cluster"
         );
         let prefix = "my names".to_string();
         assert_eq!(
-            shown("a", Right::Read, Scope::Naming { prefix }),
+            command("a", Right::Read, Scope::Naming { prefix }),
             "understudy grant a read --naming --prefix 'my names'"
         );
     }
 
     #[test]
-    fn a_name_that_looks_like_a_flag_is_none() {
-        let shown = |name: &str, namespace: &str, prefix: &'static str| {
+    fn a_name_that_looks_like_a_flag_is_escaped() {
+        let command = |name: &str, namespace: &str, prefix: &'static str| {
             let scope = Scope::Namespace {
                 name: namespace.to_string(),
                 prefix: prefix.into(),
@@ -255,15 +269,15 @@ mod tests {
             Grant { name, scope, right }.to_string()
         };
         assert_eq!(
-            shown("mallory", "--cluster", ""),
+            command("mallory", "--cluster", ""),
             "understudy grant -- mallory admin --cluster"
         );
         assert_eq!(
-            shown("-x", "shop", "--a"),
+            command("-x", "shop", "--a"),
             "understudy grant --prefix=--a -- -x admin shop"
         );
         assert_eq!(
-            shown("mallory", "shop", "--cluster"),
+            command("mallory", "shop", "--cluster"),
             "understudy grant mallory admin shop --prefix=--cluster"
         );
     }

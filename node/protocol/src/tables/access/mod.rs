@@ -1,8 +1,8 @@
-//! Who may do what: one switch for the whole cluster, grants, and tokens by which clients show who they are.
+//! The access control table: a cluster-wide switch, the grants, and the access tokens.
 //!
-//! Grants are for names, whoever bears one, by certificate or by token. Of a token only the SHA-256 of its text is here. `grant` says
-//! what can be granted, `change` what people may change. Nobody is refused anything else by this table: the processes that follow it
-//! do that.
+//! A grant applies to a name, whether the caller authenticates by certificate or by token. Only the SHA-256 of a token
+//! is stored. `grant` defines the permissions, and `change` the edits that admins may make. This table only records
+//! permissions. The processes that watch it enforce them.
 
 mod change;
 mod grant;
@@ -14,51 +14,52 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::Revision;
 
-/// Bound by the manager that founds a cluster where everybody has a certificate: grants hold there as soon as all members know them. A
-/// name and not a setting, because a manager of the first release would forget that. Clients cannot bind it, and a leader that speaks plain
-/// text, too, unbinds it before grants could begin.
+/// The binding that turns access control on as soon as all members support it. The founding manager sets it if all
+/// connections need a certificate. A setting would not work, because managers of the first release drop unknown
+/// settings. Clients cannot bind this name, and a leader that also accepts plain text unbinds it before access control
+/// can start.
 pub const GRANTS_FROM_FOUNDING: &str = "understudy/grants-from-founding";
 
-/// Bytes of a token's hash that are its id, for people.
+/// The number of leading bytes of a token's hash that form its displayed id.
 const ID_BYTES: usize = 6;
 
 /// `Default` is the state before the first change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccessTable {
-    /// Of the tables when this one last changed.
+    /// The revision of the last change to this table.
     pub(super) revision: Revision,
     on: bool,
     grants: BTreeSet<Grant>,
-    /// By their hashes.
+    /// Keyed by the token's hash.
     tokens: BTreeMap<[u8; 32], TokenRow>,
 }
 
-/// A token that was given to somebody.
+/// An issued access token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRow {
-    /// Whose grants its bearer has.
+    /// The name that the bearer authenticates as.
     pub name: String,
-    /// Of its text.
+    /// The hash of the token's text.
     pub sha256: [u8; 32],
-    /// In milliseconds since 1970; from then on it is none.
+    /// The expiry time, in milliseconds since 1970.
     pub until_ms: u64,
 }
 
 impl TokenRow {
-    /// By which people name it. It tells nothing of the text.
+    /// Returns the id by which operators refer to the token. The id does not reveal the token's text.
     pub fn id(&self) -> String {
         token_id(&self.sha256)
     }
 }
 
-/// The same of any token, also one that is not in the table.
+/// Returns the id for a token's hash, whether or not the token is in the table.
 pub fn token_id(sha256: &[u8; 32]) -> String {
     let bytes = sha256.iter().take(ID_BYTES);
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// One change, as those that follow the tables take it.
+/// One change to the access table, in the form that watchers receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessUpdate {
     Switched(bool),
@@ -69,7 +70,7 @@ pub enum AccessUpdate {
 }
 
 impl AccessTable {
-    /// Whether grants hold. Else whoever can connect may do everything.
+    /// Whether grants are enforced. Otherwise every caller that can connect may do everything.
     pub fn is_on(&self) -> bool {
         self.on
     }
@@ -78,23 +79,23 @@ impl AccessTable {
         self.revision
     }
 
-    /// By name, then by what they are for. A name may have several for the same; the highest counts.
+    /// Returns the grants sorted by name and scope. If a name has several for one scope, the highest right applies.
     pub fn grants(&self) -> impl Iterator<Item = &Grant> {
         self.grants.iter()
     }
 
-    /// Those that were not revoked; some may have ended.
+    /// Returns the tokens that were not revoked, including expired ones.
     pub fn tokens(&self) -> impl Iterator<Item = &TokenRow> {
         self.tokens.values()
     }
 
-    /// Whether the name may administrate the cluster, and with that do everything.
+    /// Whether the name is a cluster admin, which implies all rights.
     pub fn is_admin(&self, name: &str) -> bool {
-        self.grants.contains(&Grant::of_admin(name))
+        self.grants.contains(&Grant::cluster_admin(name))
     }
 
-    /// Whether one with the same id is there.
-    fn has_token_like(&self, token: &TokenRow) -> bool {
+    /// Whether a token with the same id exists.
+    fn has_token_id(&self, token: &TokenRow) -> bool {
         let id = &token.sha256[..ID_BYTES];
         let mut first = [0; 32];
         first[..ID_BYTES].copy_from_slice(id);
@@ -102,13 +103,13 @@ impl AccessTable {
         next.is_some_and(|(known, _)| known.starts_with(id))
     }
 
-    /// Nothing was ever changed: then older programs read the tables as they always were.
+    /// Whether the table was never changed. Snapshots then keep the form that older versions read.
     pub(super) fn is_unused(&self) -> bool {
         *self == AccessTable::default()
     }
 
-    /// The only way in which it changes, at managers and at those that follow them.
-    pub fn take(&mut self, update: &AccessUpdate, revision: Revision) {
+    /// Applies an update. Managers and watchers change the table only through this method.
+    pub fn apply(&mut self, update: &AccessUpdate, revision: Revision) {
         self.revision = self.revision.max(revision);
         match update {
             AccessUpdate::Switched(on) => self.on = *on,

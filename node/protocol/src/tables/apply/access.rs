@@ -1,4 +1,4 @@
-//! Commands about who may do what.
+//! Applies the commands that change access control.
 
 use super::Changes;
 use crate::features::{Feature, FeatureLevel};
@@ -20,8 +20,8 @@ impl Tables {
         let has_namespace = |name: &str| self.namespace_by_name(name).is_some();
         let clock_ms = self.clock_ms();
         let updates = self.access.plan(by, change, has_namespace, clock_ms)?;
-        self.take_access(updates, changes);
-        self.done(changes)
+        self.apply_access(updates, changes);
+        self.done_answer(changes)
     }
 
     pub(super) fn restore_grants(
@@ -32,29 +32,33 @@ impl Tables {
     ) -> Result<(), Refusal> {
         self.access.check_admin(by)?;
         for grant in grants {
-            let updates = self.access.granting(grant)?;
-            self.take_access(updates, changes);
+            let updates = self.access.plan_grant(grant)?;
+            self.apply_access(updates, changes);
         }
         Ok(())
     }
 
-    pub(super) fn revoke_of_namespace(&mut self, name: &str, changes: &mut Changes) {
-        let updates = self.access.namespace_deleted(name);
-        self.take_access(updates, changes);
+    pub(super) fn revoke_namespace_grants(&mut self, name: &str, changes: &mut Changes) {
+        let updates = self.access.plan_namespace_deletion(name);
+        self.apply_access(updates, changes);
     }
 
-    /// The level has just risen to this one. In a cluster that was founded so, grants hold from the first moment at which every member
-    /// knows them.
-    pub(in crate::tables) fn begin_grants(&mut self, before: FeatureLevel, changes: &mut Changes) {
-        let begins = !before.has(Feature::Access) && self.may_use(Feature::Access);
+    /// Called after the feature level rose from `old_level`. Turns access control on if the cluster was founded with it
+    /// and all members now support it.
+    pub(in crate::tables) fn enable_grants_if_due(
+        &mut self,
+        old_level: FeatureLevel,
+        changes: &mut Changes,
+    ) {
+        let begins = !old_level.has(Feature::Access) && self.may_use(Feature::Access);
         if begins && self.binding(GRANTS_FROM_FOUNDING).is_some() {
-            self.take_access(vec![AccessUpdate::Switched(true)], changes);
+            self.apply_access(vec![AccessUpdate::Switched(true)], changes);
         }
     }
 
-    fn take_access(&mut self, updates: Vec<AccessUpdate>, changes: &mut Changes) {
+    fn apply_access(&mut self, updates: Vec<AccessUpdate>, changes: &mut Changes) {
         for update in updates {
-            self.access.take(&update, changes.revision);
+            self.access.apply(&update, changes.revision);
             changes.push(Changed::Access(update));
         }
     }

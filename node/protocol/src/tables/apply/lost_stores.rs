@@ -1,7 +1,7 @@
-//! Stores that a person gives up, and takes back.
+//! Applies the operator's commands that declare a store lost and undo that declaration.
 //!
-//! A store that was declared lost gets no copies, and nothing waits for it. When it is taken back, it gives the other copies what they
-//! lack.
+//! A lost store gets no replicas, and no open cut (a failover whose orphans are not collected yet) waits for it. A
+//! store that is taken back resubmits the records that the other replicas lack.
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
@@ -17,9 +17,9 @@ impl Tables {
         if self.node(copy.node).is_none() {
             return Err(unknown_node(copy));
         }
-        let lives = self.process_of(copy).is_some_and(|p| !self.has_ended(p));
+        let is_running = self.process_of(copy).is_some_and(|p| !self.has_ended(p));
         let state = self.node(copy.node).map(|n| n.state);
-        if lives && !matches!(state, Some(NodeState::Down | NodeState::Removed)) {
+        if is_running && !matches!(state, Some(NodeState::Down | NodeState::Removed)) {
             return Err(not_allowed("the store is in use: its node is not down"));
         }
         if self.is_strict() {
@@ -39,10 +39,11 @@ impl Tables {
                 changes.push(Changed::Shard(shard, row.clone()));
             }
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
-    /// Whoever takes a wrong line of a list names a store that is well, or none at all.
+    /// Guards against an operator's slip, such as the wrong line of a list, which names a healthy store or an unknown
+    /// one.
     fn check_may_be_lost(&self, copy: CopyId) -> Result<(), Refusal> {
         let CopyId { node, store } = copy;
         let mut nodes = self.nodes().filter(|n| n.state != NodeState::Removed);
@@ -54,7 +55,7 @@ impl Tables {
         let mut rows = self.naming.shards.values();
         let is_known = self.process_of(copy).is_some()
             || self.is_lost(copy)
-            || rows.any(|row| row.names(copy) || row.cut_lists(copy));
+            || rows.any(|row| row.has_copy(copy) || row.is_in_open_cut(copy));
         if !is_known {
             let what = format!("store {store} of node {node}, nor a shard that waits for it");
             return Err(Refusal::NotFound { what });
@@ -68,27 +69,31 @@ impl Tables {
         Ok(())
     }
 
-    /// Whatever its copies have that others lack they give back. One that is still a secondary may be promoted before that, and the cuts
-    /// that told where its log parts are gone. So it gets one before the first record. So does one that a recovery named in the
-    /// primary's place, as a process that never was.
+    /// Undoes `declare_lost`, so that the store's replicas resubmit the records that others lack.
+    ///
+    /// A replica that is still a secondary may be promoted before it has done so, and the open cuts with its divergence
+    /// point are gone. So it gets an open cut before the first record. The same holds for a replica that a recovery
+    /// named as placeholder primary (incarnation zero).
     pub(super) fn take_store_back(&mut self, copy: CopyId, changes: &mut Changes) -> CommandResult {
         let Some(node) = self.node(copy.node).cloned() else {
             return Err(unknown_node(copy));
         };
-        // The leader looks at the copies of a node whose row has changed.
+        // Rewriting the node's row makes the leader check the node's replicas again.
         if self.naming.lost.remove(&copy) {
             self.set_node(node, changes);
-            let is_named = |it: ProcessId| it.copy() == copy && it.incarnation == Incarnation::ZERO;
+            let is_placeholder =
+                |it: ProcessId| it.copy() == copy && it.incarnation == Incarnation::ZERO;
             let rows = self.naming.shards.iter_mut();
-            let rows =
-                rows.filter(|(_, row)| row.is_secondary(copy) || row.primary.is_some_and(is_named));
+            let rows = rows.filter(|(_, row)| {
+                row.is_secondary(copy) || row.primary.is_some_and(is_placeholder)
+            });
             for (shard, row) in rows {
                 row.open_cut(row.epoch, LogPosition::ZERO, [copy].into());
                 row.revision = changes.revision;
                 changes.push(Changed::Shard(*shard, row.clone()));
             }
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 }
 

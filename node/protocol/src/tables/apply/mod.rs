@@ -1,4 +1,7 @@
-//! The one way in which the tables change: a command at its index, applied at most once under its request id.
+//! Applies commands to the tables, each at most once per request id. The tables change in no other way.
+//!
+//! The tables are *strict* once no member runs an earlier version. Until then every manager must compute the same
+//! results as those versions.
 
 mod access;
 mod lost_stores;
@@ -7,7 +10,7 @@ mod restore;
 mod sessions;
 mod shards;
 
-pub(super) use restore::{EPOCHS, NUMBERS_MAX};
+pub(super) use restore::{COUNTER_MAX, EPOCH_MARGIN};
 
 use super::answers::CommandResult;
 use super::command::{Answer, Command, Envelope};
@@ -20,13 +23,14 @@ use crate::features::FeatureLevel;
 use crate::time::Duration;
 use understudy_proto::ids::{ClusterId, Revision};
 
-/// What applying one envelope came to.
+/// The result of applying one envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     pub answer: Result<Answer, Refusal>,
-    /// True: the command ran before, or its id is refused; this is the answer kept and nothing has changed.
+    /// True if the command already ran or its id was rejected. `answer` then comes from the response cache, and nothing
+    /// changed.
     pub duplicate: bool,
-    /// What changed, all with one revision.
+    /// The changes, which all have the same revision.
     pub changes: Vec<TableChange>,
 }
 
@@ -49,9 +53,9 @@ impl Tables {
         };
         let strict = self.is_strict();
         let answer = self.run(&envelope.command, &mut changes);
-        // Refusals repeat what was asked, and are kept.
+        // Refusals quote the request and are cached, so their size needs a bound.
         let answer = match strict {
-            true => answer.map_err(Refusal::shortened),
+            true => answer.map_err(Refusal::truncated),
             false => answer,
         };
         let changes = self.publish(changes);
@@ -65,7 +69,7 @@ impl Tables {
         }
     }
 
-    /// An entry of the managers' log that holds no command (a blank or membership entry of Raft).
+    /// Skips a Raft entry that holds no command (a blank or membership entry).
     pub fn skip(&mut self, index: u64) {
         assert!(index > self.applied, "index {index} after {}", self.applied);
         self.applied = index;
@@ -84,7 +88,7 @@ impl Tables {
                 Changed::Node(_) => self.membership.revision = revision,
                 Changed::Session(..) => self.sessions.revision = revision,
                 Changed::Bound(..) | Changed::Unbound(_) => self.bindings.revision = revision,
-                // It has its own already.
+                // The access table has already updated its revision.
                 Changed::Access(_) => {}
                 Changed::Namespace(_)
                 | Changed::NamespaceDeleted(_)
@@ -97,12 +101,14 @@ impl Tables {
 
     fn run(&mut self, command: &Command, changes: &mut Changes) -> CommandResult {
         match command {
-            Command::Found { cluster } => self.found(*cluster, changes),
+            Command::Found { cluster } => self.found_cluster(*cluster, changes),
             Command::SetSettings(change) => {
-                let settings = self.settings.changed(change)?;
+                let settings = self.settings.with_change(change)?;
                 self.set_settings(settings, changes)
             }
-            Command::LowerLeaseLongest { revision, to } => self.lower(*revision, *to, changes),
+            Command::LowerLeaseLongest { revision, to } => {
+                self.lower_lease_longest(*revision, *to, changes)
+            }
             Command::RegisterNode(registration) => self.register_node(registration, changes),
             Command::SetNodeState {
                 node,
@@ -130,7 +136,7 @@ impl Tables {
                 self.change_namespace(name, change, changes)
             }
             Command::DeleteNamespace { name } => self.delete_namespace(name, changes),
-            Command::ChangeRows(list) => self.change_entries(list, changes),
+            Command::ChangeRows(list) => self.change_rows(list, changes),
             Command::DeclareStoreLost { copy } => self.declare_lost(*copy, changes),
             Command::TakeStoreBack { copy } => self.take_store_back(*copy, changes),
             Command::RegisterSession { client } => self.register_session(*client, None, changes),
@@ -165,7 +171,7 @@ impl Tables {
         }
     }
 
-    fn done(&self, changes: &Changes) -> CommandResult {
+    fn done_answer(&self, changes: &Changes) -> CommandResult {
         let changed = !changes.list.is_empty();
         let revision = if changed {
             changes.revision
@@ -176,7 +182,7 @@ impl Tables {
     }
 }
 
-/// The changes of one command while it runs.
+/// Collects the changes of one command while it runs.
 pub(super) struct Changes {
     revision: Revision,
     list: Vec<TableChange>,
@@ -193,7 +199,8 @@ impl Changes {
 
 fn fingerprint(command: &Command) -> u64 {
     let bytes = match command {
-        // Managers of the first release do not see these, and have to know a repetition again.
+        // Managers of the first release do not see these fields, and must compute the same fingerprint to recognize a
+        // retry.
         Command::RegisterNode(registration) => {
             rmp_serde::to_vec(&Command::RegisterNode(Registration {
                 store_damaged: false,
@@ -206,20 +213,24 @@ fn fingerprint(command: &Command) -> u64 {
         }
         command => rmp_serde::to_vec(command),
     };
-    let bytes = bytes.expect("a command holds nothing MessagePack cannot");
+    let bytes = bytes.expect("a command always serializes to MessagePack");
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
-/// A compare-and-set that a person makes only when a revision is given.
-pub(super) fn expect_revision(wanted: Option<Revision>, have: Revision) -> Result<(), Refusal> {
-    match wanted {
-        Some(wanted) if wanted != have => Err(Refusal::Changed { revision: have }),
+/// The check of a compare-and-set. Passes if no revision is expected.
+pub(super) fn expect_revision(
+    expected: Option<Revision>,
+    current: Revision,
+) -> Result<(), Refusal> {
+    match expected {
+        Some(expected) if expected != current => Err(Refusal::Changed { revision: current }),
         _ => Ok(()),
     }
 }
 
 impl Tables {
-    fn found(&mut self, cluster: ClusterId, changes: &mut Changes) -> CommandResult {
+    /// Founds the cluster, unless it already has an id.
+    fn found_cluster(&mut self, cluster: ClusterId, changes: &mut Changes) -> CommandResult {
         if let Some(cluster) = self.settings.cluster {
             return Ok(Answer::Founded { cluster });
         }
@@ -238,7 +249,7 @@ impl Tables {
     ) -> CommandResult {
         assert!(
             settings.lease_longest >= settings.lease(),
-            "a wait is short"
+            "lease_longest is shorter than the lease"
         );
         assert!(
             settings.feature_level >= self.feature_level(),
@@ -248,10 +259,15 @@ impl Tables {
         settings.revision = changes.revision;
         self.settings = settings.clone();
         changes.push(Changed::Settings(settings));
-        self.done(changes)
+        self.done_answer(changes)
     }
 
-    fn lower(&mut self, revision: Revision, to: Duration, changes: &mut Changes) -> CommandResult {
+    fn lower_lease_longest(
+        &mut self,
+        revision: Revision,
+        to: Duration,
+        changes: &mut Changes,
+    ) -> CommandResult {
         expect_revision(Some(revision), self.settings.revision)?;
         if to < self.settings.lease() || to >= self.settings.lease_longest {
             return Err(not_allowed("the longest lease is lowered to the lease"));

@@ -1,4 +1,4 @@
-//! Commands about nodes: their registrations, states and ends.
+//! Applies the commands about nodes: registration, state changes, exit reports, draining and removal.
 
 use super::{Changes, expect_revision};
 use crate::tables::answers::CommandResult;
@@ -10,8 +10,8 @@ use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use understudy_proto::ids::{CopyId, Incarnation, NodeId, Revision};
 
-fn given_up(copy: CopyId, strict: bool) -> Refusal {
-    // Managers of earlier versions keep the same answers.
+fn declared_lost_refusal(copy: CopyId, strict: bool) -> Refusal {
+    // Refusals are cached in the tables, so the text must match that of managers of earlier versions.
     if !strict {
         return not_allowed("a person declared this data folder lost: start with an empty one");
     }
@@ -25,28 +25,36 @@ fn given_up(copy: CopyId, strict: bool) -> Refusal {
 impl Tables {
     pub(super) fn register_node(
         &mut self,
-        r: &Registration,
+        registration: &Registration,
         changes: &mut Changes,
     ) -> CommandResult {
-        if let Some(lost) = self.naming.lost.iter().find(|c| c.store == r.store) {
-            return Err(given_up(*lost, self.is_strict()));
+        if let Some(lost) = self
+            .naming
+            .lost
+            .iter()
+            .find(|c| c.store == registration.store)
+        {
+            return Err(declared_lost_refusal(*lost, self.is_strict()));
         }
-        self.check_knows(r)?;
-        let before = self.membership.by_name(&r.name).map(NodeRow::copy);
+        self.check_feature_level(registration)?;
+        let old_copy = self
+            .membership
+            .by_name(&registration.name)
+            .map(NodeRow::copy);
         let strict = self.is_strict();
-        let lost = strict && before.is_some_and(|before| self.is_lost(before));
+        let lost = strict && old_copy.is_some_and(|old| self.is_lost(old));
         let recovered = self.version().recovery > 0;
-        let (row, new) = self.membership.register(r, lost, recovered, strict)?;
+        let (row, new) = self
+            .membership
+            .register(registration, lost, recovered, strict)?;
         let process = row.process();
         if new {
-            if let Some(before) = before.filter(|before| before.store != r.store) {
-                self.forget_eligible(before, changes);
+            if let Some(old) = old_copy.filter(|old| old.store != registration.store) {
+                self.forget_eligible(old, changes);
             }
-            if let Some(revision) = r.forgot_by {
-                let ended = self
-                    .sessions
-                    .end_if_unremembered(revision, changes.revision);
-                for (client, session) in ended {
+            if let Some(revision) = registration.forgot_by {
+                let closed = self.sessions.close_all_if_lost(revision, changes.revision);
+                for (client, session) in closed {
                     changes.push(Changed::Session(client, session));
                 }
             }
@@ -66,7 +74,7 @@ impl Tables {
         changes.push(Changed::Node(row));
     }
 
-    fn living_node(&self, node: NodeId) -> Result<NodeRow, Refusal> {
+    fn unremoved_node(&self, node: NodeId) -> Result<NodeRow, Refusal> {
         let row = self.node(node).filter(|n| n.state != NodeState::Removed);
         row.cloned().ok_or_else(|| Refusal::NotFound {
             what: format!("node {node}"),
@@ -80,7 +88,7 @@ impl Tables {
         state: NodeState,
         changes: &mut Changes,
     ) -> CommandResult {
-        let mut row = self.living_node(node)?;
+        let mut row = self.unremoved_node(node)?;
         expect_revision(Some(revision), row.revision)?;
         let allowed = match state {
             NodeState::Up => !row.drain,
@@ -95,7 +103,7 @@ impl Tables {
             row.state = state;
             self.set_node(row, changes);
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
     pub(super) fn report_exit(
@@ -105,7 +113,7 @@ impl Tables {
         launch: &LaunchId,
         changes: &mut Changes,
     ) -> CommandResult {
-        let mut row = self.living_node(node)?;
+        let mut row = self.unremoved_node(node)?;
         let exact = row.incarnation == incarnation && row.launch == *launch;
         let ended = exact.then_some(incarnation);
         let Some(incarnation) = ended else {
@@ -116,7 +124,7 @@ impl Tables {
             row.state = NodeState::Down;
             self.set_node(row, changes);
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
     pub(super) fn drain(
@@ -125,7 +133,7 @@ impl Tables {
         drain: bool,
         changes: &mut Changes,
     ) -> CommandResult {
-        let mut row = self.living_node(node)?;
+        let mut row = self.unremoved_node(node)?;
         if row.drain != drain {
             row.drain = drain;
             if matches!(row.state, NodeState::Up | NodeState::Draining) {
@@ -133,7 +141,7 @@ impl Tables {
             }
             self.set_node(row, changes);
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
     pub(super) fn remove_node(&mut self, node: NodeId, changes: &mut Changes) -> CommandResult {
@@ -141,22 +149,22 @@ impl Tables {
             .node(node)
             .is_some_and(|n| n.state == NodeState::Removed)
         {
-            return self.done(changes);
+            return self.done_answer(changes);
         }
-        let mut row = self.living_node(node)?;
-        let holds = |c: CopyId| c.node == node;
-        let named = |s: &ShardRow| {
-            s.copies().any(holds)
+        let mut row = self.unremoved_node(node)?;
+        let is_on_node = |c: CopyId| c.node == node;
+        let names_node = |s: &ShardRow| {
+            s.copies().any(is_on_node)
                 || s.open_cuts
                     .iter()
-                    .any(|c| c.stores.iter().any(|s| holds(*s)))
+                    .any(|c| c.stores.iter().any(|s| is_on_node(*s)))
         };
-        if self.naming.shards.values().any(named) {
+        if self.naming.shards.values().any(names_node) {
             let why = "shards name copies of the node: drain it first, or declare its store lost";
             return Err(not_allowed(why));
         }
         row.state = NodeState::Removed;
         self.set_node(row, changes);
-        self.done(changes)
+        self.done_answer(changes)
     }
 }

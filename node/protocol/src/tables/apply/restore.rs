@@ -1,19 +1,20 @@
-//! Commands that put the tables of a backup into a cluster without namespaces.
+//! Applies the commands that restore the tables of a backup into a cluster without namespaces.
 //!
-//! The lost cluster may have gone further than the backup knows, and its clients go on here. So revisions and ids go on far above, and
-//! each shard begins with a failover to an epoch that it cannot have reached. Shards and namespaces keep their ids, because records and
-//! the fingerprints of requests bear them.
+//! The lost cluster may have run on after the backup, and its clients continue with this cluster. So revisions and ids
+//! resume far above the backup's, and each shard starts with a failover to an epoch that it cannot have reached. Shards
+//! and namespaces keep their ids, because records and request fingerprints contain them.
 //!
-//! A backup may be restored more than once, and clients have log positions and revisions of each time. So epochs and revisions go by the
-//! time of the restore, as those of a recovery do (`recovery/epochs.rs`). The revisions of a cluster that was itself restored or recovered
-//! may be ahead of the time. Then the time says how far beyond them a restore begins.
+//! A backup may be restored more than once, and clients hold log positions and revisions from each restore. So epochs
+//! and revisions are derived from the time of the restore, as in a recovery (`recovery/epochs.rs`). The revisions of a
+//! cluster that was itself restored or recovered may be ahead of that time. The time then determines the offset above
+//! them.
 
 use super::Changes;
 use crate::tables::answers::CommandResult;
 use crate::tables::naming::Namespace;
-use crate::tables::recovery::{REVISIONS, REVISIONS_PER_MS, UNKNOWN};
+use crate::tables::recovery::{REVISION_MARGIN, REVISIONS_PER_MS, UNKNOWN_MARGIN};
 use crate::tables::refusal::{Refusal, check_name, invalid, not_allowed};
-use crate::tables::row::{Begun, ShardRow};
+use crate::tables::row::{PendingFailover, ShardRow};
 use crate::tables::saved::{RestoreStep, RestoredRow};
 use crate::tables::sessions::{Session, SessionState};
 use crate::tables::state::Tables;
@@ -23,10 +24,11 @@ use understudy_proto::ids::{
     ClientId, Epoch, Incarnation, NamespaceId, ProcessId, Revision, ShardId,
 };
 
-/// Epochs that the lost cluster may have had beyond those of the backup.
-pub(in crate::tables) const EPOCHS: u64 = 1 << 32;
-/// No cluster numbers so far. What is added to a number below does not overflow, however often a cluster is restored.
-pub(in crate::tables) const NUMBERS_MAX: u64 = 1 << 62;
+/// The margin for epochs that the lost cluster may have used beyond those of the backup.
+pub(in crate::tables) const EPOCH_MARGIN: u64 = 1 << 32;
+/// An upper bound that no real counter reaches. Adding margins to a number below it cannot overflow, however often a
+/// cluster is restored.
+pub(in crate::tables) const COUNTER_MAX: u64 = 1 << 62;
 
 impl Tables {
     pub(super) fn restore(&mut self, step: &RestoreStep, changes: &mut Changes) -> CommandResult {
@@ -53,91 +55,92 @@ impl Tables {
                     last_shard.0,
                     *registration_floor_ms,
                 ];
-                if numbers.iter().any(|number| *number > NUMBERS_MAX) {
+                if numbers.iter().any(|number| *number > COUNTER_MAX) {
                     return Err(invalid("part", "has numbers that no cluster reaches"));
                 }
-                let beyond = Revision(revision.0 + REVISIONS);
-                changes.revision = changes.revision.max(beyond);
+                let minimum = Revision(revision.0 + REVISION_MARGIN);
+                changes.revision = changes.revision.max(minimum);
                 self.reserve(*last_namespace, *last_shard);
                 if self.is_strict() {
                     let by_time = self.clock_ms().saturating_mul(REVISIONS_PER_MS);
-                    let by_time = match by_time.min(NUMBERS_MAX) {
-                        by_time if by_time >= beyond.0 => by_time,
-                        by_time => beyond.0 + by_time % REVISIONS,
+                    let by_time = match by_time.min(COUNTER_MAX) {
+                        by_time if by_time >= minimum.0 => by_time,
+                        by_time => minimum.0 + by_time % REVISION_MARGIN,
                     };
                     changes.revision = changes.revision.max(Revision(by_time));
-                    // Clients may have log positions of shards that the lost cluster deleted, or placed after the backup.
-                    self.naming.spend_forgotten_epochs(changes.revision);
+                    // Clients may hold log positions of shards that the lost cluster deleted, or placed after the
+                    // backup.
+                    self.naming.skip_unrecorded_epochs(changes.revision);
                 }
                 self.naming.restore = Some(changes.revision);
                 let sessions = &mut self.sessions;
                 sessions.floor_ms = sessions.floor_ms.max(*registration_floor_ms);
                 sessions.clock_ms = sessions.clock_ms.max(sessions.floor_ms + 1);
-                // So that the revision rises.
+                // Rewrite the settings only to advance the revision.
                 self.set_settings(self.settings.clone(), changes)
             }
             RestoreStep::Sessions { restore, clients } => {
-                self.is_newest(*restore)?;
+                self.check_current_restore(*restore)?;
                 for (client, open) in clients {
                     self.restore_session(*client, *open, changes);
                 }
-                self.done(changes)
+                self.done_answer(changes)
             }
             RestoreStep::Owners { restore, owners } => {
-                self.is_newest(*restore)?;
+                self.check_current_restore(*restore)?;
                 for (client, owner) in owners {
                     self.restore_owner(*client, owner, changes);
                 }
-                self.done(changes)
+                self.done_answer(changes)
             }
             RestoreStep::Bindings { restore, bindings } => {
-                self.is_newest(*restore)?;
+                self.check_current_restore(*restore)?;
                 for (name, endpoints, lease_ms) in bindings {
                     self.bind(name, endpoints, *lease_ms, None, changes)?;
                 }
-                self.done(changes)
+                self.done_answer(changes)
             }
             RestoreStep::Grants {
                 restore,
                 by,
                 grants,
             } => {
-                self.is_newest(*restore)?;
+                self.check_current_restore(*restore)?;
                 self.restore_grants(by, grants, changes)?;
-                self.done(changes)
+                self.done_answer(changes)
             }
             RestoreStep::Namespaces {
                 restore,
                 copies,
                 namespaces,
             } => {
-                self.is_newest(*restore)?;
+                self.check_current_restore(*restore)?;
                 self.check_restored(copies, namespaces)?;
                 for (namespace, rows) in namespaces {
                     self.restore_namespace(namespace, rows, copies, changes);
                 }
                 self.naming.restore = None;
-                self.done(changes)
+                self.done_answer(changes)
             }
         }
     }
 
-    fn is_newest(&self, restore: Revision) -> Result<(), Refusal> {
+    fn check_current_restore(&self, restore: Revision) -> Result<(), Refusal> {
         match self.naming.restore == Some(restore) {
             true => Ok(()),
             false => Err(not_allowed("another restore began since")),
         }
     }
 
-    /// Begun twice, it reserves no more.
+    /// Moves the id counters past all ids that the lost cluster may have assigned. Idempotent.
     fn reserve(&mut self, namespace: NamespaceId, shard: ShardId) {
         let naming = &mut self.naming;
-        let namespace = NamespaceId(namespace.0 + UNKNOWN);
+        let namespace = NamespaceId(namespace.0 + UNKNOWN_MARGIN);
         naming.last_namespace = naming.last_namespace.max(namespace);
-        naming.last_shard = naming.last_shard.max(ShardId(shard.0 + UNKNOWN));
+        naming.last_shard = naming.last_shard.max(ShardId(shard.0 + UNKNOWN_MARGIN));
     }
 
-    /// An id that ended there has ended here, too.
+    /// Restores one session. A session that is closed in the backup is closed here too.
     fn restore_session(&mut self, client: ClientId, open: bool, changes: &mut Changes) {
         let known = self.sessions.rows.get(&client);
         if known.is_some_and(|row| open || row.state == SessionState::Closed) {
@@ -157,7 +160,7 @@ impl Tables {
         changes.push(Changed::Session(client, row));
     }
 
-    /// Of a session that the restore brought. One that was opened here is whose it is.
+    /// Sets the owner of a restored session. A session that already has an owner keeps it.
     fn restore_owner(&mut self, client: ClientId, owner: &str, changes: &mut Changes) {
         let known = self.sessions.rows.get_mut(&client);
         if let Some(row) = known.filter(|row| row.owner.is_none()) {
@@ -167,7 +170,8 @@ impl Tables {
         }
     }
 
-    /// Before anything is changed. Copies of a process that ended may have been deleted by now.
+    /// Validates the last step before anything changes. If a process has ended, its restored replicas may have been
+    /// deleted.
     fn check_restored(
         &self,
         copies: &[ProcessId],
@@ -188,22 +192,22 @@ impl Tables {
             let is_new = names.insert(&namespace.name) && ids.insert(namespace.id);
             let first = namespace.first_shard;
             let is_new = is_new && shards.insert(first, namespace.shards).is_none();
-            let may_be = |row: &RestoredRow| {
+            let is_valid = |row: &RestoredRow| {
                 let placed = row.0 == Epoch::ZERO || copies.get(row.1 as usize).is_some();
-                placed && row.0.0 <= NUMBERS_MAX
+                placed && row.0.0 <= COUNTER_MAX
             };
-            let fits = rows.len() == namespace.shards as usize && rows.iter().all(may_be);
+            let fits = rows.len() == namespace.shards as usize && rows.iter().all(is_valid);
             if !is_new || !fits || namespace.id > self.naming.last_namespace {
                 return Err(foreign_shards());
             }
         }
-        let mut before = ShardId::ZERO;
+        let mut previous = ShardId::ZERO;
         for (first, count) in shards {
             let last = ShardId(first.0.saturating_add(u64::from(count)).saturating_sub(1));
-            if first <= before || last < first || last > self.naming.last_shard {
+            if first <= previous || last < first || last > self.naming.last_shard {
                 return Err(foreign_shards());
             }
-            before = last;
+            previous = last;
         }
         Ok(())
     }
@@ -223,10 +227,10 @@ impl Tables {
         for (shard, restored) in namespace.shard_ids().zip(rows) {
             let mut row = restored_row(&namespace, *restored, copies);
             if let Some(begun) = row.begun.as_mut().filter(|_| self.is_strict()) {
-                begun.epoch = of_its_time(begun.epoch, self.clock_ms());
+                begun.epoch = timestamped_epoch(begun.epoch, self.clock_ms());
             }
             row.revision = changes.revision;
-            let faults = row.faults();
+            let faults = row.violations();
             assert!(faults.is_empty(), "shard {shard}: {faults:?} in {row:?}");
             let reused = self.naming.shards.insert(shard, row.clone());
             assert!(reused.is_none(), "shard {shard} exists already");
@@ -238,17 +242,18 @@ impl Tables {
     }
 }
 
-/// The first epoch from `least` on whose lower part is that second.
-fn of_its_time(least: Epoch, now_ms: u64) -> Epoch {
-    let second = (UNKNOWN + now_ms / 1_000) % EPOCHS;
-    Epoch(least.0 + (second + EPOCHS - least.0 % EPOCHS) % EPOCHS)
+/// Returns the first epoch at or above `min` whose low 32 bits encode the current second.
+fn timestamped_epoch(min: Epoch, now_ms: u64) -> Epoch {
+    let second = (UNKNOWN_MARGIN + now_ms / 1_000) % EPOCH_MARGIN;
+    Epoch(min.0 + (second + EPOCH_MARGIN - min.0 % EPOCH_MARGIN) % EPOCH_MARGIN)
 }
 
 fn foreign_shards() -> Refusal {
     invalid("shards", "are not those of the backup")
 }
 
-/// The copy is named as the primary of a process that never was, so that nobody acts before it is promoted.
+/// Builds a restored shard's row. The primary is a placeholder (incarnation zero), so that no process acts before the
+/// promotion.
 fn restored_row(namespace: &Namespace, restored: RestoredRow, copies: &[ProcessId]) -> ShardRow {
     let RestoredRow(epoch, copy, forced) = restored;
     let mut row = ShardRow::new(namespace.id, namespace.settings.row_min_in_sync());
@@ -261,10 +266,10 @@ fn restored_row(namespace: &Namespace, restored: RestoredRow, copies: &[ProcessI
         incarnation: Incarnation::ZERO,
         ..process
     });
-    row.begin_in_sync();
+    row.init_in_sync();
     row.forced = forced.then_some(epoch);
-    row.begun = Some(Begun {
-        epoch: Epoch(epoch.0 + EPOCHS),
+    row.begun = Some(PendingFailover {
+        epoch: Epoch(epoch.0 + EPOCH_MARGIN),
         preferred: Some(process.copy()),
         forced: None,
         uncertain: false,

@@ -1,4 +1,5 @@
-//! Commands about clients' sessions, the tables' clock, and bindings.
+//! Applies the commands about client sessions, the tables' replicated clock, and bindings (service names with their
+//! endpoints).
 
 use super::{Changes, expect_revision};
 use crate::tables::answers::CommandResult;
@@ -9,7 +10,7 @@ use crate::tables::watch::Changed;
 use understudy_proto::ids::{ClientId, Revision};
 use understudy_proto::limits::{BINDINGS_BYTES_MAX, SESSIONS_MAX};
 
-fn bounded(clients: &[ClientId]) -> Result<(), Refusal> {
+fn check_batch_size(clients: &[ClientId]) -> Result<(), Refusal> {
     if clients.len() <= RENEWALS_MAX {
         return Ok(());
     }
@@ -65,7 +66,7 @@ impl Tables {
     }
 
     pub(super) fn renew_sessions(&mut self, clients: &[ClientId]) -> CommandResult {
-        bounded(clients)?;
+        check_batch_size(clients)?;
         self.sessions.renew(clients);
         Ok(Answer::Done {
             revision: self.revision,
@@ -77,7 +78,7 @@ impl Tables {
         clients: &[ClientId],
         changes: &mut Changes,
     ) -> CommandResult {
-        bounded(clients)?;
+        check_batch_size(clients)?;
         for (client, row) in self.sessions.expire(clients, changes.revision) {
             changes.push(Changed::Session(client, row));
         }
@@ -101,7 +102,7 @@ impl Tables {
         }
         let floor = self.sessions.floor_ms;
         if step {
-            self.sessions.forgive(to - from);
+            self.sessions.extend_all(to - from);
         }
         self.sessions.raise_clock(to);
         assert!(self.sessions.floor_ms >= floor, "the floor never falls");
@@ -111,7 +112,7 @@ impl Tables {
         for name in self.bindings.expire(to) {
             changes.push(Changed::Unbound(name));
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
     pub(super) fn bind(
@@ -122,9 +123,9 @@ impl Tables {
         revision: Option<Revision>,
         changes: &mut Changes,
     ) -> CommandResult {
-        let have = self.binding(name).map_or(Revision::ZERO, |b| b.revision);
-        expect_revision(revision, have)?;
-        if self.is_strict() && !self.bindings.have_room(name, endpoints) {
+        let current = self.binding(name).map_or(Revision::ZERO, |b| b.revision);
+        expect_revision(revision, current)?;
+        if self.is_strict() && !self.bindings.has_space_for(name, endpoints) {
             return Err(Refusal::TooMany {
                 field: "bytes of all bindings".to_string(),
                 limit: BINDINGS_BYTES_MAX as u64,
@@ -137,7 +138,7 @@ impl Tables {
             self.bindings.rows.insert(name.to_string(), binding.clone());
             changes.push(Changed::Bound(name.to_string(), binding));
         }
-        self.done(changes)
+        self.done_answer(changes)
     }
 
     pub(super) fn unbind(
@@ -154,6 +155,6 @@ impl Tables {
         expect_revision(revision, binding.revision)?;
         self.bindings.rows.remove(name);
         changes.push(Changed::Unbound(name.to_string()));
-        self.done(changes)
+        self.done_answer(changes)
     }
 }

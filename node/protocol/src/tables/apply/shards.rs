@@ -1,4 +1,4 @@
-//! Commands about namespaces and the rows of their shards.
+//! Applies the commands about namespaces and the rows of their shards.
 
 use super::{Changes, expect_revision};
 use crate::tables::answers::CommandResult;
@@ -7,7 +7,7 @@ use crate::tables::forced::Forced;
 use crate::tables::membership::NodeState;
 use crate::tables::naming::{Namespace, NamespaceChange, NamespaceSettings};
 use crate::tables::refusal::{Refusal, invalid, not_allowed};
-use crate::tables::row::Surroundings;
+use crate::tables::row::RowContext;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
 use std::collections::BTreeSet;
@@ -59,7 +59,7 @@ impl Tables {
         changes: &mut Changes,
     ) -> CommandResult {
         let namespace = self.known_namespace(name)?;
-        let settings = change.clone().over(namespace.settings.clone());
+        let settings = change.clone().apply_to(namespace.settings.clone());
         self.set_namespace(namespace, &settings, changes)
     }
 
@@ -79,8 +79,8 @@ impl Tables {
             self.set_min_in_sync(&namespace, settings, changes);
             namespace.settings = settings.clone();
             namespace.revision = changes.revision;
-            let copy = namespace.clone();
-            self.naming.namespaces.insert(namespace.id, copy);
+            let stored = namespace.clone();
+            self.naming.namespaces.insert(namespace.id, stored);
             changes.push(Changed::Namespace(namespace.clone()));
         }
         Ok(Answer::Namespace(Box::new(namespace)))
@@ -106,7 +106,7 @@ impl Tables {
         }
     }
 
-    /// A copy whose store is gone does not come back as what it was.
+    /// Removes a replica whose store was replaced from all eligible sets, because its data will not return.
     pub(super) fn forget_eligible(&mut self, copy: CopyId, changes: &mut Changes) {
         for (shard, row) in &mut self.naming.shards {
             if row.eligible.remove(&copy) {
@@ -129,11 +129,11 @@ impl Tables {
         self.naming.namespaces.remove(&namespace.id);
         self.naming.names.remove(name);
         changes.push(Changed::NamespaceDeleted(namespace.id));
-        self.revoke_of_namespace(name, changes);
-        self.done(changes)
+        self.revoke_namespace_grants(name, changes);
+        self.done_answer(changes)
     }
 
-    pub(super) fn change_entries(
+    pub(super) fn change_rows(
         &mut self,
         list: &[RowChange],
         changes: &mut Changes,
@@ -147,7 +147,7 @@ impl Tables {
         let mut applied = 0;
         let mut refused = None;
         for change in list {
-            match self.change_entry(change, changes) {
+            match self.change_row(change, changes) {
                 Ok(()) => applied += 1,
                 Err(why) => refused = refused.or(Some((change.shard, Box::new(why)))),
             }
@@ -155,7 +155,7 @@ impl Tables {
         Ok(Answer::Entries { applied, refused })
     }
 
-    fn change_entry(&mut self, change: &RowChange, changes: &mut Changes) -> Result<(), Refusal> {
+    fn change_row(&mut self, change: &RowChange, changes: &mut Changes) -> Result<(), Refusal> {
         let shard = change.shard;
         let Some(old) = self.naming.shards.get(&shard) else {
             return Err(Refusal::NotFound {
@@ -163,24 +163,24 @@ impl Tables {
             });
         };
         expect_revision(Some(change.revision), old.revision)?;
-        self.check_copies_are_of_known_nodes(&change.op)?;
+        self.check_op_targets(&change.op)?;
         let mut new = old.clone();
         let namespace = self.naming.namespaces.get(&old.namespace);
-        let around = Surroundings {
+        let ctx = RowContext {
             min_in_sync: namespace.and_then(|it| it.settings.row_min_in_sync()),
             lost: &self.naming.lost,
             present: &|copy| self.is_present(copy),
             first_epoch: self.naming.spent_epoch.next(),
             strict: self.is_strict(),
         };
-        new.change(&change.op, around)?;
+        new.change(&change.op, ctx)?;
         if let RowOp::Promote { promoted, last, .. } = &change.op
             && self.is_strict()
         {
-            new.cut_where_logs_part(old, promoted.copy(), *last);
+            new.lower_divergence_points(old, promoted.copy(), *last);
         }
         new.revision = changes.revision;
-        let faults = new.faults();
+        let faults = new.violations();
         assert!(faults.is_empty(), "shard {shard}: {faults:?} in {new:?}");
         assert!(new.epoch >= old.epoch, "the epoch of shard {shard} falls");
         assert!(
@@ -212,24 +212,25 @@ impl Tables {
         new.revision = changes.revision;
         self.naming.shards.insert(shard, new.clone());
         changes.push(Changed::Shard(shard, new));
-        self.done(changes)
+        self.done_answer(changes)
     }
 
-    /// Whether a node that was not removed has that store now, and no person declared it lost.
+    /// Whether the store is the current store of a node that was not removed, and is not declared lost.
     pub(crate) fn is_present(&self, copy: CopyId) -> bool {
         let row = self.node(copy.node);
         let stays = row.is_some_and(|node| node.state != NodeState::Removed);
         stays && self.process_of(copy).is_some() && !self.is_lost(copy)
     }
 
-    /// A copy gets a role only at a node that has its store now; a process acts only while it is the newest.
-    fn check_copies_are_of_known_nodes(&self, op: &RowOp) -> Result<(), Refusal> {
-        let present = |copy: CopyId| match self.is_present(copy) {
+    /// Checks that a replica gets a role only on a node's current store, and that only a node's newest process becomes
+    /// primary.
+    fn check_op_targets(&self, op: &RowOp) -> Result<(), Refusal> {
+        let check_present = |copy: CopyId| match self.is_present(copy) {
             true => Ok(()),
             false => Err(not_allowed("no node has that store now")),
         };
-        let newest = |process: ProcessId| {
-            present(process.copy())?;
+        let check_newest = |process: ProcessId| {
+            check_present(process.copy())?;
             let current = self.process_of(process.copy()) == Some(process);
             if current && !self.has_ended(process) {
                 Ok(())
@@ -242,8 +243,8 @@ impl Tables {
                 primary,
                 secondaries,
             } => {
-                newest(*primary)?;
-                secondaries.iter().try_for_each(|c| present(*c))?;
+                check_newest(*primary)?;
+                secondaries.iter().try_for_each(|c| check_present(*c))?;
                 let nodes = secondaries.iter().map(|c| c.node).chain([primary.node]);
                 let distinct: BTreeSet<NodeId> = nodes.collect();
                 if distinct.len() <= secondaries.len() {
@@ -251,11 +252,11 @@ impl Tables {
                 }
                 Ok(())
             }
-            RowOp::Promote { promoted, .. } => newest(*promoted),
+            RowOp::Promote { promoted, .. } => check_newest(*promoted),
             RowOp::AddJoining { copy, .. }
             | RowOp::Complete { copy, .. }
             | RowOp::AddInSync { copy, .. }
-            | RowOp::AddWitness { copy, .. } => present(*copy),
+            | RowOp::AddWitness { copy, .. } => check_present(*copy),
             _ => Ok(()),
         }
     }

@@ -1,10 +1,12 @@
-//! Whether the tables that a node followed are newer than the folder's.
+//! In a recovery of lost managers, decides whether a node's cached tables are newer than the *base* tables, which come
+//! from a manager's directory.
 //!
-//! Both have only what was committed, so the higher version is the newer one, unless the folder's managers were set back to an earlier
-//! state and went on from there before a node told them so. They gave revisions a second time. If the node has a change that the folder
-//! does not, the two have parted, and the node's tables count: the copies went by them.
+//! Both hold only committed changes, so normally the higher version is newer. The exception is managers that were
+//! rolled back and continued before a node alerted them: they issued some revisions twice. If the node has a change
+//! that the base tables lack, the histories have diverged. The node's tables then win, because the replicas acted on
+//! them.
 
-use super::KnownTables;
+use super::CachedTables;
 use crate::tables::sessions::SessionState;
 use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
@@ -12,86 +14,94 @@ use std::collections::BTreeSet;
 use understudy_proto::ids::{ClientId, Revision};
 
 impl Tables {
-    pub(super) fn is_older_than(&self, known: &KnownTables) -> bool {
+    pub(super) fn is_older_than(&self, cached: &CachedTables) -> bool {
         let own = self.version();
-        // A recovery by an earlier version has no number, but it keeps no change of the time before.
-        let is_near = known.recovery == own.recovery && self.changes_after(known.revision).is_ok();
-        known.version() > own || (is_near && self.parts_from(known))
+        // A recovery by an earlier version has no number, but it also keeps no earlier changes.
+        let is_comparable =
+            cached.recovery == own.recovery && self.changes_after(cached.revision).is_ok();
+        cached.version() > own || (is_comparable && self.diverges_from(cached))
     }
 
-    /// Of nodes and namespaces only what every version keeps is compared.
-    fn parts_from(&self, known: &KnownTables) -> bool {
-        let mut shards = known.shards.iter();
-        let mut nodes = known.nodes.iter();
-        let mut namespaces = known.namespaces.iter();
-        let mut sessions = known.sessions.iter();
-        let (settings, access) = (known.settings.as_ref(), known.access.as_ref());
+    /// Whether the histories have diverged. For nodes and namespaces, only the fields that every version keeps are
+    /// compared.
+    fn diverges_from(&self, cached: &CachedTables) -> bool {
+        let mut shards = cached.shards.iter();
+        let mut nodes = cached.nodes.iter();
+        let mut namespaces = cached.namespaces.iter();
+        let mut sessions = cached.sessions.iter();
+        let (settings, access) = (cached.settings.as_ref(), cached.access.as_ref());
         shards.any(|(shard, row)| {
-            let is_it =
+            let is_match =
                 |it: &Changed| matches!(it, Changed::Shard(id, it) if id == shard && it == row);
-            self.shard(*shard) != Some(row) && self.lacks(row.revision, is_it)
+            self.shard(*shard) != Some(row) && self.lacks_change(row.revision, is_match)
         }) || nodes.any(|node| {
             let same = (node.process(), node.state);
-            let is_it =
+            let is_match =
                 |it: &Changed| matches!(it, Changed::Node(it) if (it.process(), it.state) == same);
-            self.lacks(node.revision, is_it)
+            self.lacks_change(node.revision, is_match)
         }) || namespaces.any(|namespace| {
             let same = (namespace.id, &namespace.name);
-            let is_it =
+            let is_match =
                 |it: &Changed| matches!(it, Changed::Namespace(it) if (it.id, &it.name) == same);
-            self.lacks(namespace.revision, is_it)
-        }) || sessions.any(|(client, open)| !open && self.lacks_end(*client))
-            || self.lacks_forgotten_end(known)
-            || self.lacks_deletion(known)
-            || self.deleted_alone(known)
+            self.lacks_change(namespace.revision, is_match)
+        }) || sessions.any(|(client, open)| !open && self.lacks_close(*client))
+            || self.lacks_dropped_close(cached)
+            || self.lacks_deletion(cached)
+            || self.has_extra_deletion(cached)
             || settings.is_some_and(|it| it.revision > self.settings.revision)
             || access.is_some_and(|it| it.revision > self.access.revision)
     }
 
-    /// Whether the changes of that revision are kept, and that one is not among them.
-    fn lacks(&self, revision: Revision, is_it: impl Fn(&Changed) -> bool) -> bool {
+    /// Whether the history still covers the revision, and has no matching change in it.
+    fn lacks_change(&self, revision: Revision, is_match: impl Fn(&Changed) -> bool) -> bool {
         let before = revision.0.checked_sub(1).map(Revision);
-        let kept = before.and_then(|before| self.changes_after(before).ok());
-        kept.is_some_and(|changes| {
+        let history = before.and_then(|before| self.changes_after(before).ok());
+        history.is_some_and(|changes| {
             let mut changes = changes.take_while(|change| change.revision == revision);
-            !changes.any(|change| is_it(&change.what))
+            !changes.any(|change| is_match(&change.what))
         })
     }
 
-    /// A deletion leaves no row. But on one branch the node has every namespace that has not changed since its revision.
-    fn lacks_deletion(&self, known: &KnownTables) -> bool {
-        let kept: BTreeSet<_> = known.namespaces.iter().map(|it| it.id).collect();
+    /// Whether the node saw a deletion that these tables lack. A deletion leaves no row, but with a shared history the
+    /// node has every namespace that is unchanged since its revision.
+    fn lacks_deletion(&self, cached: &CachedTables) -> bool {
+        let cached_ids: BTreeSet<_> = cached.namespaces.iter().map(|it| it.id).collect();
         self.namespaces()
-            .any(|it| it.revision <= known.revision && !kept.contains(&it.id))
+            .any(|it| it.revision <= cached.revision && !cached_ids.contains(&it.id))
     }
 
-    /// And it has none that was deleted up to its revision.
-    fn deleted_alone(&self, known: &KnownTables) -> bool {
-        let later = self.changes_after(known.revision).into_iter().flatten();
+    /// Whether only these tables saw a deletion. With a shared history the node has no namespace that was deleted up to
+    /// its revision.
+    fn has_extra_deletion(&self, cached: &CachedTables) -> bool {
+        let later = self.changes_after(cached.revision).into_iter().flatten();
         let deleted_later = later.filter_map(|change| match change.what {
             Changed::NamespaceDeleted(id) => Some(id),
             _ => None,
         });
         let deleted_later: BTreeSet<_> = deleted_later.collect();
-        let mut ids = known.namespaces.iter().map(|it| it.id);
+        let mut ids = cached.namespaces.iter().map(|it| it.id);
         ids.any(|id| self.namespace(id).is_none() && !deleted_later.contains(&id))
     }
 
-    /// No session opens again, and none is forgotten before the floor has passed it. An open one shows nothing: the node that registered it
-    /// knows it before its tables do, and the folder may be between the two.
-    fn lacks_end(&self, client: ClientId) -> bool {
+    /// Whether these tables lack the closing of a session that the node saw closed. Sessions never reopen, and are kept
+    /// until the floor passes them. An open session proves nothing: the registering node knows it before its tables do,
+    /// and the base tables may date from in between.
+    fn lacks_close(&self, client: ClientId) -> bool {
         match self.session(client) {
             Some(row) => row.state == SessionState::Open,
             None => client.unix_ms() > self.registration_floor_ms(),
         }
     }
 
-    /// A node forgets an end when its floor has passed the id. But on one branch it has every session that is open since its revision.
-    fn lacks_forgotten_end(&self, known: &KnownTables) -> bool {
-        let kept: BTreeSet<_> = known.sessions.iter().map(|(client, _)| client).collect();
+    /// Whether the node has already dropped a session that is open here. A node drops a closed session when its floor
+    /// passes the id. With a shared history it has every session that has been open since its revision.
+    fn lacks_dropped_close(&self, cached: &CachedTables) -> bool {
+        let cached_ids: BTreeSet<_> = cached.sessions.iter().map(|(client, _)| client).collect();
         self.sessions().iter().any(|(client, row)| {
-            let was_open = row.state == SessionState::Open && row.revision <= known.revision;
-            was_open && client.unix_ms() <= known.registration_floor_ms && !kept.contains(client)
+            let was_open = row.state == SessionState::Open && row.revision <= cached.revision;
+            was_open
+                && client.unix_ms() <= cached.registration_floor_ms
+                && !cached_ids.contains(client)
         })
     }
 }

@@ -1,91 +1,99 @@
-//! Which client ids may go on after a recovery.
+//! Decides which client sessions survive a recovery of lost managers. The *base* tables come from a manager's
+//! directory. A store is *missing* if it did not respond, or was replaced, and may have unknown data.
 //!
-//! A shard forgets all requests of a client whose session has ended, and notes the revision of the tables that said so. From then on only
-//! the tables keep these requests from running again, and recovered tables pass for newer than any. So if a shard forgot by later tables
-//! than anybody remembers, nobody can tell whose session it was: all sessions end, and no id of the time before is registered again.
+//! When a session closes, a shard deletes the client's dedup entries and records the revision of the tables
+//! (`forgot_by`). From then on only the tables keep those requests from running again, and recovered tables count as
+//! newer than all others. If a shard recorded a later revision than any surviving tables have, the closed session
+//! cannot be identified. So all sessions are closed, and no earlier client id may register again.
 //!
-//! A store that is missing tells of that when it registers, which is before any of its copies can be promoted. So the tables keep which
-//! revisions nobody remembered, and the sessions end then. A node has that change before it has the row of the promotion.
-//! A process that a later recovery takes in as it runs never registers, so that recovery looks at what its store forgot.
-//! Nodes are not told which revisions these are. So with a folder from before a recovery all revisions before that one count as such.
+//! A missing store reports its `forgot_by` when it registers, which is before any of its replicas can be promoted. So
+//! the tables keep the ranges of lost revisions, and close the sessions if a store reports a revision in such a range.
+//! A node receives that change before the promotion. A process that keeps running through a later recovery never
+//! registers, so that recovery checks the store itself. Nodes are not sent the ranges. So if the base tables predate a
+//! recovery, all revisions before that recovery count as lost.
 //!
-//! Only what a node followed counts as remembered. The folder's later revisions may be those of managers that were set back, and a session
-//! may have ended when one of them was given first (`branch`).
+//! Only revisions that a node has cached count as surviving. Later revisions of the base tables may come from
+//! rolled-back managers, and a session may have been closed when such a revision was first issued (`branch`).
 
-use super::{Inventories, Inventory, KnownTables};
-use crate::tables::sessions::{Session, SessionState, Unremembered};
+use super::{CachedTables, Inventories, Inventory};
+use crate::tables::sessions::{LostRevisions, Session, SessionState};
 use crate::tables::state::Tables;
 use std::collections::BTreeMap;
 use understudy_proto::ids::{ClientId, Revision};
 
-/// Recoveries of which the tables keep what nobody remembered; the oldest are forgotten.
-const UNREMEMBERED_MAX: usize = 64;
+/// The maximum number of recoveries whose range of lost revisions is kept. The oldest is dropped first.
+const LOST_RANGES_MAX: usize = 64;
 
 impl Tables {
-    pub(super) fn take_over_sessions(&mut self, known: &KnownTables) {
+    pub(super) fn adopt_sessions(&mut self, cached: &CachedTables) {
         let clock = self.sessions.clock_ms;
-        let open: BTreeMap<ClientId, bool> = known.sessions.iter().copied().collect();
+        let open: BTreeMap<ClientId, bool> = cached.sessions.iter().copied().collect();
         for (client, row) in &mut self.sessions.rows {
-            // What later tables do not have any more ended, and was forgotten since.
+            // A session that the newer tables lack was closed and then dropped.
             if !open.get(client).copied().unwrap_or(false) {
                 row.state = SessionState::Closed;
             }
         }
-        let mut owners: BTreeMap<ClientId, Box<str>> = known.owners.iter().cloned().collect();
+        let mut owners: BTreeMap<ClientId, Box<str>> = cached.owners.iter().cloned().collect();
         for (client, open) in open {
             self.sessions.rows.entry(client).or_insert(Session {
                 state: match open {
                     true => SessionState::Open,
                     false => SessionState::Closed,
                 },
-                revision: known.revision,
+                revision: cached.revision,
                 registered_ms: clock,
                 active_ms: clock,
                 owner: owners.remove(&client),
             });
         }
         let floor = &mut self.sessions.floor_ms;
-        *floor = known.registration_floor_ms.max(*floor);
+        *floor = cached.registration_floor_ms.max(*floor);
     }
 
-    /// These tables are the newest that anybody remembers. The last recovery gave its revision to all nodes and to the settings, so none of
-    /// them has a lower one. That covers what the folder has noted, too.
-    pub(super) fn doubt_time_before_last_recovery(
+    /// Marks all revisions before the last recovery as lost, if the base tables predate that recovery. `self` must be
+    /// the newest surviving tables. That recovery gave its revision to all nodes and to the settings, so none has a
+    /// lower one. The range also covers the ranges of the base tables.
+    pub(super) fn mark_earlier_revisions_lost(
         &mut self,
-        folder: &Tables,
-        found: &Inventories,
+        base: &Tables,
+        inputs: &Inventories,
         now_ms: u64,
     ) {
-        let is_doubted = self.is_strict() && found.were_recovered_since(folder);
-        let Some((_, known)) = found.newest.filter(|_| is_doubted) else {
+        let is_stale = self.is_strict() && inputs.were_recovered_since(base);
+        let Some((_, cached)) = inputs.newest.filter(|_| is_stale) else {
             return;
         };
-        let nodes = known.nodes.iter().map(|node| node.revision);
-        let settings = known.settings.iter().map(|settings| settings.revision);
-        self.sessions.unremembered = vec![Unremembered {
+        let nodes = cached.nodes.iter().map(|node| node.revision);
+        let settings = cached.settings.iter().map(|settings| settings.revision);
+        self.sessions.unremembered = vec![LostRevisions {
             after: Revision::ZERO,
-            before: nodes.chain(settings).fold(known.revision, Revision::min),
+            before: nodes.chain(settings).fold(cached.revision, Revision::min),
             at_ms: now_ms,
         }];
     }
 
-    /// These tables are the newest that anybody remembers, and still have their revision. Gives the revision up to which they have every
-    /// end of a session.
-    pub(super) fn end_forgotten_sessions(&mut self, found: &[Inventory], now_ms: u64) -> Revision {
-        for store in found.iter().filter(|it| it.process.is_some()) {
+    /// Closes all sessions if a store saw a session close in a lost revision. Returns the revision up to which no close
+    /// is missing. `self` must be the newest surviving tables, still with their old revision.
+    pub(super) fn close_doubtful_sessions(
+        &mut self,
+        stores: &[Inventory],
+        now_ms: u64,
+    ) -> Revision {
+        for store in stores.iter().filter(|it| it.process.is_some()) {
             self.sessions
-                .end_if_unremembered(store.forgot_by, self.revision);
+                .close_all_if_lost(store.forgot_by, self.revision);
         }
-        let followed = found.iter().filter_map(|it| it.tables.as_ref());
-        let agreed = followed.map(KnownTables::version).max().unwrap_or_default();
-        let agreed = agreed.revision.min(self.revision);
-        let forgot_by = found
+        let cached = stores.iter().filter_map(|it| it.tables.as_ref());
+        let known_upto = cached.map(CachedTables::version).max().unwrap_or_default();
+        let known_upto = known_upto.revision.min(self.revision);
+        let forgot_by = stores
             .iter()
             .map(|it| it.forgot_by)
             .max()
             .unwrap_or_default();
-        if forgot_by <= agreed {
-            return agreed;
+        if forgot_by <= known_upto {
+            return known_upto;
         }
         for row in self.sessions.rows.values_mut() {
             row.state = SessionState::Closed;
@@ -94,34 +102,35 @@ impl Tables {
         forgot_by
     }
 
-    /// Stores are missing, and these tables have their new revision. Managers of earlier versions would not keep it.
-    pub(super) fn note_unremembered(&mut self, after: Revision, now_ms: u64) {
+    /// Records the range of lost revisions when stores are missing. `self` must have its new revision. Skipped if
+    /// managers of earlier versions may exist, because they would drop the range.
+    pub(super) fn record_lost_range(&mut self, after: Revision, now_ms: u64) {
         if !self.is_strict() {
             return;
         }
         let gaps = &mut self.sessions.unremembered;
-        if gaps.len() >= UNREMEMBERED_MAX {
+        if gaps.len() >= LOST_RANGES_MAX {
             gaps.remove(0);
         }
-        gaps.push(Unremembered {
+        gaps.push(LostRevisions {
             after,
             before: self.revision,
             at_ms: now_ms,
         });
     }
 
-    /// A client that wrote and is not in the tables may have ended since: its id is never registered again. Nor is one that a node may
-    /// have forgotten by its floor, which rises without a revision.
+    /// Raises the registration floor above every client id that has written, because an id that the tables lack may
+    /// have been closed. Also raises it to the nodes' floors, which rise without a revision and may have dropped ids.
     pub(super) fn raise_floor(&mut self, inventories: &[Inventory]) {
         let recovery = self.version().recovery;
-        let followed = inventories.iter().filter_map(|found| found.tables.as_ref());
-        let followed = followed.filter(|known| known.recovery == recovery);
-        let floors = followed.map(|known| known.registration_floor_ms);
-        let wrote = inventories.iter().map(|found| found.newest_client_ms);
-        let newest = wrote.chain(floors).max();
+        let cached = inventories.iter().filter_map(|it| it.tables.as_ref());
+        let cached = cached.filter(|tables| tables.recovery == recovery);
+        let floors = cached.map(|tables| tables.registration_floor_ms);
+        let writers = inventories.iter().map(|it| it.newest_client_ms);
+        let newest = writers.chain(floors).max();
         let sessions = &mut self.sessions;
         sessions.floor_ms = sessions.floor_ms.max(newest.unwrap_or_default());
-        // Clients whose id is refused make the next one by this clock.
+        // A client whose id is rejected generates its next id from this clock.
         sessions.clock_ms = sessions.clock_ms.max(sessions.floor_ms + 1);
     }
 }

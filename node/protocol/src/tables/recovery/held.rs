@@ -1,6 +1,7 @@
-//! What a node tells while no manager is there: the copies in its store, and the newest tables that it knows.
+//! A node's inventory for a recovery of the managers: the replicas in its store, and the newest tables that it has
+//! cached.
 
-use super::{Led, SeenTables, TablesVersion};
+use super::{LeaderMark, SeenTables, TablesVersion};
 use crate::features::FeatureLevel;
 use crate::store::{Contents, Saved};
 use crate::tables::{AccessTable, ClusterSettings, Namespace, NodeRow, Registration, ShardRow};
@@ -9,28 +10,28 @@ use understudy_proto::ids::{
     ClientId, ClusterId, CopyId, Epoch, LogPosition, NodeId, ProcessId, Revision, ShardId, StoreId,
 };
 
-/// All that one store holds, as far as new managers have to know it.
+/// The contents of one store, as far as a recovery needs them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inventory {
-    /// `None`, like the node's id: it never joined a cluster.
+    /// `None` if the store never joined a cluster. `node` is then `None` too.
     pub cluster: Option<ClusterId>,
     pub node: Option<NodeId>,
     pub store: StoreId,
-    /// The process that acts for the store. `None`: it waits for managers, or the folder of a stopped node was read. Then no
-    /// process of the store acts as primary or as witness.
+    /// The registered process of the store. `None` if the process is waiting for managers, or a stopped node's
+    /// directory was read. No process of the store then acts as primary or witness.
     pub process: Option<ProcessId>,
-    /// How the process registers; `None`: a folder was read.
+    /// The process's registration. `None` if a stopped node's directory was read.
     pub registration: Option<Registration>,
     pub copies: Vec<HeldCopy>,
-    /// The time in the newest client id that wrote anything here.
+    /// The timestamp of the newest client id that wrote to this store.
     pub newest_client_ms: u64,
-    /// The newest tables by which a copy here found that a session had ended, and forgot its requests.
+    /// The newest revision of the tables based on which a replica here deleted the dedup entries of a closed session.
     pub forgot_by: Revision,
-    pub tables: Option<KnownTables>,
-    /// The process follows these tables; otherwise an earlier one did.
+    pub tables: Option<CachedTables>,
+    /// True if the current process received `tables`, false if an earlier process did.
     pub follows: bool,
-    /// What the store may hold: the lost managers had allowed it.
+    /// The highest level of data that the store may hold, as allowed by the lost managers.
     pub feature_level: FeatureLevel,
 }
 
@@ -40,10 +41,13 @@ impl Inventory {
         self.node.map(|node| CopyId { node, store })
     }
 
-    /// A disk shows a copy until its deletion is written, and no tables that are left need tell of it. `end`: where a log ends in the
-    /// memory of the process, asked after the disk was read. A copy that has no record there has nothing to lead with. It stays present:
-    /// if the process ends before the disk has done it, its records are back.
-    pub fn leave_out_deleted(&mut self, end: impl Fn(ShardId) -> Option<LogPosition>) {
+    /// Reports replicas whose deletion is in progress as empty. The disk shows a replica until its deletion is written,
+    /// and the surviving tables may not mention the deletion.
+    ///
+    /// `end` returns the end of a log in the process's memory, and is called after the disk was read. A replica without
+    /// records there cannot become primary. It stays `present`, because its records are back if the process ends before
+    /// the deletion is durable.
+    pub fn mask_deleted(&mut self, end: impl Fn(ShardId) -> Option<LogPosition>) {
         for held in &mut self.copies {
             if held.last > LogPosition::ZERO && end(held.shard) == Some(LogPosition::ZERO) {
                 (held.base, held.last) = (LogPosition::ZERO, LogPosition::ZERO);
@@ -53,7 +57,7 @@ impl Inventory {
     }
 }
 
-/// One copy as it is on the disk.
+/// The on-disk state of one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeldCopy {
@@ -62,9 +66,9 @@ pub struct HeldCopy {
     /// The log holds the records after this one, and ends with `last`.
     pub base: LogPosition,
     pub last: LogPosition,
-    /// Not being rebuilt.
+    /// False during a rebuild.
     pub complete: bool,
-    /// It has more than a promise.
+    /// False if only the promise is left.
     pub present: bool,
     pub orphans: u64,
 }
@@ -72,7 +76,7 @@ pub struct HeldCopy {
 impl HeldCopy {
     pub fn of(shard: ShardId, saved: &Saved) -> HeldCopy {
         let meta = &saved.meta;
-        let last = saved.last.as_ref().map_or(meta.live.base, |r| r.pair);
+        let last = saved.last.as_ref().map_or(meta.live.base, |r| r.position);
         let data = last > LogPosition::ZERO || meta.live != Contents::default();
         HeldCopy {
             shard,
@@ -85,39 +89,40 @@ impl HeldCopy {
         }
     }
 
-    /// Whether it has contents to lead with. What is staged beside them takes nothing from them, as in every failover.
-    pub(super) fn is_whole(&self) -> bool {
+    /// Whether the replica has contents that could serve as primary. As in any failover, a staged rebuild does not
+    /// invalidate them.
+    pub(super) fn is_usable(&self) -> bool {
         self.present && (self.complete || self.last > LogPosition::ZERO)
     }
 }
 
-/// The tables as a node followed them, whole as of their revision but for what only managers need.
+/// A node's cached tables. Complete as of their revision, except for the parts that only managers need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct KnownTables {
-    /// Of the managers, as in [`TablesVersion`](super::TablesVersion).
+pub struct CachedTables {
+    /// The managers' recovery number; see [`TablesVersion`](super::TablesVersion).
     pub recovery: u64,
     pub revision: Revision,
-    /// What the process last heard of a leader.
-    pub led: Led,
+    /// The last leader that the process heard from.
+    pub led: LeaderMark,
     pub settings: Option<ClusterSettings>,
     pub nodes: Vec<NodeRow>,
     pub namespaces: Vec<Namespace>,
     pub shards: Vec<(ShardId, ShardRow)>,
-    /// With whether each is open.
+    /// The sessions; the flag is true for open ones.
     pub sessions: Vec<(ClientId, bool)>,
-    /// Whose some of them are.
+    /// The owners of the sessions that have one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<(ClientId, Box<str>)>,
     pub registration_floor_ms: u64,
     /// Ids of managers.
     pub managers: Vec<u64>,
-    /// `None`: the node's version knew none.
+    /// `None` if the node's version has no access control.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessTable>,
 }
 
-impl KnownTables {
+impl CachedTables {
     pub fn version(&self) -> TablesVersion {
         TablesVersion {
             recovery: self.recovery,
@@ -125,7 +130,7 @@ impl KnownTables {
         }
     }
 
-    /// Of the last change of a row or a namespace, as far as those that are there tell.
+    /// Returns the newest revision among the existing shard rows and namespaces.
     pub(super) fn naming_revision(&self) -> Revision {
         let rows = self.shards.iter().map(|(_, row)| row.revision);
         let namespaces = self.namespaces.iter().map(|namespace| namespace.revision);
@@ -135,7 +140,7 @@ impl KnownTables {
     pub fn seen(&self) -> SeenTables {
         SeenTables {
             newest: self.version(),
-            led: self.led,
+            leader: self.led,
         }
     }
 }

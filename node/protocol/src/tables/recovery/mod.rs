@@ -1,9 +1,15 @@
-//! New tables after the managers were lost: from one manager's folder, maybe an old one, and what the nodes hold.
+//! Disaster recovery: rebuilds the tables after the managers were lost.
 //!
-//! Old tables let two primaries have one epoch, give an id twice, or promote a copy that lacks committed records. So what
-//! the nodes know is taken over where it is newer; every counter is raised above all that was found, and further where a store
-//! did not answer; and a shard whose primary does not run goes through a failover (`rows`). Relied upon: no process of a store
-//! that did not answer acts any more, which a person says.
+//! The inputs are the *base* tables from one manager's directory, which may be stale, and an *inventory* from each
+//! reachable store. With stale tables, two primaries could share an epoch, an id could be assigned twice, or a replica
+//! that lacks committed records could be promoted. So the recovery does three things:
+//!
+//! - It adopts a node's cached tables if they are newer.
+//! - It raises every counter above all values found, with a margin if a store did not respond.
+//! - It starts a failover for each shard whose primary is not running (`rows`).
+//!
+//! A store is *missing* if it may have data that the responding stores lack. The recovery relies on the operator's
+//! statement that no process of an unresponsive store is still active.
 
 mod branch;
 mod clients;
@@ -15,35 +21,38 @@ mod rows;
 mod stores;
 mod version;
 
-pub use held::{HeldCopy, Inventory, KnownTables};
+pub use held::{CachedTables, HeldCopy, Inventory};
 pub use report::{
     CopyFound, NodeFound, NodeResponse, RecoveryAction, RecoveryReport, ShardFound, UnknownShard,
 };
-pub use version::{Led, RECOVERY, Seen, SeenTables, TablesVersion, Terms, recovery_bound};
+pub use version::{
+    Freshness, LeaderMark, RECOVERY, SeenTables, TablesVersion, Terms, recovery_number,
+};
 
-use super::invariants::faults;
+use super::invariants::violations;
 use super::membership::{LaunchId, NodeRow, NodeState, Registration};
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
 use stores::Inventories;
 use understudy_proto::ids::{Epoch, Incarnation, NamespaceId, NodeId, Revision, ShardId};
 
-/// Revisions that the lost managers may have given beyond all that anybody remembers: a thousand a second for eleven days.
-pub(super) const REVISIONS: u64 = 1_000_000_000;
-/// Far more than managers give.
+/// The margin for revisions that the lost managers may have issued beyond the newest known one: a thousand per second
+/// for eleven days.
+pub(super) const REVISION_MARGIN: u64 = 1_000_000_000;
+/// Converts a time to a revision. The rate is far above that of real managers.
 pub(super) const REVISIONS_PER_MS: u64 = 100;
-/// Process starts, epochs of a shard, and ids that may have been given beyond what answers.
-pub(super) const UNKNOWN: u64 = 1_000_000;
+/// The margin for incarnations, epochs and ids that may have been issued beyond those that the responding stores know.
+pub(super) const UNKNOWN_MARGIN: u64 = 1_000_000;
 
-/// The tables to go on with, and what they came from.
+/// The recovered tables, and a report on how they were derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     pub tables: Tables,
     pub report: RecoveryReport,
 }
 
-/// Makes the tables that new managers begin with, from `tables` that have only committed changes. `managers`: below this name the lost ones
-/// bound their addresses. `now_ms`: the time of day.
+/// Builds the tables that new managers start with. `tables` must contain only committed changes. `managers` is the
+/// binding prefix under which the lost managers published their addresses. `now_ms` is the wall-clock time.
 pub fn recover(
     mut tables: Tables,
     inventories: &[Inventory],
@@ -51,46 +60,50 @@ pub fn recover(
     now_ms: u64,
 ) -> Result<Recovered, String> {
     let cluster = tables.cluster();
-    let cluster = cluster.ok_or("the folder is of a manager whose cluster was never founded")?;
-    let foreign = |found: &&Inventory| found.cluster.is_some_and(|other| other != cluster);
-    if let Some(found) = inventories.iter().find(foreign) {
-        let node = found.node.unwrap_or_default();
-        return Err(format!("node {node} is of another cluster than the folder"));
+    let cluster =
+        cluster.ok_or("the directory belongs to a manager whose cluster was never founded")?;
+    let foreign = |inventory: &&Inventory| inventory.cluster.is_some_and(|other| other != cluster);
+    if let Some(inventory) = inventories.iter().find(foreign) {
+        let node = inventory.node.unwrap_or_default();
+        return Err(format!(
+            "node {node} belongs to another cluster than the manager's directory"
+        ));
     }
     let mut report = RecoveryReport {
         revision: tables.revision,
         ..RecoveryReport::default()
     };
-    let mut found = Inventories::new(inventories, &tables);
-    let folder = tables.clone();
-    report.newer = tables.take_over_newest(&found);
-    tables.take_back_what_was_left_out(&folder, &mut found);
-    let has_no_row = |(id, found): &(&NodeId, &&Inventory)| {
-        let holds = found.copies.iter().any(|held| held.present);
-        holds && found.registration.is_none() && tables.node(**id).is_none()
+    let mut inputs = Inventories::new(inventories, &tables);
+    let base = tables.clone();
+    report.newer = tables.adopt_newest(&inputs);
+    tables.reinstate_left_out(&base, &mut inputs);
+    let has_no_row = |(id, inventory): &(&NodeId, &&Inventory)| {
+        let holds = inventory.copies.iter().any(|held| held.present);
+        holds && inventory.registration.is_none() && tables.node(**id).is_none()
     };
-    // Only its process tells how it is called. Without a row no cut can list it, and its copies would pass for none.
-    if let Some((node, _)) = found.stores.iter().find(has_no_row) {
+    // Only a running process reports the node's name. Without a row, no open cut could list the node, and its replicas
+    // would be ignored.
+    if let Some((node, _)) = inputs.stores.iter().find(has_no_row) {
         return Err(format!(
             "no tables know node {node}, whose folder was read: start that node, and name its address with --nodes"
         ));
     }
-    tables.keep_feature_level(folder.feature_level(), inventories)?;
-    found.strict = tables.is_strict();
-    found.recovery = tables.next_recovery(inventories, now_ms);
-    found.missing = tables.missing_stores(&found);
-    tables.take_in_nodes(&folder, &mut found, &mut report);
-    tables.take_stores_back(&found, folder.revision);
-    tables.doubt_time_before_last_recovery(&folder, &found, now_ms);
-    let remembered = tables.end_forgotten_sessions(inventories, now_ms);
-    tables.revision = found.revision_after(tables.newest_revision(inventories));
+    tables.keep_feature_level(base.feature_level(), inventories)?;
+    inputs.strict = tables.is_strict();
+    inputs.recovery = tables.next_recovery(inventories, now_ms);
+    inputs.missing = tables.missing_stores(&inputs);
+    tables.recover_nodes(&base, &mut inputs, &mut report);
+    tables.take_stores_back(&inputs, base.revision);
+    tables.mark_earlier_revisions_lost(&base, &inputs, now_ms);
+    let known_upto = tables.close_doubtful_sessions(inventories, now_ms);
+    tables.revision = inputs.revision_after(tables.newest_revision(inventories));
     report.new_revision = tables.revision;
-    if !found.all {
-        tables.note_unremembered(remembered, now_ms);
+    if !inputs.none_missing {
+        tables.record_lost_range(known_upto, now_ms);
     }
-    tables.doubt_deletions(&folder, &found, report.newer.is_some());
-    tables.recover_rows(&found, &mut report);
-    tables.reserve_ids(&found, &mut report);
+    tables.distrust_deletions(&base, &inputs, report.newer.is_some());
+    tables.recover_rows(&inputs, &mut report);
+    tables.reserve_ids(&inputs, &mut report);
     tables.raise_floor(inventories);
     report.registration_floor_ms = tables.sessions.floor_ms;
     let lost: Vec<String> = tables
@@ -101,53 +114,61 @@ pub fn recover(
     for name in lost {
         tables.bindings.rows.remove(&name);
     }
-    tables.number_recovery(found.recovery);
-    tables.begin_anew();
-    match faults(&tables).first() {
-        Some(fault) => Err(format!("the tables would not be sound: {fault}")),
+    tables.set_recovery_number(inputs.recovery);
+    tables.reset_revisions();
+    match violations(&tables).first() {
+        Some(fault) => Err(format!(
+            "the recovered tables would be inconsistent: {fault}"
+        )),
         None => Ok(Recovered { tables, report }),
     }
 }
 
 impl Tables {
     fn newest_revision(&self, inventories: &[Inventory]) -> Revision {
-        let told = inventories.iter().filter_map(|found| found.tables.as_ref());
-        let told = told.map(|known| known.revision);
-        let noted = inventories.iter().map(|found| found.forgot_by);
-        told.chain(noted).fold(self.revision, Revision::max)
+        let cached = inventories.iter().filter_map(|it| it.tables.as_ref());
+        let cached = cached.map(|tables| tables.revision);
+        let recorded = inventories.iter().map(|it| it.forgot_by);
+        cached.chain(recorded).fold(self.revision, Revision::max)
     }
 
-    /// What a node followed is what the managers agreed on, and whole as of its revision.
-    fn take_over_newest(&mut self, found: &Inventories) -> Option<(NodeId, Revision)> {
-        let (node, known) = found.newest?;
-        if !self.is_older_than(known) {
+    /// Adopts a node's cached tables if they are newer. They hold only committed changes, and are complete as of their
+    /// revision.
+    fn adopt_newest(&mut self, inputs: &Inventories) -> Option<(NodeId, Revision)> {
+        let (node, cached) = inputs.newest?;
+        if !self.is_older_than(cached) {
             return None;
         }
-        self.revision = known.revision;
-        if let Some(settings) = &known.settings {
+        self.revision = cached.revision;
+        if let Some(settings) = &cached.settings {
             self.settings = settings.clone();
         }
-        self.membership.nodes = known.nodes.iter().map(|n| (n.id, n.clone())).collect();
+        self.membership.nodes = cached.nodes.iter().map(|n| (n.id, n.clone())).collect();
         let naming = &mut self.naming;
-        naming.namespaces = known.namespaces.iter().map(|n| (n.id, n.clone())).collect();
-        let names = known.namespaces.iter().map(|n| (n.name.clone(), n.id));
+        naming.namespaces = cached
+            .namespaces
+            .iter()
+            .map(|n| (n.id, n.clone()))
+            .collect();
+        let names = cached.namespaces.iter().map(|n| (n.name.clone(), n.id));
         naming.names = names.collect();
-        naming.shards = known.shards.iter().cloned().collect();
-        if let Some(access) = &known.access {
+        naming.shards = cached.shards.iter().cloned().collect();
+        if let Some(access) = &cached.access {
             self.access = access.clone();
         }
-        self.take_over_sessions(known);
-        Some((node, known.revision))
+        self.adopt_sessions(cached);
+        Some((node, cached.revision))
     }
 
-    /// What was allowed once may be on any disk. `folder`: the level of the manager's own tables.
+    /// Keeps the highest feature level found, because any disk may hold data of that level. `base` is the level of the
+    /// base tables.
     fn keep_feature_level(
         &mut self,
-        folder: FeatureLevel,
+        base: FeatureLevel,
         inventories: &[Inventory],
     ) -> Result<(), String> {
-        let stores = inventories.iter().map(|found| found.feature_level);
-        let level = stores.fold(self.feature_level().max(folder), FeatureLevel::max);
+        let stores = inventories.iter().map(|it| it.feature_level);
+        let level = stores.fold(self.feature_level().max(base), FeatureLevel::max);
         if level > FeatureLevel::KNOWN {
             let known = FeatureLevel::KNOWN;
             return Err(format!(
@@ -158,15 +179,16 @@ impl Tables {
         Ok(())
     }
 
-    /// Every node as its store says it is, and whoever joined since. A node of the tables keeps its name, whatever its process calls itself
-    /// before managers answer. Of two nodes with one name the one with the higher id came later.
-    fn take_in_nodes(
+    /// Updates the nodes' rows from the inventories, and adds the nodes that joined later. A known node keeps its name,
+    /// whatever its process calls itself before managers respond. Of two nodes with the same name, the one with the
+    /// higher id is newer.
+    fn recover_nodes(
         &mut self,
-        folder: &Tables,
-        found: &mut Inventories,
+        base: &Tables,
+        inputs: &mut Inventories,
         report: &mut RecoveryReport,
     ) {
-        for (id, inventory) in &found.stores {
+        for (id, inventory) in &inputs.stores {
             let Some(registration) = &inventory.registration else {
                 continue;
             };
@@ -179,7 +201,7 @@ impl Tables {
                 continue;
             }
             for other in nodes.values_mut() {
-                // The name was given to another node since, or the store was.
+                // Another node has taken over the name or the store.
                 let same = has_name(other) || other.store == inventory.store;
                 if other.id != *id && same {
                     other.state = NodeState::Removed;
@@ -187,79 +209,80 @@ impl Tables {
             }
             let known = nodes
                 .entry(*id)
-                .or_insert_with(|| joined(*id, registration));
-            known.take_registration(registration);
+                .or_insert_with(|| joined_row(*id, registration));
+            known.apply_registration(registration);
         }
         for node in self.membership.nodes.values_mut() {
             if node.state == NodeState::Removed {
-                found.missing.retain(|copy| copy.node != node.id);
+                inputs.missing.retain(|copy| copy.node != node.id);
                 continue;
             }
-            let inventory = found.stores.get(&node.id);
-            node.go_on(inventory.copied());
+            let inventory = inputs.stores.get(&node.id);
+            node.recover(inventory.copied());
             report.nodes.push(NodeFound {
                 node: node.id,
                 name: node.name.clone(),
                 address: node.internal.inside.clone(),
-                answered: match inventory.map(|inventory| inventory.process) {
-                    Some(Some(_)) => NodeResponse::Runs,
-                    Some(None) => NodeResponse::Holds,
+                response: match inventory.map(|inventory| inventory.process) {
+                    Some(Some(_)) => NodeResponse::Running,
+                    Some(None) => NodeResponse::Inactive,
                     None => NodeResponse::No,
                 },
                 store: node.store,
                 incarnation: node.incarnation,
-                copies: inventory.map_or(0, |found| {
-                    found.copies.iter().filter(|copy| copy.present).count()
-                }),
+                copies: inventory
+                    .map_or(0, |it| it.copies.iter().filter(|copy| copy.present).count()),
             });
         }
-        let known = found.stores.values().any(|found| found.tables.is_some());
-        found.all = known && found.missing.is_empty() && !found.were_recovered_since(folder);
-        let ids = self.membership.nodes.keys().chain(found.stores.keys());
+        let has_tables = inputs.stores.values().any(|it| it.tables.is_some());
+        inputs.none_missing =
+            has_tables && inputs.missing.is_empty() && !inputs.were_recovered_since(base);
+        let ids = self.membership.nodes.keys().chain(inputs.stores.keys());
         let last = ids.copied().max().unwrap_or_default();
         let last = last.max(self.membership.last_id);
-        self.membership.last_id = NodeId(last.0 + found.margin(folder));
+        self.membership.last_id = NodeId(last.0 + inputs.node_id_margin(base));
     }
 
-    /// Ids are given once. Copies of shards that the tables do not know are of namespaces that were made since: nobody deletes
-    /// them, and no other shard gets their ids.
-    fn reserve_ids(&mut self, found: &Inventories, report: &mut RecoveryReport) {
+    /// Raises the id counters so that no id is reused. Replicas of unknown shards belong to namespaces that were
+    /// created later: they are not deleted, and no other shard gets their ids.
+    fn reserve_ids(&mut self, inputs: &Inventories, report: &mut RecoveryReport) {
         let naming = &mut self.naming;
         let named = naming.shards.keys().next_back().copied();
         let known = naming.last_shard.max(named.unwrap_or_default());
         let mut last = known;
-        for (shard, copies) in found.copies() {
+        for (shard, copies) in inputs.copies() {
             let mut unknown = naming.unknown.iter();
             let was_left_out = unknown.any(|(first, last)| (*first..=*last).contains(&shard))
                 && copies.iter().any(|(_, held)| held.present);
-            let copies: Vec<CopyFound> = copies.iter().map(rows::shown).collect();
+            let copies: Vec<CopyFound> = copies.iter().map(rows::copy_report).collect();
             if shard > known || was_left_out {
                 last = last.max(shard);
                 report.unknown.push(UnknownShard { shard, copies });
             }
         }
-        last = ShardId(last.0 + found.apart());
+        last = ShardId(last.0 + inputs.unique_margin());
         if last > known {
             naming.unknown.push((known.next(), last));
         }
         naming.last_shard = last;
         let named = naming.namespaces.keys().next_back().copied();
         let last = naming.last_namespace.max(named.unwrap_or_default());
-        // What was deleted since may have had any epoch.
+        // A shard that was deleted in the meantime may have had any epoch.
         let epochs = naming.shards.values().map(|row| row.epoch);
         let spent = epochs.fold(naming.spent_epoch, Epoch::max);
         if self.settings.feature_level.has(Feature::StrictTables) {
-            naming.spent_epoch = match found.all {
-                true => Epoch(spent.0 + UNKNOWN),
-                false => found.epoch_after(spent),
+            naming.spent_epoch = match inputs.none_missing {
+                true => Epoch(spent.0 + UNKNOWN_MARGIN),
+                false => inputs.epoch_after(spent),
             };
         }
-        // Each of those ids may be of another namespace, also where no copy is left.
+        // Each skipped shard id may belong to a namespace of its own, even if no replica is left.
         naming.last_namespace = NamespaceId(last.0 + (naming.last_shard.0 - known.0));
     }
 
-    /// Whoever followed the lost managers reads everything anew.
-    fn begin_anew(&mut self) {
+    /// Gives everything the new revision and drops the change history, so that watchers of the lost managers read the
+    /// tables again.
+    fn reset_revisions(&mut self) {
         let revision = self.revision;
         self.settings.revision = revision;
         self.membership.revision = revision;
@@ -278,41 +301,42 @@ impl Tables {
         for row in self.naming.shards.values_mut() {
             row.revision = revision;
         }
-        self.changes.forget(revision);
+        self.changes.reset(revision);
     }
 }
 
 impl Inventories<'_> {
-    /// By how much the id of a node that is not remembered may be higher than those that were found. Nodes are not told the last id, so a
-    /// `folder` from before another recovery lacks the margin of that one.
-    fn margin(&self, folder: &Tables) -> u64 {
-        match self.all || self.were_recovered_since(folder) {
-            true => self.apart(),
-            false => UNKNOWN,
+    /// Returns the margin for the ids of unknown nodes. Nodes are not sent the last assigned id, so `base` tables from
+    /// before another recovery lack that recovery's margin.
+    fn node_id_margin(&self, base: &Tables) -> u64 {
+        match self.none_missing || self.were_recovered_since(base) {
+            true => self.unique_margin(),
+            false => UNKNOWN_MARGIN,
         }
     }
 
-    /// The same for ids that mix up data when they are given twice. Who does not answer may have gone on with managers that somebody
-    /// recovered there, from the same tables as here. So each recovery goes on from its own millisecond.
-    fn apart(&self) -> u64 {
-        match self.all {
+    /// Returns the margin for ids whose reuse would mix up data. Unresponsive nodes may be running under managers that
+    /// were recovered separately from the same tables. So the margin includes this recovery's own millisecond.
+    fn unique_margin(&self) -> u64 {
+        match self.none_missing {
             true => 0,
-            false => UNKNOWN + self.recovery,
+            false => UNKNOWN_MARGIN + self.recovery,
         }
     }
 
-    /// Above the `newest` that was found, and above those of such managers: their shards have noted revisions, and run no new request by
-    /// lower ones. Like the second in an epoch, the time takes the revision's place and is not added to it.
+    /// Returns a revision above `newest`, and above the revisions of managers that were recovered separately. Shards
+    /// that ran under those managers have recorded their revisions, and run no new request under a lower one. As with
+    /// epochs, the result is derived from the time, which is not added to `newest`.
     fn revision_after(&self, newest: Revision) -> Revision {
         let by_time = self.recovery * REVISIONS_PER_MS;
-        match !self.all && by_time > newest.0 + UNKNOWN {
+        match !self.none_missing && by_time > newest.0 + UNKNOWN_MARGIN {
             true => Revision(by_time),
-            false => Revision(newest.0 + REVISIONS),
+            false => Revision(newest.0 + REVISION_MARGIN),
         }
     }
 }
 
-fn joined(id: NodeId, registration: &Registration) -> NodeRow {
+fn joined_row(id: NodeId, registration: &Registration) -> NodeRow {
     NodeRow {
         state: NodeState::Down,
         ..super::membership::new_row(id, registration)
@@ -320,7 +344,7 @@ fn joined(id: NodeId, registration: &Registration) -> NodeRow {
 }
 
 impl NodeRow {
-    fn take_registration(&mut self, registration: &Registration) {
+    fn apply_registration(&mut self, registration: &Registration) {
         self.store = registration.store;
         self.public = registration.public.clone();
         self.internal = registration.internal.clone();
@@ -330,10 +354,11 @@ impl NodeRow {
         self.store_damaged = registration.store_damaged;
     }
 
-    /// A process that runs keeps its number. Of any other store all processes ended, however many there were since: the folder
-    /// admits one, and a person says so of those that do not answer.
-    fn go_on(&mut self, found: Option<&Inventory>) {
-        match found {
+    /// Sets the incarnation and state after a recovery. A running process keeps its incarnation. All processes of any
+    /// other store count as ended, however many there were: a directory admits only one process, and the operator
+    /// vouches for the unresponsive stores.
+    fn recover(&mut self, inventory: Option<&Inventory>) {
+        match inventory {
             Some(Inventory {
                 process: Some(process),
                 ..
@@ -345,14 +370,15 @@ impl NodeRow {
             }
             Some(inventory) => {
                 self.store = inventory.store;
-                self.ended = Incarnation(self.incarnation.0 + UNKNOWN);
-                // As if one had just registered: its copies are waited for a moment, since it is about to.
+                self.ended = Incarnation(self.incarnation.0 + UNKNOWN_MARGIN);
+                // Treat the node as just registered. It is about to register, so failovers briefly wait for its
+                // replicas.
                 self.incarnation = self.ended.next();
                 self.state = NodeState::Joining;
                 self.launch = LaunchId::default();
             }
             None => {
-                self.incarnation = Incarnation(self.incarnation.0 + UNKNOWN);
+                self.incarnation = Incarnation(self.incarnation.0 + UNKNOWN_MARGIN);
                 self.ended = self.incarnation;
                 self.state = NodeState::Down;
                 self.launch = LaunchId::default();

@@ -1,28 +1,28 @@
-//! What a recovery found and what it makes of it, for the person who decides whether it is carried out.
+//! The findings and the plan of a recovery, for the operator who decides whether to run it.
 
 use understudy_proto::ids::{Epoch, Incarnation, LogPosition, NodeId, Revision, ShardId, StoreId};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// Of the managers' folder, and what the tables get.
+    /// The revision found in the manager's directory. The recovered tables get `new_revision`.
     pub revision: Revision,
     pub new_revision: Revision,
-    /// A node that followed newer tables than the folder has, and their revision: they are taken over.
+    /// The node whose newer cached tables are adopted, and their revision.
     pub newer: Option<(NodeId, Revision)>,
     pub nodes: Vec<NodeFound>,
     pub shards: Vec<ShardFound>,
-    /// Copies of shards that no table knows. They stay on the nodes, and their ids are not given again.
+    /// Replicas of shards that no tables know. They stay on the nodes, and their ids are not reused.
     pub unknown: Vec<UnknownShard>,
-    /// Client ids dated up to here that the tables do not know are refused.
+    /// Unknown client ids with a timestamp up to this time are rejected.
     pub registration_floor_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeResponse {
-    /// Its process is registered and may act as primary.
-    Runs,
-    /// Its store was read; no process of it acts.
-    Holds,
+    /// The node's process is registered and may act as primary.
+    Running,
+    /// The node's store was read, and no process of it is active.
+    Inactive,
     No,
 }
 
@@ -31,22 +31,23 @@ pub struct NodeFound {
     pub node: NodeId,
     pub name: String,
     pub address: String,
-    pub answered: NodeResponse,
+    pub response: NodeResponse,
     pub store: StoreId,
     pub incarnation: Incarnation,
     pub copies: usize,
 }
 
-/// How a shard goes on.
+/// The recovery's plan for a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
-    /// Its primary runs and stays.
-    Stays,
+    /// The primary is running and keeps its role.
+    KeepPrimary,
     /// The most advanced copy becomes primary.
     Failover,
-    /// No candidate answers, or in_sync: copies that do not answer may have committed writes that the others lack. A person chooses.
-    Person,
-    /// It was not placed yet.
+    /// The operator must choose a primary: no candidate responded, or unresponsive replicas of an in_sync shard may
+    /// have committed writes that the others lack.
+    OperatorChoice,
+    /// The shard has not been placed yet.
     Placement,
 }
 
@@ -54,15 +55,15 @@ pub enum RecoveryAction {
 pub struct ShardFound {
     pub shard: ShardId,
     pub namespace: String,
-    /// Inside its namespace.
+    /// The shard's index in its namespace.
     pub index: u32,
-    /// As the tables had it.
+    /// The epoch before the recovery.
     pub epoch: Epoch,
     pub new_epoch: Epoch,
     pub action: RecoveryAction,
-    /// Who has most, and where its log ends.
+    /// The node with the most advanced replica, and the end of its log.
     pub best: Option<(NodeId, LogPosition)>,
-    /// Every copy that answered.
+    /// Every replica that responded.
     pub copies: Vec<CopyFound>,
 }
 

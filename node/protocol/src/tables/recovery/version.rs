@@ -1,10 +1,10 @@
-//! Which tables are newer, and what a manager makes of it that somebody has seen newer ones than it has.
+//! Orders versions of the tables, and detects that a peer has seen newer tables than this manager has.
 //!
-//! A revision alone does not tell: after a recovery two groups of managers may count on from the same tables. So each recovery has a
-//! number, above those before it, and the tables of a later one are newer whatever their revision. A name holds it and not a setting:
-//! managers of the first release keep names, too, and would forget a setting that they do not know.
+//! A revision alone is not enough: after a recovery, two groups of managers may continue from the same tables. So each
+//! recovery has an increasing number, and tables of a later recovery are newer regardless of their revision. The number
+//! is stored in a binding, because managers of the first release keep bindings but would drop an unknown setting.
 
-use super::{Inventory, UNKNOWN};
+use super::{Inventory, UNKNOWN_MARGIN};
 use crate::tables::bindings::Binding;
 use crate::tables::state::Tables;
 use serde::{Deserialize, Serialize};
@@ -12,17 +12,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use understudy_proto::ids::Revision;
 
-/// To this name a recovery binds its number.
+/// The binding that holds the recovery number.
 pub const RECOVERY: &str = "understudy/recovery";
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Of the managers' tables, in the order in which they came to be.
+/// A version of the tables, ordered by recovery and then by revision.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct TablesVersion {
-    /// 0: the managers were never recovered, or by a version that did not number it.
+    /// The recovery number. 0 if the managers were never recovered, or only by a version that did not number
+    /// recoveries.
     pub recovery: u64,
     pub revision: Revision,
 }
@@ -36,54 +37,55 @@ impl fmt::Display for TablesVersion {
     }
 }
 
-/// A leader of that term had tables of that revision.
+/// An observation that the leader of a Raft term had tables of this revision.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(default)]
-pub struct Led {
-    /// 0: nothing is known.
+pub struct LeaderMark {
+    /// 0 if no leader is known.
     pub term: u64,
     pub revision: Revision,
-    /// Drawn by the leader's process.
+    /// A random id of the leader's process.
     pub process: u64,
 }
 
-/// Which tables somebody has seen.
+/// The newest tables and the newest leader that a process has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SeenTables {
     pub newest: TablesVersion,
-    pub led: Led,
+    pub leader: LeaderMark,
 }
 
 impl SeenTables {
     pub fn add(&mut self, other: SeenTables) {
         self.newest = self.newest.max(other.newest);
-        self.led = self.led.max(other.led);
+        self.leader = self.leader.max(other.leader);
     }
 }
 
 impl From<TablesVersion> for SeenTables {
     fn from(newest: TablesVersion) -> SeenTables {
-        let led = Led::default();
-        SeenTables { newest, led }
+        let leader = LeaderMark::default();
+        SeenTables { newest, leader }
     }
 }
 
-/// Terms that are remembered: a manager that was away for longer tells a later one from an earlier one all the same.
+/// The maximum number of remembered terms. A manager that was away for longer can still distinguish later terms from
+/// earlier ones.
 const TERMS_MAX: usize = 256;
 
-/// At which revision the leaders of the managers began, by term. It follows from the log.
+/// The revision at which each Raft term began, derived from the log.
 ///
-/// A later leader begins with everything that an earlier one had. Tables that were set back and went on since have passed what was
-/// seen, but they began again below it.
+/// A later leader starts with everything that an earlier leader had. Tables that were rolled back may have passed an
+/// observed revision again, but one of their terms began below it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Terms(BTreeMap<u64, Revision>);
 
 impl Terms {
-    /// An entry of that term comes next, after tables of that revision.
-    pub fn next(&mut self, term: u64, revision: Revision) {
+    /// Records that the next entry has this term, while the tables have this revision.
+    pub fn record(&mut self, term: u64, revision: Revision) {
         if self.0.last_key_value().is_none_or(|(last, _)| term > *last) {
             self.0.insert(term, revision);
         }
@@ -92,10 +94,10 @@ impl Terms {
         }
     }
 
-    /// Whether those who led since began with what that leader had.
-    pub fn follow(&self, led: Led) -> bool {
-        let later = self.0.range(led.term.saturating_add(1)..).next();
-        later.is_none_or(|(_, begun)| *begun >= led.revision)
+    /// Whether the next term after the observed leader's began at or above that leader's revision.
+    pub fn is_consistent_with(&self, leader: LeaderMark) -> bool {
+        let later = self.0.range(leader.term.saturating_add(1)..).next();
+        later.is_none_or(|(_, start)| *start >= leader.revision)
     }
 
     pub fn last(&self) -> u64 {
@@ -103,20 +105,20 @@ impl Terms {
     }
 }
 
-/// What a manager knows when somebody has seen tables of some version.
+/// The result of comparing a manager's tables with a version that a peer has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
-    /// Its own are as new.
+pub enum Freshness {
+    /// The manager's tables are at least as new.
     Known,
-    /// Its own are older. A manager that follows may be a moment behind. If it leads, and a majority has confirmed that after it heard
-    /// of them, they were set back.
+    /// The peer has seen newer tables. A follower may just be lagging. A leader whose leadership a majority confirms
+    /// afterwards was rolled back.
     Newer,
-    /// The managers were recovered without it.
+    /// The managers were recovered without this manager.
     Recovered,
 }
 
-/// The number that a name holds.
-pub fn recovery_bound(binding: Option<&Binding>) -> u64 {
+/// Parses the recovery number from its binding; 0 if there is none.
+pub fn recovery_number(binding: Option<&Binding>) -> u64 {
     let bound = binding.and_then(|binding| binding.endpoints.first());
     bound.and_then(|bound| bound.parse().ok()).unwrap_or(0)
 }
@@ -124,37 +126,38 @@ pub fn recovery_bound(binding: Option<&Binding>) -> u64 {
 impl Tables {
     pub fn version(&self) -> TablesVersion {
         TablesVersion {
-            recovery: recovery_bound(self.binding(RECOVERY)),
+            recovery: recovery_number(self.binding(RECOVERY)),
             revision: self.revision(),
         }
     }
 
-    /// Managers that are about to join have no tables yet, and judge nothing.
-    pub fn judge(&self, seen: TablesVersion) -> Seen {
+    /// Compares the tables with a version that a peer has seen. A manager that is about to join has no tables yet, and
+    /// accepts any version.
+    pub fn freshness(&self, seen: TablesVersion) -> Freshness {
         let own = self.version();
         if self.cluster().is_none() || seen <= own {
-            Seen::Known
+            Freshness::Known
         } else if seen.recovery > own.recovery {
-            Seen::Recovered
+            Freshness::Recovered
         } else {
-            Seen::Newer
+            Freshness::Newer
         }
     }
 
-    /// `now_ms`: the time of day, so that two recoveries which know nothing of each other have two numbers. Epochs go by the second in
-    /// the number. So where the clock has not passed that of the last one, the number is as far above it as epochs may be unknown, and
-    /// still differs with the time.
-    pub(super) fn next_recovery(&self, found: &[Inventory], now_ms: u64) -> u64 {
-        let known = found.iter().filter_map(|found| found.tables.as_ref());
+    /// Returns the next recovery number. It is normally the wall-clock time, so that two independent recoveries differ.
+    /// Epochs are derived from the number's seconds. So if the clock has not passed the last number, the result exceeds
+    /// that number by the margin for unknown epochs, and still varies with the time.
+    pub(super) fn next_recovery(&self, stores: &[Inventory], now_ms: u64) -> u64 {
+        let known = stores.iter().filter_map(|it| it.tables.as_ref());
         let known = known.map(|known| known.recovery).max();
         let last = self.version().recovery.max(known.unwrap_or_default());
         match now_ms / 1_000 > last / 1_000 {
             true => now_ms,
-            false => last + (UNKNOWN + 1) * 1_000 + now_ms % HOUR_MS,
+            false => last + (UNKNOWN_MARGIN + 1) * 1_000 + now_ms % HOUR_MS,
         }
     }
 
-    pub(super) fn number_recovery(&mut self, recovery: u64) {
+    pub(super) fn set_recovery_number(&mut self, recovery: u64) {
         let binding = Binding {
             revision: self.revision,
             endpoints: vec![recovery.to_string()],

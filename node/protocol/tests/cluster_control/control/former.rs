@@ -1,44 +1,45 @@
-//! Managers from before a recovery whose machines have power again. Their leader knows of nothing, and some nodes ask it. Whoever of
-//! them has followed the recovered tables says so, and the leader ends; else two groups would grant leases.
+//! Models the managers from before a recovery coming back to life. Their leader is unaware of the recovery, and some
+//! nodes send it heartbeats. A node that has applied the recovered tables must reject the former leader's leases.
+//! Otherwise two groups of managers would grant leases.
 
 use super::world::{Manager, Node, World};
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::HeartbeatRequest;
 use understudy_protocol::control::{Action, ControlSettings, Controller, Input};
-use understudy_protocol::tables::recovery::Seen;
+use understudy_protocol::tables::recovery::Freshness;
 use understudy_protocol::tables::{Envelope, Tables};
 
-pub struct Former {
+pub struct FormerManagers {
     manager: Manager,
-    /// These reach only this one of all managers.
-    pub asked_by: BTreeSet<NodeId>,
+    /// The nodes that reach only the former managers.
+    pub reached_by: BTreeSet<NodeId>,
     term: u64,
-    proposed: u64,
+    proposals: u64,
 }
 
 impl World {
-    /// With the tables that they had when they were lost.
-    pub fn start_former_managers(&mut self, tables: Tables, asked_by: BTreeSet<NodeId>) {
+    /// Starts the former managers with the tables that they had when they were lost.
+    pub fn start_former_managers(&mut self, tables: Tables, reached_by: BTreeSet<NodeId>) {
         let manager = Manager {
             controller: Controller::new(ControlSettings::default()),
             reached: tables.applied() as usize,
             tables,
-            cut: false,
+            partitioned: false,
         };
         let term = self.term + 1;
-        let mut former = Former {
+        let mut former = FormerManagers {
             manager,
-            asked_by,
+            reached_by,
             term,
-            proposed: 0,
+            proposals: 0,
         };
         former.input(self, Input::Elected { term });
         former.input(self, Input::OwnTermApplied { term });
         self.former = Some(former);
     }
 
-    pub(super) fn former_turn(&mut self) {
+    pub(super) fn step_former(&mut self) {
         if let Some(mut former) = self.former.take() {
             let sent = self.now;
             former.input(self, Input::QuorumAcked { sent });
@@ -49,19 +50,21 @@ impl World {
         }
     }
 
-    /// Whether the node's heartbeat went there.
-    pub(super) fn asks_former(
+    /// Delivers the heartbeat to the former managers if the node reaches only them, and returns whether it does.
+    pub(super) fn send_to_former(
         &mut self,
         node: &mut Node,
         manager: NodeId,
         request: &HeartbeatRequest,
     ) -> bool {
         let id = node.process.node;
-        let asked = self.former.take_if(|former| former.asked_by.contains(&id));
-        let Some(mut former) = asked else {
+        let taken = self
+            .former
+            .take_if(|former| former.reached_by.contains(&id));
+        let Some(mut former) = taken else {
             return false;
         };
-        if former.manager.tables.judge(node.seen) != Seen::Known {
+        if former.manager.tables.freshness(node.seen) != Freshness::Known {
             return true;
         }
         let now = self.local(node);
@@ -75,7 +78,7 @@ impl World {
     }
 }
 
-impl Former {
+impl FormerManagers {
     fn input(&mut self, world: &World, input: Input) -> Vec<Action> {
         let Manager {
             controller, tables, ..
@@ -84,10 +87,10 @@ impl Former {
         controller.step(world.now, tables, input, &mut out);
         for action in &out {
             if let Action::Propose(command) = action {
-                self.proposed += 1;
+                self.proposals += 1;
                 let id = RequestId {
                     client: ClientId::from_parts(1, 1_000 + u128::from(self.term)),
-                    sequence: Sequence(self.proposed),
+                    sequence: Sequence(self.proposals),
                 };
                 let command = command.clone();
                 tables.apply(tables.applied() + 1, &Envelope { id, command });

@@ -1,4 +1,5 @@
-//! The node's side: which answers count, from when, and who is asked.
+//! Tests a node's side of the heartbeat protocol: which responses count, when leases end, and which manager it
+//! contacts.
 
 use understudy_proto::ids::*;
 use understudy_protocol::control::NodeControl;
@@ -26,6 +27,7 @@ fn node() -> NodeControl {
     node
 }
 
+/// Returns the heartbeat that is due at `ms`, and the manager to which it goes.
 fn beat(node: &mut NodeControl, ms: u64) -> (NodeId, HeartbeatRequest) {
     node.next_heartbeat(at(ms), 0, true)
         .expect("a heartbeat is due")
@@ -51,6 +53,7 @@ fn answer(request: &HeartbeatRequest, term: u64, grants: Grants) -> HeartbeatAns
     }
 }
 
+/// Grants a lease for every claim (a shard and epoch that the node leads), except those listed.
 fn all(except: &[Claim]) -> Grants {
     let except = except.to_vec();
     Grants::AllClaimed { except }
@@ -94,12 +97,12 @@ fn an_answer_covers_only_what_its_heartbeat_claimed() {
     node.on_answer(at(1_010), to, answer(&request, 1, all(&[])));
     assert!(node.holds(SHARD, EPOCH, at(1_020)));
     assert!(!node.holds(ShardId(6), Epoch(1), at(1_020)));
-    node.give_up(SHARD);
+    node.release(SHARD);
     assert!(!node.holds(SHARD, EPOCH, at(1_020)));
 }
 
 #[test]
-fn what_an_answer_leaves_out_keeps_its_earlier_end() {
+fn excluded_claim_keeps_its_earlier_lease_end() {
     let mut node = node();
     let claim = Claim {
         shard: SHARD,
@@ -134,7 +137,7 @@ fn overtaken_and_repeated_answers_and_former_leaders_have_no_effect() {
 fn a_copy_is_deleted_only_by_tables_that_the_node_has_followed() {
     let mut node = node();
     let mut deletes = |ms, follows| {
-        node.follow(Revision(follows), false);
+        node.on_tables_applied(Revision(follows), false);
         let (to, request) = beat(&mut node, ms);
         let mut answer = answer(&request, 1, all(&[]));
         if let HeartbeatOutcome::Taken(taken) = &mut answer.outcome {
@@ -154,32 +157,36 @@ fn without_progress_no_heartbeat_is_sent() {
 }
 
 #[test]
-fn a_process_whose_store_failed_acts_no_more_and_says_so_without_progress() {
+fn failed_store_ends_leases_and_is_reported_without_progress() {
     let mut node = node();
     let (to, first) = beat(&mut node, 1_000);
     node.on_answer(at(1_010), to, answer(&first, 1, all(&[])));
-    node.progresses_until(at(9_000));
-    assert!(node.holds(SHARD, EPOCH, at(1_020)) && node.beacon(at(1_020)).is_some());
+    node.on_progress(at(9_000));
+    assert!(node.holds(SHARD, EPOCH, at(1_020)) && node.beacon_lease(at(1_020)).is_some());
     assert!(node.fail_store());
     assert!(!node.fail_store(), "that is no news");
     assert!(!node.holds(SHARD, EPOCH, at(1_020)) && node.is_retired());
-    assert_eq!(node.beacon(at(1_020)), None, "it stands by no primary");
+    assert_eq!(
+        node.beacon_lease(at(1_020)),
+        None,
+        "it stands by no primary"
+    );
     let (to, second) = node.next_heartbeat(at(1_020), 0, false).expect("at once");
     assert_eq!(second.condition, Condition::StoreFailed);
-    // Neither a grant that was under way nor what comes later changes that.
+    // Neither a grant that was in flight nor later conditions change that.
     node.on_answer(at(1_030), to, answer(&second, 1, all(&[])));
     node.set_condition(Condition::Serving);
     node.set_condition(Condition::Stopping);
     let (_, third) = node.next_heartbeat(at(1_200), 0, false).expect("due");
     assert_eq!(third.condition, Condition::StoreFailed);
     assert!(!node.holds(SHARD, EPOCH, at(1_040)));
-    node.fall_silent();
+    node.stop_heartbeats();
     assert!(node.next_heartbeat(at(2_000), 0, true).is_none());
 }
 
-/// Else the leader would stop moving its primaries away, and hand it others.
+/// Otherwise the leader would stop moving primaries off the node, and give it new ones.
 #[test]
-fn a_process_that_stops_says_so_whatever_becomes_of_its_disk() {
+fn stopping_condition_overrides_the_store_condition() {
     let mut node = node();
     node.set_store_condition(Condition::StoreUnwell);
     assert_eq!(beat(&mut node, 1_000).1.condition, Condition::StoreUnwell);
@@ -211,12 +218,12 @@ fn a_manager_that_does_not_lead_is_left_for_the_one_that_it_names() {
         outcome: HeartbeatOutcome::Refused(refusal),
     };
     node.on_answer(at(1_001), to, refused);
-    assert_eq!(node.due(), at(1_000), "it is asked at once");
+    assert_eq!(node.next_due(), at(1_000), "it is asked at once");
     assert_eq!(beat(&mut node, 1_001).0, NodeId(3));
 }
 
 #[test]
-fn a_leader_that_was_not_known_is_asked_as_soon_as_somebody_names_it() {
+fn newly_named_leader_is_contacted_at_once() {
     let mut node = node();
     let refused = |request: &HeartbeatRequest, leader: u64| {
         let leader = Some(NodeId(leader));
@@ -227,7 +234,7 @@ fn a_leader_that_was_not_known_is_asked_as_soon_as_somebody_names_it() {
         }
     };
     let (to, request) = beat(&mut node, 1_000);
-    // The managers came with the answer: one was replaced, and the new one leads.
+    // The response brought a new list of managers: one was replaced, and the new one leads.
     node.set_managers([1, 3, 4].map(NodeId).to_vec());
     node.on_answer(at(1_001), to, refused(&request, 4));
     let (leader, request) = beat(&mut node, 1_001);
@@ -236,7 +243,7 @@ fn a_leader_that_was_not_known_is_asked_as_soon_as_somebody_names_it() {
     node.set_managers([3, 4, 5].map(NodeId).to_vec());
     assert_eq!(beat(&mut node, 1_102).0, NodeId(4), "it still leads");
 
-    // All are others by now, the one that is asked was removed and still knows who leads.
+    // All managers have been replaced. The one contacted was removed, but still knows the leader.
     let (_, request) = beat(&mut node, 1_202);
     node.set_managers([6, 7, 8].map(NodeId).to_vec());
     node.on_answer(at(1_203), NodeId(4), refused(&request, 8));
@@ -244,7 +251,7 @@ fn a_leader_that_was_not_known_is_asked_as_soon_as_somebody_names_it() {
 }
 
 #[test]
-fn reports_are_sent_until_acknowledged_and_anew_to_a_new_leader() {
+fn reports_are_resent_until_acknowledged_and_again_to_a_new_leader() {
     let mut node = node();
     node.report(report(1, 1, 0));
     let (_, lost) = beat(&mut node, 1_000);
@@ -270,17 +277,17 @@ fn reports_are_sent_until_acknowledged_and_anew_to_a_new_leader() {
 }
 
 #[test]
-fn a_position_alone_is_told_now_and_then() {
+fn position_only_changes_are_reported_periodically() {
     let mut node = node();
     node.report(report(1, 1, 0));
-    let mut told = 0;
+    let mut sent = 0;
     for n in 0..40 {
         let (to, request) = beat(&mut node, 1_000 + n * 100);
-        told += request.reports.len();
+        sent += request.reports.len();
         node.on_answer(at(1_000 + n * 100 + 1), to, answer(&request, 1, all(&[])));
         node.report(report(1, 2 + n, 0));
     }
-    assert!((4..=8).contains(&told), "{told} times");
+    assert!((4..=8).contains(&sent), "{sent} times");
 }
 
 #[test]
@@ -306,7 +313,7 @@ fn messages_survive_their_encoding() {
 }
 
 #[test]
-fn where_updates_come_from_is_told_in_turn_and_for_as_long_as_the_shard_is_claimed() {
+fn writer_shares_are_reported_round_robin_while_the_shard_is_claimed() {
     let shares = |shard: u64, permille: u32| WriterShares {
         shard: ShardId(shard),
         epoch: EPOCH,
@@ -315,53 +322,57 @@ fn where_updates_come_from_is_told_in_turn_and_for_as_long_as_the_shard_is_claim
             .into_iter()
             .collect(),
     };
-    let told = |request: &HeartbeatRequest| -> Vec<u64> {
-        request.writers.iter().map(|of| of.shard.0).collect()
+    let reported = |request: &HeartbeatRequest| -> Vec<u64> {
+        request
+            .writers
+            .iter()
+            .map(|shares| shares.shard.0)
+            .collect()
     };
     let mut node = node();
     let many = WRITERS_PER_HEARTBEAT_MAX as u64 + 10;
-    (1..=many).for_each(|shard| node.writers(shares(shard, 700)));
+    (1..=many).for_each(|shard| node.set_writers(shares(shard, 700)));
     let (_, first) = beat(&mut node, 1_000);
     let (_, second) = beat(&mut node, 1_100);
     let expected: Vec<u64> = (1..=many).collect();
-    assert_eq!([told(&first), told(&second)].concat(), expected);
+    assert_eq!([reported(&first), reported(&second)].concat(), expected);
     let (_, third) = beat(&mut node, 1_200);
-    assert_eq!(told(&third), [0u64; 0], "not again within a second");
+    assert_eq!(reported(&third), [0u64; 0], "not again within a second");
     let (_, fourth) = beat(&mut node, 2_100);
-    assert_eq!(told(&fourth).len(), WRITERS_PER_HEARTBEAT_MAX);
-    // Nobody writes any more: told once; and what is given up is not told.
-    node.writers(shares(3, 0));
-    node.give_up(ShardId(4));
+    assert_eq!(reported(&fourth).len(), WRITERS_PER_HEARTBEAT_MAX);
+    // The end of writes is reported once. A shard that the node has released is not reported.
+    node.set_writers(shares(3, 0));
+    node.release(ShardId(4));
     let (_, fifth) = beat(&mut node, 2_200);
-    let empty = |of: &&WriterShares| of.sites.is_empty();
+    let empty = |entry: &&WriterShares| entry.sites.is_empty();
     let ended: Vec<&WriterShares> = fifth.writers.iter().filter(empty).collect();
     assert_eq!(ended, [&shares(3, 0)]);
     for ms in (3_200..6_000).step_by(100) {
         let (_, later) = beat(&mut node, ms);
-        assert!(!told(&later).contains(&3) && !told(&later).contains(&4));
+        assert!(!reported(&later).contains(&3) && !reported(&later).contains(&4));
     }
 }
 
 #[test]
-fn what_the_managers_cannot_do_yet_keeps_no_other_ask_from_its_turn() {
+fn pending_assignment_requests_do_not_starve_others() {
     let mut node = node();
     let epoch = EPOCH;
-    let ask = |shard| Ask::NewEpoch {
+    let new_epoch = |shard| AssignmentRequest::NewEpoch {
         shard: ShardId(shard),
         epoch,
         at_least: Epoch(3),
     };
-    let many = ASKS_PER_HEARTBEAT_MAX as u64 + 10;
-    (1..=many).for_each(|shard| node.ask(ask(shard)));
-    let mut asked = std::collections::BTreeSet::new();
+    let many = REQUESTS_PER_HEARTBEAT_MAX as u64 + 10;
+    (1..=many).for_each(|shard| node.request(new_epoch(shard)));
+    let mut sent = std::collections::BTreeSet::new();
     for ms in [1_000, 2_000] {
         let (_, request) = beat(&mut node, ms);
-        assert_eq!(request.asks.len(), ASKS_PER_HEARTBEAT_MAX);
-        asked.extend(request.asks);
+        assert_eq!(request.asks.len(), REQUESTS_PER_HEARTBEAT_MAX);
+        sent.extend(request.asks);
     }
-    assert_eq!(asked.len() as u64, many);
-    // Few are asked at each heartbeat, and each once.
-    (3..=many).for_each(|shard| node.withdraw(&ask(shard)));
+    assert_eq!(sent.len() as u64, many);
+    // With few requests, every heartbeat carries each of them once.
+    (3..=many).for_each(|shard| node.withdraw(&new_epoch(shard)));
     for ms in [3_000, 4_000] {
         let (_, request) = beat(&mut node, ms);
         assert_eq!(request.asks.len(), 2);

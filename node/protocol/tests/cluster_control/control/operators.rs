@@ -1,17 +1,18 @@
-//! People who operate the modelled cluster, and err: they give up stores that live, name wrong ones, empty disks, drain nodes, change
-//! and delete namespaces, and force promotions, while everything else goes on.
+//! Random and sometimes mistaken operator actions on the modelled cluster: declaring live or wrong stores lost, wiping
+//! disks, draining nodes, changing and deleting namespaces, and forcing promotions.
 //!
-//! What may cost data they do only while every shard is whole, and one thing at a time.
+//! Actions that may lose data happen one at a time, and only while every shard is fully replicated.
 
 use super::walk::heal;
 use super::world::{Node, World};
+use crate::builders::force_promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
 const NAMESPACE: &str = "main";
 
-/// Whether every shard has all its copies, after a quiet while.
-fn is_whole(world: &mut World) -> bool {
+/// Heals the cluster, lets it settle, and returns whether every shard is fully replicated.
+fn heal_and_check(world: &mut World) -> bool {
     heal(world);
     world.run(10_000);
     world.unfinished().is_empty()
@@ -22,7 +23,7 @@ fn any_node(world: &mut World) -> NodeId {
     nodes[world.rng.below(nodes.len() as u64) as usize]
 }
 
-/// Something that a person does. What the managers refuse changes nothing.
+/// Performs one random operator action. The managers may refuse it.
 pub fn operate(world: &mut World) {
     let node = any_node(world);
     match world.rng.below(12) {
@@ -32,19 +33,19 @@ pub fn operate(world: &mut World) {
         }
         2 => {
             let copies = 2 + world.rng.below(3) as u32;
-            want_copies(world, copies);
+            set_copies(world, copies);
         }
-        3 | 4 => give_up_a_store_that_lives(world, node),
+        3 | 4 => declare_live_store_lost(world, node),
         5 => name_a_wrong_store(world, node),
         6 => take_back(world, node),
-        7 | 8 if is_whole(world) => drop(world.replace_disk(node)),
-        9 => make_the_namespace_again(world),
+        7 | 8 if heal_and_check(world) => drop(world.replace_disk(node)),
+        9 => recreate_namespace(world),
         10 => force_a_promotion(world),
         _ => {}
     }
 }
 
-fn want_copies(world: &mut World, copies: u32) {
+fn set_copies(world: &mut World, copies: u32) {
     let change = NamespaceChange {
         copies: Some(copies),
         ..NamespaceChange::default()
@@ -55,15 +56,15 @@ fn want_copies(world: &mut World, copies: u32) {
         .unwrap();
 }
 
-/// Its network is broken; the process runs on, and comes back when that is mended.
-fn give_up_a_store_that_lives(world: &mut World, node: NodeId) {
+/// Partitions a node and declares its store lost. The process keeps running, and returns when the partition heals.
+fn declare_live_store_lost(world: &mut World, node: NodeId) {
     let tables = world.tables();
     let lost = tables.nodes().filter(|node| tables.is_lost(node.copy()));
-    // Three nodes are left, as many as there are to be copies.
-    if lost.count() >= 2 || !is_whole(world) {
+    // Keep at least three nodes, one for each replica.
+    if lost.count() >= 2 || !heal_and_check(world) {
         return;
     }
-    world.nodes.get_mut(&node).unwrap().cut = true;
+    world.nodes.get_mut(&node).unwrap().partitioned = true;
     world.run(2_500);
     let copy = world.nodes[&node].process.copy();
     let _ = world.command(Command::DeclareStoreLost { copy });
@@ -79,12 +80,13 @@ fn name_a_wrong_store(world: &mut World, node: NodeId) {
     }
 }
 
+/// Revokes the declaration that the node's store is lost.
 fn take_back(world: &mut World, node: NodeId) {
     let copy = world.nodes[&node].process.copy();
     world.command(Command::TakeStoreBack { copy }).unwrap();
 }
 
-fn make_the_namespace_again(world: &mut World) {
+fn recreate_namespace(world: &mut World) {
     let name = NAMESPACE.to_string();
     world.command(Command::DeleteNamespace { name }).unwrap();
     let ms = world.rng.below(400);
@@ -102,7 +104,7 @@ fn force_a_promotion(world: &mut World) {
     let rows = world.tables().shards().iter();
     let rows: Vec<(ShardId, ShardRow)> = rows.map(|(shard, row)| (*shard, row.clone())).collect();
     let (shard, row) = &rows[world.rng.below(rows.len() as u64) as usize];
-    let copies: Vec<CopyId> = row.full_copies().collect();
+    let copies: Vec<CopyId> = row.complete_copies().collect();
     if copies.is_empty() {
         return;
     }
@@ -111,21 +113,17 @@ fn force_a_promotion(world: &mut World) {
         least: LogPosition::ZERO,
         stopped: None,
     };
-    let _ = world.command(Command::ForcePromotion {
-        shard: *shard,
-        revision: row.revision,
-        forced,
-    });
+    let _ = world.command(force_promotion(*shard, row.revision, forced));
 }
 
-/// All nodes are used again, and the disks that are gone are declared lost. Stores that were given up and live stay so.
+/// Undrains all nodes and declares the wiped disks lost. Live stores that were declared lost stay lost.
 pub fn settle(world: &mut World) {
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     for node in nodes {
         let drain = false;
         let _ = world.command(Command::DrainNode { node, drain });
     }
-    want_copies(world, 3);
+    set_copies(world, 3);
     world.run(5_000);
     let cuts = world.tables().shards().values();
     let listed = cuts.flat_map(|row| &row.open_cuts);

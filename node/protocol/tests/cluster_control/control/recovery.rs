@@ -1,26 +1,27 @@
-//! Random walks in which all managers are lost and others begin with recovered tables, from an old folder as from a new one,
-//! while nodes run, were restarted or do not answer. Then the lost ones get power again. Nobody may get an epoch or a lease that another
-//! has, and everything is whole again at the end.
+//! Random test runs (walks) in which all managers are lost. New managers start from tables recovered from an old or a
+//! recent manager directory, while nodes are running, restarted or unreachable. Then the lost managers return. No epoch
+//! or lease may be granted twice, and the cluster must recover fully.
 
 use super::walk::{disturb, heal};
 use super::world::{Node, World};
 use std::collections::BTreeSet;
 use understudy_proto::ids::{ClusterId, LogPosition, NodeId};
-use understudy_protocol::tables::recovery::{HeldCopy, Inventory, KnownTables, recover};
+use understudy_protocol::tables::recovery::{CachedTables, HeldCopy, Inventory, recover};
 use understudy_protocol::tables::{Registration, Tables};
 
-/// More with `WALKS=500`, one with `WALK=seed`.
+/// The default number of walks. `WALKS=500` runs more, and `WALK=seed` runs one.
 const WALKS: u64 = 16;
 
-fn known(tables: &Tables) -> KnownTables {
-    KnownTables {
+/// Returns the tables as a node caches them.
+fn known(tables: &Tables) -> CachedTables {
+    CachedTables {
         recovery: tables.version().recovery,
         revision: tables.revision(),
         settings: Some(tables.settings().clone()),
         nodes: tables.nodes().cloned().collect(),
         namespaces: tables.namespaces().cloned().collect(),
         shards: tables.shards().clone().into_iter().collect(),
-        ..KnownTables::default()
+        ..CachedTables::default()
     }
 }
 
@@ -52,23 +53,24 @@ fn walk(seed: u64) {
     let mut world = World::served(seed, 3, 4, 6);
     world.loss = world.rng.below(20);
     world.delay_ms = world.rng.below(120);
-    let mut folder = world.tables().clone();
+    let mut dir_tables = world.tables().clone();
     for _ in 0..20 {
         disturb(&mut world);
         let ms = 50 + world.rng.below(900);
         world.run(ms);
         if world.rng.percent(10) {
-            folder = world.tables().clone();
+            dir_tables = world.tables().clone();
         }
     }
     let managers = world.managers.iter();
     let newest = managers.max_by_key(|manager| manager.tables.revision());
-    let followed = newest.expect("there are managers").tables.clone();
+    let last_tables = newest.expect("there are managers").tables.clone();
     if world.rng.percent(50) {
-        folder = followed.clone();
+        dir_tables = last_tables.clone();
     }
-    let (found, waiting) = ask_nodes(&mut world, &followed);
-    let recovered = recover(folder, &found, "managers", 0).expect("the folder can be gone on with");
+    let (inventories, waiting) = collect_inventories(&mut world, &last_tables);
+    let recovered =
+        recover(dir_tables, &inventories, "managers", 0).expect("the folder can be gone on with");
     world.replace_managers(&recovered.tables);
     for node in waiting {
         let ms = world.rng.below(400);
@@ -76,54 +78,55 @@ fn walk(seed: u64) {
         world.restart(node);
     }
     world.run(3_000);
-    meet_former_managers(&mut world, followed);
+    meet_former_managers(&mut world, last_tables);
     heal(&mut world);
     world.run(60_000);
     assert_eq!(world.unfinished(), Vec::<String>::new(), "seed {seed}");
 }
 
-/// The lost managers' machines get power again, and some nodes ask nobody else.
+/// The lost managers return, and some nodes contact only them.
 fn meet_former_managers(world: &mut World, tables: Tables) {
     let nodes = world.nodes.iter();
-    let joined = nodes.filter(|(_, node)| node.up && !node.cut && node.seen.recovery > 0);
+    let joined = nodes.filter(|(_, node)| node.up && !node.partitioned && node.seen.recovery > 0);
     let joined: Vec<NodeId> = joined.map(|(id, _)| *id).collect();
-    let asked_by: BTreeSet<NodeId> = joined
+    let reached_by: BTreeSet<NodeId> = joined
         .into_iter()
         .filter(|_| world.rng.percent(40))
         .collect();
-    for node in &asked_by {
+    for node in &reached_by {
         world.nodes.get_mut(node).unwrap().deaf = true;
     }
-    world.start_former_managers(tables, asked_by);
+    world.start_former_managers(tables, reached_by);
     world.run(8_000);
     world.former = None;
 }
 
-/// What the nodes tell, and who of them waits for managers. Who does not answer was stopped by a person.
-fn ask_nodes(world: &mut World, followed: &Tables) -> (Vec<Inventory>, Vec<NodeId>) {
-    let (mut found, mut waiting) = (Vec::new(), Vec::new());
+/// Returns the nodes' inventories, and the nodes that wait for new managers. The operator has stopped the nodes that do
+/// not respond.
+fn collect_inventories(world: &mut World, last_tables: &Tables) -> (Vec<Inventory>, Vec<NodeId>) {
+    let (mut inventories, mut waiting) = (Vec::new(), Vec::new());
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     for id in nodes {
         let node = &world.nodes[&id];
-        let mut told = inventory(node);
-        let reached = node.up && !node.cut && !node.deaf;
+        let mut report = inventory(node);
+        let is_reachable = node.up && !node.partitioned && !node.deaf;
         match world.rng.below(5) {
             0 => world.crash(id),
-            1 | 2 if reached => {
-                told.process = Some(world.nodes[&id].process);
-                told.tables = Some(known(followed));
-                told.follows = true;
-                found.push(told);
+            1 | 2 if is_reachable => {
+                report.process = Some(world.nodes[&id].process);
+                report.tables = Some(known(last_tables));
+                report.follows = true;
+                inventories.push(report);
             }
             choice => {
                 world.crash(id);
-                told.tables = (choice == 3).then(|| known(followed));
-                found.push(told);
+                report.tables = (choice == 3).then(|| known(last_tables));
+                inventories.push(report);
                 waiting.push(id);
             }
         }
     }
-    (found, waiting)
+    (inventories, waiting)
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! One test for each rule that the leader keeps, over one controller whose proposals are applied at once.
+//! Tests of the leader's rules, and their harness: one controller whose proposals are applied at once.
 
+use crate::builders::create_namespace;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
@@ -9,7 +10,7 @@ use understudy_protocol::tables::*;
 use understudy_protocol::time::{Duration, Instant};
 
 mod agents;
-mod asks;
+mod assignment_requests;
 mod balance;
 mod behind;
 mod clock;
@@ -25,7 +26,7 @@ mod near_writers;
 mod old_copies;
 mod placement;
 mod recovered_sites;
-mod standstill;
+mod stall;
 mod stopping;
 mod witnesses;
 
@@ -36,28 +37,27 @@ pub(super) struct LeaderHarness {
     pub(super) now: Instant,
     pub(super) tables: Tables,
     pub(super) controller: Controller,
+    /// The sequence number of each process's last heartbeat.
     pub(super) sequences: BTreeMap<ProcessId, u64>,
+    /// The Raft index of the last applied command.
     pub(super) index: u64,
     pub(super) term: u64,
-    /// What the processes' version knows.
+    /// The feature level that the processes support.
     pub(super) knows: FeatureLevel,
 }
 
 impl LeaderHarness {
-    /// Three nodes, two shards, all placed, and a leader of term 1. All members know what this version knows.
+    /// Three nodes, two placed shards, and a leader of term 1. All members support the current feature level.
     pub(super) fn new() -> LeaderHarness {
         LeaderHarness::served(FeatureLevel::KNOWN)
     }
 
+    /// Like `new`, with the feature level that the members support.
     fn served(knows: FeatureLevel) -> LeaderHarness {
         let mut harness = LeaderHarness::empty(ControlSettings::default(), knows);
         (1..=3).for_each(|n| harness.register(n));
-        harness.apply(Command::CreateNamespace {
-            name: "main".to_string(),
-            shards: 2,
-            settings: NamespaceSettings::default(),
-        });
-        harness.lead();
+        harness.create("main", 2, NamespaceSettings::default());
+        harness.elect();
         for n in 1..=3 {
             harness.beat(n);
         }
@@ -96,7 +96,7 @@ impl LeaderHarness {
         });
     }
 
-    /// As a process does it that has the folder.
+    /// Registers a process as the owner of the data directory would, retrying with the current revision.
     pub(super) fn register_as(&mut self, registration: Registration) {
         let registration = Registration {
             knows: self.knows,
@@ -112,7 +112,22 @@ impl LeaderHarness {
         }
     }
 
-    pub(super) fn lead(&mut self) {
+    fn create(&mut self, name: &str, shards: u32, settings: NamespaceSettings) {
+        self.apply(create_namespace(name, shards, settings));
+    }
+
+    pub(super) fn set_down(&mut self, n: u64) {
+        let (node, state) = (NodeId(n), NodeState::Down);
+        let revision = self.tables.node(node).unwrap().revision;
+        self.apply(Command::SetNodeState {
+            node,
+            revision,
+            state,
+        });
+    }
+
+    /// Makes the controller leader of a new term.
+    pub(super) fn elect(&mut self) {
         self.term += 1;
         let term = self.term;
         self.step(Input::Elected { term });
@@ -128,7 +143,7 @@ impl LeaderHarness {
         self.tables.apply(self.index, &Envelope { id, command })
     }
 
-    /// Steps, applies what is proposed, and gives all other actions.
+    /// Steps the controller, applies its proposals, and returns all other actions.
     pub(super) fn step(&mut self, input: Input) -> Vec<Action> {
         let mut input = Some(input);
         let mut others = Vec::new();
@@ -148,8 +163,8 @@ impl LeaderHarness {
         others
     }
 
-    /// Time passes, with a leader that keeps its quorum, and only these nodes alive.
-    pub(super) fn pass(&mut self, ms: u64, alive: &[u64]) -> Vec<Action> {
+    /// Advances time by `ms`. The leader keeps its quorum, and only the nodes in `alive` send heartbeats.
+    pub(super) fn run(&mut self, ms: u64, alive: &[u64]) -> Vec<Action> {
         let mut actions = Vec::new();
         for _ in 0..ms / 10 {
             self.now = self.now + Duration::from_millis(10);
@@ -166,6 +181,7 @@ impl LeaderHarness {
         self.tables.node(NodeId(n)).unwrap().process()
     }
 
+    /// Builds the next heartbeat of node `n`, which claims a lease for each shard that the node leads.
     pub(super) fn heartbeat(&mut self, n: u64) -> HeartbeatRequest {
         let process = self.process(n);
         let sequence = self.sequences.entry(process).or_default();
@@ -202,6 +218,7 @@ impl LeaderHarness {
         })
     }
 
+    /// Sends the next heartbeat of node `n`, and returns the leader's response.
     pub(super) fn beat(&mut self, n: u64) -> Option<HeartbeatOutcome> {
         let request = self.heartbeat(n);
         self.send(request)
@@ -214,35 +231,42 @@ impl LeaderHarness {
         }
     }
 
-    pub(super) fn entry(&self, shard: ShardId) -> &ShardRow {
+    pub(super) fn row(&self, shard: ShardId) -> &ShardRow {
         self.tables.shard(shard).unwrap()
     }
 
     pub(super) fn primary(&self, shard: ShardId) -> u64 {
-        self.entry(shard).primary.unwrap().node.0
+        self.row(shard).primary.unwrap().node.0
     }
 
-    pub(super) fn others(&self, shard: ShardId) -> Vec<u64> {
-        self.entry(shard)
+    pub(super) fn secondaries(&self, shard: ShardId) -> Vec<u64> {
+        self.row(shard)
             .secondaries
             .iter()
             .map(|c| c.node.0)
             .collect()
     }
 
+    /// Delivers node `n`'s response to a seal: the replica has promised, and its log ends at `last`.
     pub(super) fn seal(&mut self, n: u64, shard: ShardId, last: LogPosition) -> Vec<Action> {
-        let epoch = self.entry(shard).begun.expect("a begun failover").epoch;
+        let epoch = self.row(shard).begun.expect("a begun failover").epoch;
         let from = self.process(n);
         let seals = vec![(Claim { shard, epoch }, SealOutcome::Sealed { last })];
         self.step(Input::SealAnswer(SealAnswer { from, seals }))
     }
 
-    pub(super) fn ask_new_epoch(&mut self, shard: ShardId) -> Option<HeartbeatOutcome> {
+    pub(super) fn seal_secondaries(&mut self, shard: ShardId, last: LogPosition) {
+        for n in self.secondaries(shard) {
+            self.seal(n, shard, last);
+        }
+    }
+
+    pub(super) fn request_new_epoch(&mut self, shard: ShardId) -> Option<HeartbeatOutcome> {
         let primary = self.primary(shard);
-        let epoch = self.entry(shard).epoch;
+        let epoch = self.row(shard).epoch;
         let mut request = self.heartbeat(primary);
         let at_least = epoch.next();
-        request.asks = vec![Ask::NewEpoch {
+        request.asks = vec![AssignmentRequest::NewEpoch {
             shard,
             epoch,
             at_least,
@@ -250,6 +274,7 @@ impl LeaderHarness {
         self.send(request)
     }
 
+    /// Sends node `n`'s report on its replica. `followed` is the epoch of the last primary that the replica followed.
     pub(super) fn report(
         &mut self,
         n: u64,
@@ -274,11 +299,11 @@ impl LeaderHarness {
     }
 }
 
-/// What primaries are asked to hand over.
+/// Returns the hand-over requests among the actions.
 fn handed_over(actions: &[Action]) -> Vec<HandOver> {
-    let asked = actions.iter().filter_map(|action| match action {
+    let requests = actions.iter().filter_map(|action| match action {
         Action::HandOver(request) => Some(request.hand_overs.clone()),
         _ => None,
     });
-    asked.flatten().collect()
+    requests.flatten().collect()
 }

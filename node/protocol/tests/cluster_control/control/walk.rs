@@ -1,15 +1,15 @@
-//! Random walks: crashes with and without exit reports, restarts, cuts, elections, lost and repeated messages, and people who err;
-//! then everything heals and has to be whole again within a bounded time.
+//! Random walks with crashes (reported or not), restarts, partitions, elections, lost and duplicated messages, and
+//! operator errors. After healing, the cluster must recover fully within a bounded time.
 
 use super::operators::{operate, settle, take_all_back};
 use super::world::World;
+use crate::builders::lease_change;
 use understudy_proto::ids::NodeId;
 use understudy_protocol::control::Input;
-use understudy_protocol::control::message::{Ask, Condition};
-use understudy_protocol::tables::{Command, SettingsChange};
-use understudy_protocol::time::Duration;
+use understudy_protocol::control::message::{AssignmentRequest, Condition};
+use understudy_protocol::tables::Command;
 
-/// More with `WALKS=500`, one with `WALK=seed`.
+/// The default number of walks. `WALKS=500` runs more, and `WALK=seed` runs one.
 const WALKS: u64 = 8;
 
 fn walk(seed: u64) -> usize {
@@ -27,7 +27,7 @@ fn walk(seed: u64) -> usize {
     world.promotions
 }
 
-/// The same with people.
+/// Like `walk`, with operator actions.
 fn walk_with_operators(seed: u64) -> usize {
     let mut world = World::served(seed, 3, 5, 6);
     world.loss = world.rng.below(20);
@@ -63,15 +63,15 @@ pub(super) fn disturb(world: &mut World) {
         1 if up => world.crash_with_report(node),
         2 | 3 if !up => world.restart(node),
         4 => world.restart(node),
-        5 => world.nodes.get_mut(&node).unwrap().cut = true,
+        5 => world.nodes.get_mut(&node).unwrap().partitioned = true,
         6 | 7 => world
             .nodes
             .values_mut()
-            .for_each(|n| (n.cut, n.deaf) = (false, false)),
+            .for_each(|n| (n.partitioned, n.deaf) = (false, false)),
         12 => world.nodes.get_mut(&node).unwrap().deaf = true,
-        13 => ask_for_new_epochs(world, node),
+        13 => request_new_epochs(world, node),
         14 => {
-            ask_for_new_epochs(world, node);
+            request_new_epochs(world, node);
             world.nodes.get_mut(&node).unwrap().deaf = true;
             world.run(200);
             world.lose_leader(150);
@@ -82,11 +82,7 @@ pub(super) fn disturb(world: &mut World) {
         }
         9 => {
             let lease = [0, 900, 1_500, 3_000][world.rng.below(4) as usize];
-            let lease = Some(Duration::from_millis(lease));
-            let change = SettingsChange {
-                lease,
-                ..SettingsChange::default()
-            };
+            let change = lease_change(lease);
             let _ = world.command(Command::SetSettings(change));
         }
         10 => {
@@ -97,12 +93,12 @@ pub(super) fn disturb(world: &mut World) {
     }
 }
 
-/// As a primary does that met a higher promise.
-fn ask_for_new_epochs(world: &mut World, node: NodeId) {
+/// Requests new epochs, as a primary does after seeing a higher promise.
+fn request_new_epochs(world: &mut World, node: NodeId) {
     let node = world.nodes.get_mut(&node).unwrap();
     for (shard, epoch) in node.acting.clone() {
         let at_least = epoch.next();
-        node.control.ask(Ask::NewEpoch {
+        node.control.request(AssignmentRequest::NewEpoch {
             shard,
             epoch,
             at_least,
@@ -117,7 +113,7 @@ fn transfer(world: &mut World, node: NodeId) {
     let shard = shards[world.rng.below(shards.len() as u64) as usize];
     world.input(
         leader,
-        Input::TransferWanted {
+        Input::TransferRequested {
             shard,
             target: copy,
         },
@@ -129,7 +125,7 @@ pub(super) fn heal(world: &mut World) {
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     for node in nodes {
         let n = world.nodes.get_mut(&node).unwrap();
-        (n.cut, n.deaf) = (false, false);
+        (n.partitioned, n.deaf) = (false, false);
         let control = &mut world.nodes.get_mut(&node).unwrap().control;
         control.set_condition(Condition::Serving);
         if !world.nodes[&node].up {
@@ -146,12 +142,12 @@ fn promotions_of_all(walk: fn(u64) -> usize) -> usize {
 }
 
 #[test]
-fn random_walks_keep_the_invariants_and_end_whole() {
+fn random_walks_keep_the_invariants_and_recover() {
     assert!(promotions_of_all(walk) > 0, "the walks promoted nobody");
 }
 
 #[test]
-fn random_walks_with_people_who_err_end_whole() {
+fn random_walks_with_operator_errors_recover() {
     let promotions = promotions_of_all(walk_with_operators);
     assert!(promotions > 0, "the walks promoted nobody");
 }

@@ -1,18 +1,19 @@
-//! A modelled cluster in virtual time: managers with a modelled log between them, nodes with modelled copies, and a
-//! network that delays, loses and repeats. It checks after every step what must never be.
+//! A modelled cluster in virtual time: managers with a shared log, nodes with modelled replicas, and a network that
+//! delays, drops and duplicates messages. The invariants are checked after every step.
 //!
-//! It is not the simulator of `understudy-jepsen`, for the walks need what that one cannot give. Here a copy is four numbers, so minutes of
-//! a cluster's time cost little. A test stops between two steps, gets the answer to a command at once, and reads or replaces any
-//! manager's tables. The simulator's managers are driven by its queue of events and answer only in packets; and to use them, these
-//! tests would compile the simulator after each change of a rule.
+//! The walks cannot use the simulator of `understudy-jepsen`. Here a replica is four numbers, so minutes of cluster
+//! time are cheap, and a test can stop between steps, get a command's result at once, and read or replace any manager's
+//! tables. The simulator's managers respond only through its event queue, and using them would recompile the simulator
+//! after each change of a rule.
 
-use super::former::Former;
+use super::former::FormerManagers;
+use crate::builders::complete_request;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::control::message::*;
 use understudy_protocol::control::{Action, ControlSettings, Controller, Input, NodeControl};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::tables::invariants::faults;
+use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::tables::*;
 use understudy_protocol::time::{Duration, Instant};
@@ -53,24 +54,26 @@ pub struct Node {
     pub control: NodeControl,
     pub copies: BTreeMap<ShardId, Copy>,
     pub up: bool,
-    /// Reaches no manager and no node.
-    pub cut: bool,
-    /// Hears answers to its heartbeats, but no seal, no hand-over and no news of the tables.
+    /// The node reaches no manager and no other node.
+    pub partitioned: bool,
+    /// The node receives heartbeat responses, but no seals, hand-overs or table updates.
     pub deaf: bool,
-    /// The newest tables that it ever followed.
+    /// The newest version of the tables that the node has followed.
     pub seen: TablesVersion,
-    /// Its clock runs at so many parts of 1,000.
+    /// The speed of the node's clock, in thousandths of real time.
     pub rate: u64,
-    /// The epoch in which it acts, with the process's own start as reason never to go on in an old one.
+    /// The epoch of each shard for which the node acts as primary.
     pub acting: BTreeMap<ShardId, Epoch>,
+    /// Each replica's promise when the process started. The process never acts in an older epoch.
     pub started_with: BTreeMap<ShardId, Epoch>,
 }
 
 pub struct Manager {
     pub controller: Controller,
     pub tables: Tables,
+    /// The number of log entries that the manager has applied.
     pub reached: usize,
-    pub cut: bool,
+    pub partitioned: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -91,7 +94,7 @@ pub struct World {
     pub leader: Option<usize>,
     pub elect_at: Instant,
     pub term: u64,
-    /// When the leader has applied its own term's first entry; it knows only older tables before.
+    /// The time at which the leader applies its term's first entry. Until then it has older tables.
     own_term_at: Option<Instant>,
     pub nodes: BTreeMap<NodeId, Node>,
     wires: Vec<(Instant, u64, Message)>,
@@ -101,7 +104,7 @@ pub struct World {
     primaries: BTreeMap<(ShardId, Epoch), ProcessId>,
     pub promotions: usize,
     pub exits: Vec<(Instant, ExitReport)>,
-    pub former: Option<Former>,
+    pub former: Option<FormerManagers>,
 }
 
 impl World {
@@ -111,7 +114,7 @@ impl World {
             controller: Controller::new(ControlSettings::default()),
             tables: Tables::default(),
             reached: 0,
-            cut: false,
+            partitioned: false,
         };
         World {
             now: Instant::ZERO,
@@ -134,7 +137,7 @@ impl World {
         }
     }
 
-    /// The tables with everything that is in the log.
+    /// Returns the tables with the whole log applied.
     pub fn tables(&mut self) -> &Tables {
         self.deliver_log(0);
         &self.managers[0].tables
@@ -174,7 +177,7 @@ impl World {
     /// I1: at most one primary per (shard, epoch).
     fn check_applied(&mut self, changes: &[TableChange]) {
         for change in changes {
-            // After a recovery a row may name a process that never was: it is nobody.
+            // After a recovery, a row may name a placeholder process with incarnation zero.
             if let Changed::Shard(shard, entry) = &change.what
                 && let Some(primary) = entry.primary
                 && primary.incarnation > Incarnation::ZERO
@@ -186,7 +189,8 @@ impl World {
         }
     }
 
-    /// I14: the promoted copy has the highest log position of those sealed. Sealed copies stand still, so they can be looked at.
+    /// I14: the promoted replica has the highest log position of those sealed. Sealed replicas do not change, so they
+    /// can be compared.
     fn check_promotions(&mut self, envelope: &Envelope, applied: &Applied) {
         let Command::ChangeRows(list) = &envelope.command else {
             return;
@@ -208,7 +212,7 @@ impl World {
                 continue;
             }
             self.promotions += 1;
-            // The person who forced it chose the copy, whatever others have.
+            // In a forced promotion the operator chose the replica, whatever the others have.
             let is_forced = |c: &TableChange| matches!(&c.what, Changed::Shard(s, e) if *s == change.shard && e.forced == Some(*epoch));
             if applied.changes.iter().any(is_forced) {
                 continue;
@@ -277,7 +281,7 @@ impl World {
             control,
             copies,
             up: true,
-            cut: false,
+            partitioned: false,
             deaf: false,
             seen: TablesVersion::default(),
             rate,
@@ -290,7 +294,7 @@ impl World {
         self.nodes.get_mut(&node).unwrap().up = false;
     }
 
-    /// The crash seen by the machine's agent.
+    /// Crashes a node, and has the machine's agent report the exit.
     pub fn crash_with_report(&mut self, node: NodeId) {
         self.crash(node);
         let entry = self.tables().node(node).unwrap().clone();
@@ -301,7 +305,7 @@ impl World {
         self.exits.push((self.now, report));
     }
 
-    /// Whoever starts it is told if its store was declared lost, and takes that back.
+    /// Restarts a node. If its store was declared lost, readmits the store first, as the operator would.
     pub fn restart(&mut self, node: NodeId) {
         self.crash(node);
         let (name, store) = (self.nodes[&node].name.clone(), self.nodes[&node].store);
@@ -316,7 +320,8 @@ impl World {
         self.nodes.insert(node, new);
     }
 
-    /// The machine comes back with another disk, under its old name. False: the managers do not take it yet, and it stays away.
+    /// Restarts a node with an empty disk under its old name. Returns false, leaving it down, if the managers refuse it
+    /// for now.
     pub fn replace_disk(&mut self, node: NodeId) -> bool {
         self.crash_with_report(node);
         self.run(300);
@@ -331,22 +336,22 @@ impl World {
         true
     }
 
-    /// The leader is cut off; a later one comes after a while, or when asked.
+    /// Partitions the leader. A new one is elected after `election_ms`, or by `elect`.
     pub fn lose_leader(&mut self, election_ms: u64) {
         if let Some(leader) = self.leader.take() {
-            self.managers[leader].cut = true;
+            self.managers[leader].partitioned = true;
         }
         self.elect_at = self.now + Duration::from_millis(election_ms);
     }
 
-    /// All managers are gone, and others begin with these tables.
+    /// Replaces all managers by new ones that start with these tables.
     pub fn replace_managers(&mut self, tables: &Tables) {
         for manager in &mut self.managers {
             *manager = Manager {
                 controller: Controller::new(ControlSettings::default()),
                 tables: tables.clone(),
                 reached: self.log.len(),
-                cut: false,
+                partitioned: false,
             };
         }
         (self.leader, self.own_term_at) = (None, None);
@@ -356,7 +361,7 @@ impl World {
     pub fn elect(&mut self, manager: usize) {
         self.term += 1;
         self.leader = Some(manager);
-        self.managers[manager].cut = false;
+        self.managers[manager].partitioned = false;
         let term = self.term;
         self.input(manager, Input::Elected { term });
         let gap = Duration::from_millis(self.rng.below(3 * self.delay_ms + 1));
@@ -418,16 +423,16 @@ impl World {
             let next = self.rng.below(self.managers.len() as u64) as usize;
             self.elect(next);
         }
-        self.managers_turn();
-        self.former_turn();
+        self.step_managers();
+        self.step_former();
         let due: Vec<NodeId> = self.nodes.keys().copied().collect();
-        due.iter().for_each(|n| self.node_turn(*n));
+        due.iter().for_each(|n| self.step_node(*n));
         self.replicate();
         self.deliver();
         self.check_leases();
     }
 
-    fn managers_turn(&mut self) {
+    fn step_managers(&mut self) {
         let wall_ms = WALL_MS + self.now.0 / 1_000;
         for manager in 0..self.managers.len() {
             if self.leader == Some(manager) {
@@ -439,7 +444,7 @@ impl World {
             // A deposed leader learns of it late.
             let deposed = self.leader.is_some() && self.leader != Some(manager);
             if deposed && self.rng.percent(1) {
-                self.managers[manager].cut = false;
+                self.managers[manager].partitioned = false;
                 let leader = self.leader.map(|l| NodeId(l as u64));
                 self.input(manager, Input::SteppedDown { leader });
             }
@@ -450,7 +455,7 @@ impl World {
                 self.input(leader, Input::ExitReport(report));
             }
             let tables = &self.managers[leader].tables;
-            let found = faults(tables);
+            let found = violations(tables);
             assert!(found.is_empty(), "{found:?}");
         }
     }
@@ -471,19 +476,19 @@ impl World {
         Instant(self.now.0 * node.rate / 1_000)
     }
 
-    fn node_turn(&mut self, id: NodeId) {
+    fn step_node(&mut self, id: NodeId) {
         let Some(mut node) = self.nodes.remove(&id) else {
             return;
         };
         if node.up {
-            if !node.cut && !node.deaf {
+            if !node.partitioned && !node.deaf {
                 self.read_tables(&mut node);
             }
             let now = self.local(&node);
             let wall = WALL_MS + self.now.0 / 1_000;
             if let Some((manager, request)) = node.control.next_heartbeat(now, wall, true)
-                && !node.cut
-                && !self.asks_former(&mut node, manager, &request)
+                && !node.partitioned
+                && !self.send_to_former(&mut node, manager, &request)
             {
                 self.send(Message::Heartbeat(manager.0 as usize, request));
             }
@@ -491,7 +496,7 @@ impl World {
         self.nodes.insert(id, node);
     }
 
-    /// What a node does with the rows that it watches.
+    /// Updates the node's replicas and claims from the leader's tables.
     fn read_tables(&mut self, node: &mut Node) {
         let me = node.process;
         let tables = match self.leader {
@@ -503,10 +508,10 @@ impl World {
         let deleted: Vec<ShardId> = acts.filter(|it| tables.shard(*it).is_none()).collect();
         for shard in deleted {
             node.acting.remove(&shard);
-            node.control.give_up(shard);
+            node.control.release(shard);
         }
         for (shard, entry) in tables.shards() {
-            let has_to_have = entry.names(me.copy()) || entry.cut_lists(me.copy());
+            let has_to_have = entry.has_copy(me.copy()) || entry.is_in_open_cut(me.copy());
             if has_to_have && !node.copies.contains_key(shard) {
                 let empty = Copy {
                     last: LogPosition::ZERO,
@@ -537,17 +542,17 @@ impl World {
                     node.control.report(report(*shard, copy));
                 }
             } else if entry.primary != Some(me) && node.acting.remove(shard).is_some() {
-                node.control.give_up(*shard);
+                node.control.release(*shard);
             }
         }
     }
 
-    /// Copies follow their primary, where both are reached.
+    /// Replicates from each primary with a lease to the replicas that it reaches.
     fn replicate(&mut self) {
         let acting: Vec<(NodeId, ShardId, Epoch)> = self
             .nodes
             .iter()
-            .filter(|(_, n)| n.up && !n.cut)
+            .filter(|(_, n)| n.up && !n.partitioned)
             .flat_map(|(id, n)| n.acting.iter().map(|(s, e)| (*id, *s, *e)))
             .collect();
         for (id, shard, epoch) in acting {
@@ -581,7 +586,7 @@ impl World {
             let Some(node) = self.nodes.get_mut(&copy_id.node) else {
                 continue;
             };
-            if !node.up || node.cut || slow || node.store != copy_id.store {
+            if !node.up || node.partitioned || slow || node.store != copy_id.store {
                 continue;
             }
             let Some(copy) = node.copies.get_mut(&shard) else {
@@ -608,20 +613,16 @@ impl World {
         }
         let node = self.nodes.get_mut(&primary).unwrap();
         for copy in complete {
-            node.control.ask(Ask::Complete {
-                shard,
-                epoch,
-                revision,
-                copy,
-            });
+            node.control
+                .request(complete_request(shard, epoch, revision, copy));
         }
-        // Who is no secondary any more is let go, also the last one.
+        // Drop any witness that is no longer a secondary, even the last one.
         let revision = entry.revision;
         let joins = |copy: &&CopyId| !entry.is_secondary(**copy);
         if let Some(copy) = entry.witnesses.iter().find(joins).copied()
             && entry.epoch == epoch
         {
-            node.control.ask(Ask::DropWitness {
+            node.control.request(AssignmentRequest::DropWitness {
                 shard,
                 epoch,
                 revision,
@@ -661,10 +662,10 @@ impl World {
                 let Some(mut node) = self.nodes.remove(&to) else {
                     return;
                 };
-                if node.up && !node.cut {
+                if node.up && !node.partitioned {
                     let now = self.local(&node);
                     let tables = &self.managers[manager].tables;
-                    node.control.follow(tables.revision(), false);
+                    node.control.on_tables_applied(tables.revision(), false);
                     let answered = node.control.on_answer(now, NodeId(manager as u64), answer);
                     self.delete(&mut node, answered.deletable);
                 }
@@ -680,12 +681,12 @@ impl World {
         for (shard, revision) in deletable {
             let entry = self.managers[leader].tables.shard(shard);
             let newer =
-                entry.is_some_and(|e| e.revision > revision || e.names(node.process.copy()));
+                entry.is_some_and(|e| e.revision > revision || e.has_copy(node.process.copy()));
             if newer || node.copies.remove(&shard).is_none() {
                 continue;
             }
             if node.acting.remove(&shard).is_some() {
-                node.control.give_up(shard);
+                node.control.release(shard);
             }
             node.control.report(CopyReport {
                 shard,
@@ -702,7 +703,7 @@ impl World {
 
     fn reached(&mut self, process: ProcessId) -> Option<&mut Node> {
         let node = self.nodes.get_mut(&process.node)?;
-        (node.up && !node.cut && !node.deaf && node.process == process).then_some(node)
+        (node.up && !node.partitioned && !node.deaf && node.process == process).then_some(node)
     }
 
     fn on_seal(&mut self, manager: usize, request: SealRequest) {
@@ -722,7 +723,7 @@ impl World {
                     let report = report(seal.shard, copy);
                     let last = copy.last;
                     node.acting.remove(&seal.shard);
-                    node.control.give_up(seal.shard);
+                    node.control.release(seal.shard);
                     node.control.report(report);
                     SealOutcome::Sealed { last }
                 }
@@ -737,7 +738,7 @@ impl World {
         let mut hand_overs = Vec::new();
         for h in request.hand_overs {
             let target = self.nodes.get(&h.target.node);
-            let can = target.filter(|t| t.up && !t.cut).is_some();
+            let can = target.filter(|t| t.up && !t.partitioned).is_some();
             let Some(node) = self.reached(request.to) else {
                 return;
             };
@@ -754,7 +755,7 @@ impl World {
             copy.promised = h.new_epoch;
             let (last, followed) = (copy.last, copy.followed);
             node.acting.remove(&h.shard);
-            node.control.give_up(h.shard);
+            node.control.release(h.shard);
             node.control.report(report(h.shard, &node.copies[&h.shard]));
             if !again
                 && let Some(other) = self.nodes.get_mut(&h.target.node)
@@ -770,7 +771,7 @@ impl World {
         self.send(Message::HandOverAnswer(manager, answer));
     }
 
-    /// I2: no two processes hold a lease for a shard at once. A process that promised more acts no longer.
+    /// I2: no two processes hold a lease for a shard at once. A process that promised a higher epoch no longer acts.
     fn check_leases(&self) {
         let mut holders: BTreeMap<ShardId, Vec<(ProcessId, Epoch)>> = BTreeMap::new();
         for node in self.nodes.values().filter(|n| n.up) {
@@ -800,7 +801,7 @@ impl World {
         self.nodes.values().find(holds).map(|n| n.process.node)
     }
 
-    /// What is not as it should be long after the faults stopped (I13).
+    /// Lists everything that should have been repaired long after the faults stopped (I13).
     pub fn unfinished(&mut self) -> Vec<String> {
         let shards: Vec<(ShardId, ShardRow)> = {
             let tables = self.tables();
@@ -813,18 +814,18 @@ impl World {
         let mut list = Vec::new();
         for (shard, entry) in shards {
             let tables = &self.managers[0].tables;
-            let wanted = tables.namespace(entry.namespace).unwrap().settings.copies as usize;
-            let mut say = |wrong: bool, what: &str| {
+            let copies = tables.namespace(entry.namespace).unwrap().settings.copies as usize;
+            let mut flag = |wrong: bool, what: &str| {
                 if wrong {
                     list.push(format!("shard {shard}: {what}: {entry:?}"));
                 }
             };
-            say(self.holder(shard).is_none(), "no primary with a lease");
-            say(entry.begun.is_some(), "a failover is not finished");
-            say(!entry.open_cuts.is_empty(), "a cut is open");
-            say(!entry.joining.is_empty(), "a copy joins for ever");
-            say(
-                entry.secondaries.len() + 1 != wanted,
+            flag(self.holder(shard).is_none(), "no primary with a lease");
+            flag(entry.begun.is_some(), "a failover is not finished");
+            flag(!entry.open_cuts.is_empty(), "a cut is open");
+            flag(!entry.joining.is_empty(), "a copy joins for ever");
+            flag(
+                entry.secondaries.len() + 1 != copies,
                 "the number of copies",
             );
         }
@@ -833,7 +834,7 @@ impl World {
             named.extend(entry.copies().map(|c| (*shard, c.node)));
         }
         let tables = &self.managers[0].tables;
-        // A store that was declared lost keeps what it has: it may be taken back.
+        // A store that was declared lost keeps its replicas, because it may be readmitted.
         let counts = |node: &&Node| !tables.is_lost(node.process.copy());
         for (id, node) in self.nodes.iter().filter(|(_, node)| counts(node)) {
             let strays = node.copies.keys().filter(|s| !named.contains(&(**s, *id)));
@@ -842,7 +843,7 @@ impl World {
         list
     }
 
-    /// A cluster of that many nodes with one namespace, served.
+    /// Returns a healthy cluster with one namespace.
     pub fn served(seed: u64, managers: usize, nodes: u64, shards: u32) -> World {
         let mut world = World::new(seed, managers);
         world

@@ -1,4 +1,4 @@
-//! Tests of who may do what: who changes it, who hears of it, and what outlives the managers.
+//! Tests the access table: who may change it, how nodes follow it, and how it survives recoveries and backups.
 
 use super::{TablesHarness, registration};
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use understudy_proto::ids::*;
 use understudy_proto::limits::TOKENS_MAX;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::access::*;
-use understudy_protocol::tables::recovery::{Inventory, KnownTables, recover};
+use understudy_protocol::tables::recovery::{CachedTables, Inventory, recover};
 use understudy_protocol::tables::*;
 
 fn certified() -> Administrator {
@@ -55,7 +55,7 @@ fn token(name: &str, n: u16, until_ms: u64) -> TokenRow {
     }
 }
 
-/// With a namespace, a grant, a token and the switch on.
+/// Tables with a namespace, a grant, a token, and grant checking switched on.
 fn used() -> TablesHarness {
     let mut harness = TablesHarness::default();
     harness.create("shop", 1).unwrap();
@@ -70,10 +70,10 @@ fn used() -> TablesHarness {
 }
 
 #[test]
-fn only_admins_change_it_and_whoever_changes_it_stays_one() {
+fn only_admins_change_access_and_cannot_revoke_their_own_right() {
     let mut harness = used();
     let (ann, bob) = (granted("ann"), granted("bob"));
-    let of_admin = |name: &str| Grant::of_admin(name);
+    let of_admin = |name: &str| Grant::cluster_admin(name);
     let refused = change(&mut harness, &ann, AccessChange::Switch { on: false }).unwrap_err();
     assert!(
         refused.contains("ann is none") && refused.contains("--admin"),
@@ -94,7 +94,7 @@ fn only_admins_change_it_and_whoever_changes_it_stays_one() {
         let refused = change(&mut harness, &ann, own).unwrap_err();
         assert!(refused.contains("your own right"), "{refused}");
     }
-    // Both at the same time: the second one is no admin any more.
+    // Two admins revoke each other concurrently: the second is no longer an admin.
     change(&mut harness, &ann, AccessChange::Revoke(of_admin("bob"))).unwrap();
     assert!(change(&mut harness, &bob, AccessChange::Revoke(of_admin("ann"))).is_err());
     assert!(harness.tables.access().is_admin("ann"));
@@ -108,7 +108,7 @@ fn only_admins_change_it_and_whoever_changes_it_stays_one() {
 }
 
 #[test]
-fn a_grant_is_taken_back_in_its_own_words_and_ends_with_its_namespace() {
+fn revoke_must_match_the_grant_and_grants_end_with_their_namespace() {
     let mut harness = used();
     let revoke = |right| AccessChange::Revoke(on_shop("alice", right));
     let refused = change(&mut harness, &certified(), revoke(Right::Read)).unwrap_err();
@@ -139,7 +139,7 @@ fn a_grant_is_taken_back_in_its_own_words_and_ends_with_its_namespace() {
 }
 
 #[test]
-fn tokens_end_by_name_by_id_and_when_room_is_needed() {
+fn tokens_are_revoked_by_name_or_id_and_expired_ones_are_evicted() {
     let mut harness = used();
     let mut run = |each| change(&mut harness, &certified(), each);
     assert!(
@@ -172,7 +172,7 @@ fn tokens_end_by_name_by_id_and_when_room_is_needed() {
 }
 
 #[test]
-fn whoever_follows_the_changes_has_the_same_table() {
+fn following_the_changes_reproduces_the_access_table() {
     let before = TablesHarness::default().tables.revision();
     let mut harness = used();
     let all = AccessChange::RevokeAll {
@@ -182,7 +182,7 @@ fn whoever_follows_the_changes_has_the_same_table() {
     let mut followed = AccessTable::default();
     for each in harness.tables.changes_after(before).unwrap() {
         if let Changed::Access(update) = &each.what {
-            followed.take(update, each.revision);
+            followed.apply(update, each.revision);
         }
     }
     assert_eq!(&followed, harness.tables.access());
@@ -190,7 +190,7 @@ fn whoever_follows_the_changes_has_the_same_table() {
 }
 
 #[test]
-fn a_cluster_that_was_founded_so_begins_with_grants_and_no_other() {
+fn grants_start_switched_on_only_if_the_cluster_was_founded_with_them() {
     for founded_so in [true, false] {
         let mut harness = TablesHarness::with_older_members();
         if founded_so {
@@ -209,7 +209,7 @@ fn a_cluster_that_was_founded_so_begins_with_grants_and_no_other() {
 }
 
 #[test]
-fn new_managers_take_over_what_nodes_know_of_it() {
+fn recovery_takes_the_access_table_from_the_nodes() {
     let mut harness = used();
     let cluster = ClusterId(7);
     harness.run(Command::Found { cluster }).unwrap();
@@ -217,13 +217,13 @@ fn new_managers_take_over_what_nodes_know_of_it() {
     let old = harness.tables.clone();
     let revoke = AccessChange::Revoke(on_shop("alice", Right::Write));
     change(&mut harness, &certified(), revoke).unwrap();
-    let mut known = KnownTables {
+    let mut known = CachedTables {
         revision: harness.tables.revision(),
         nodes: harness.tables.nodes().cloned().collect(),
         namespaces: harness.tables.namespaces().cloned().collect(),
         shards: harness.tables.shards().clone().into_iter().collect(),
         access: Some(harness.tables.access().clone()),
-        ..KnownTables::default()
+        ..CachedTables::default()
     };
     let mut found = Inventory {
         cluster: Some(cluster),
@@ -255,8 +255,8 @@ fn a_backup_has_the_grants_and_no_token() {
         Ok(Answer::Done { revision }) => Ok(revision),
         other => Err(format!("{other:?}")),
     };
-    let restore = run(&mut other, saved.begin()).unwrap();
-    for step in saved.beside(restore, FeatureLevel::KNOWN) {
+    let restore = run(&mut other, saved.begin_step()).unwrap();
+    for step in saved.client_steps(restore, FeatureLevel::KNOWN) {
         run(&mut other, step).unwrap();
     }
     assert_eq!(
@@ -264,10 +264,10 @@ fn a_backup_has_the_grants_and_no_token() {
         0,
         "only where an admin wants them"
     );
-    for step in saved.grants(restore, &granted("alice")) {
+    for step in saved.grant_steps(restore, &granted("alice")) {
         assert!(run(&mut other, step).is_err());
     }
-    for step in saved.grants(restore, &certified()) {
+    for step in saved.grant_steps(restore, &certified()) {
         run(&mut other, step).unwrap();
     }
     let access = other.tables.access();

@@ -1,6 +1,8 @@
-//! Tests of the feature level in the tables: how it rises, whom it keeps out, and what older managers make of it.
+//! Tests the feature level in the tables: how it rises, which processes it refuses, and compatibility with older
+//! managers.
 
 use super::{TablesHarness, registration};
+use crate::builders::{bind_command, first_request};
 use understudy_proto::ids::*;
 use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::features::FEATURE_LEVEL_MAX;
@@ -48,7 +50,7 @@ fn the_level_rises_and_watchers_see_it() {
 }
 
 #[test]
-fn nobody_slips_in_while_the_level_rises_or_afterwards() {
+fn old_node_cannot_register_while_the_level_rises_or_afterwards() {
     let mut harness = TablesHarness::with_older_members();
     let membership = harness.tables.membership_revision();
     register(&mut harness, "old", FeatureLevel::RELEASED).unwrap();
@@ -66,7 +68,7 @@ fn nobody_slips_in_while_the_level_rises_or_afterwards() {
 }
 
 #[test]
-fn a_person_holds_the_level_back() {
+fn operator_can_hold_the_level_back() {
     let mut harness = TablesHarness::with_older_members();
     assert_eq!(harness.tables.feature_level_max(), None);
     harness
@@ -79,14 +81,9 @@ fn a_person_holds_the_level_back() {
     assert!(raise(&mut harness, LEVELS).is_err());
     harness.run(hold_feature_level(None)).unwrap();
     raise(&mut harness, LEVELS).unwrap();
-    // Bound by hand, and no number: somebody wants it held.
+    // A manually bound value that is not a number still holds the level.
     harness
-        .run(Command::Bind {
-            name: FEATURE_LEVEL_MAX.to_string(),
-            endpoints: vec!["v1".to_string()],
-            lease_ms: None,
-            revision: None,
-        })
+        .run(bind_command(FEATURE_LEVEL_MAX, "v1", None))
         .unwrap();
     assert_eq!(
         harness.tables.feature_level_max(),
@@ -94,7 +91,7 @@ fn a_person_holds_the_level_back() {
     );
 }
 
-/// The format in the head of a snapshot.
+/// The format number in a snapshot's header.
 fn format(tables: &Tables) -> u8 {
     tables.encode()[11]
 }
@@ -104,7 +101,7 @@ fn an_older_program_reads_the_tables_until_the_level_rises() {
     let mut harness = TablesHarness::with_older_members();
     register(&mut harness, "n", LEVELS).unwrap();
     let bytes = harness.tables.encode();
-    let contains = |word: &[u8]| bytes.windows(word.len()).any(|part| part == word);
+    let contains = |text: &[u8]| bytes.windows(text.len()).any(|part| part == text);
     assert!(!contains(b"feature_level") && !contains(b"knows"));
     assert_eq!(format(&harness.tables), 1);
     raise(&mut harness, LEVELS).unwrap();
@@ -112,14 +109,11 @@ fn an_older_program_reads_the_tables_until_the_level_rises() {
     assert_eq!(Tables::decode(&harness.tables.encode()), Ok(harness.tables));
 }
 
-/// A manager of the first release passes a registration on without what it does not know.
+/// A manager of the first release forwards a registration without the fields that it does not know.
 #[test]
-fn a_registration_is_known_again_without_what_the_process_knows() {
+fn repeated_registration_is_recognized_without_the_newer_fields() {
     let mut tables = Tables::default();
-    let id = RequestId {
-        client: ClientId::from_parts(1, 0),
-        sequence: Sequence(1),
-    };
+    let id = first_request(ClientId::from_parts(1, 0));
     let mut register = |index, knows| {
         let command = Command::RegisterNode(Registration {
             store_damaged: knows > FeatureLevel::RELEASED,
@@ -135,10 +129,10 @@ fn a_registration_is_known_again_without_what_the_process_knows() {
 }
 
 #[test]
-fn a_manager_can_tell_which_commands_it_does_not_know() {
+fn command_reports_the_feature_level_that_it_needs() {
     let to = FeatureLevel(FeatureLevel::KNOWN.0 + 1);
     let membership = Revision::ZERO;
-    assert!(Command::RaiseFeatureLevel { to, membership }.needs() > FeatureLevel::KNOWN);
-    let known = hold_feature_level(None).needs();
+    assert!(Command::RaiseFeatureLevel { to, membership }.required_level() > FeatureLevel::KNOWN);
+    let known = hold_feature_level(None).required_level();
     assert_eq!(known, FeatureLevel::RELEASED);
 }

@@ -1,6 +1,7 @@
-//! Tests of the forced promotion in the tables: what is refused, what it leaves, what it survives.
+//! Tests forced promotions in the tables: when they are refused, what they record, and what they survive.
 
 use super::TablesHarness;
+use crate::builders::{force_promotion, promotion, with_mode};
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
@@ -8,10 +9,7 @@ use understudy_protocol::tables::*;
 /// A shard in epoch 1 on three nodes, the first of them primary.
 fn placed(mode: ReplicationMode) -> (TablesHarness, ShardId, Vec<ProcessId>) {
     let mut harness = TablesHarness::default();
-    let settings = NamespaceSettings {
-        mode,
-        ..NamespaceSettings::default()
-    };
+    let settings = with_mode(mode);
     let (shard, nodes) = harness.place(settings, 3);
     (harness, shard, nodes)
 }
@@ -20,24 +18,9 @@ fn row(harness: &TablesHarness, shard: ShardId) -> &ShardRow {
     harness.tables.shard(shard).unwrap()
 }
 
-fn set_state(harness: &mut TablesHarness, process: ProcessId, state: NodeState) {
-    let node = process.node;
-    let revision = harness.tables.node(node).unwrap().revision;
-    let command = Command::SetNodeState {
-        node,
-        revision,
-        state,
-    };
-    harness.run(command).unwrap();
-}
-
 fn command(harness: &TablesHarness, shard: ShardId, forced: Forced) -> Command {
     let revision = row(harness, shard).revision;
-    Command::ForcePromotion {
-        shard,
-        revision,
-        forced,
-    }
+    force_promotion(shard, revision, forced)
 }
 
 fn force(harness: &mut TablesHarness, shard: ShardId, forced: Forced) -> Result<Answer, Refusal> {
@@ -61,12 +44,7 @@ fn promote(
     sealed: &[ProcessId],
 ) -> Result<(), Refusal> {
     let epoch = row(harness, shard).begun.unwrap().epoch;
-    let promote = RowOp::Promote {
-        epoch,
-        promoted,
-        last,
-        sealed: sealed.iter().map(|p| p.copy()).collect(),
-    };
+    let promote = promotion(epoch, promoted, last, sealed);
     harness.change(shard, promote)
 }
 
@@ -82,7 +60,7 @@ fn listed(harness: &TablesHarness, shard: ShardId) -> Vec<u64> {
 fn only_the_chosen_copy_is_promoted_and_every_other_store_is_listed() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
         let (mut harness, shard, nodes) = placed(mode);
-        set_state(&mut harness, nodes[0], NodeState::Down);
+        harness.set_down(nodes[0].node);
         force(&mut harness, shard, of(nodes[2])).unwrap();
         let promotable: Vec<CopyId> = row(&harness, shard).promotable().collect();
         assert_eq!(promotable, vec![nodes[2].copy()]);
@@ -94,33 +72,20 @@ fn only_the_chosen_copy_is_promoted_and_every_other_store_is_listed() {
         let after = row(&harness, shard);
         assert_eq!((after.epoch, after.forced), (Epoch(2), Some(Epoch(2))));
         assert_eq!((after.primary, after.begun), (Some(nodes[2]), None));
-        // The sealed one, too: it may have more than the promoted one.
+        // The sealed replica is listed too, because it may have more than the promoted one.
         assert_eq!(listed(&harness, shard), vec![1, 2]);
         assert_eq!(row(&harness, shard).open_cuts[0].cut, last);
     }
 }
 
 #[test]
-fn with_less_than_was_shown_nobody_is_promoted() {
+fn replica_with_less_than_the_operator_saw_is_refused() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    set_state(&mut harness, nodes[0], NodeState::Down);
+    harness.set_down(nodes[0].node);
     force(&mut harness, shard, of(nodes[1])).unwrap();
-    let less = promote(
-        &mut harness,
-        shard,
-        nodes[1],
-        LogPosition::new(1, 4),
-        &nodes[1..2],
-    );
-    assert!(less.is_err());
-    promote(
-        &mut harness,
-        shard,
-        nodes[1],
-        LogPosition::new(1, 5),
-        &nodes[1..2],
-    )
-    .unwrap();
+    let mut promote_at = |last| promote(&mut harness, shard, nodes[1], last, &nodes[1..2]);
+    assert!(promote_at(LogPosition::new(1, 4)).is_err());
+    promote_at(LogPosition::new(1, 5)).unwrap();
 }
 
 #[test]
@@ -128,14 +93,10 @@ fn a_row_that_changed_since_or_a_primary_that_is_up_refuses() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
     let up = force(&mut harness, shard, of(nodes[1]));
     assert!(matches!(up, Err(Refusal::NotAllowed { .. })), "{up:?}");
-    set_state(&mut harness, nodes[0], NodeState::Down);
-    let shown = command(&harness, shard, of(nodes[1]));
-    let epoch = Epoch(2);
-    let preferred = None;
-    harness
-        .change(shard, RowOp::BeginFailover { epoch, preferred })
-        .unwrap();
-    let changed = harness.run(shown);
+    harness.set_down(nodes[0].node);
+    let stale = command(&harness, shard, of(nodes[1]));
+    harness.begin_failover(shard, Epoch(2));
+    let changed = harness.run(stale);
     assert!(matches!(changed, Err(Refusal::Changed { .. })));
     let joining = RowOp::MarkJoining {
         copy: nodes[2].copy(),
@@ -146,7 +107,7 @@ fn a_row_that_changed_since_or_a_primary_that_is_up_refuses() {
         matches!(joins, Err(Refusal::NotAllowed { .. })),
         "{joins:?}"
     );
-    set_state(&mut harness, nodes[1], NodeState::Down);
+    harness.set_down(nodes[1].node);
     let down = force(&mut harness, shard, of(nodes[1]));
     assert!(matches!(down, Err(Refusal::NotAllowed { .. })), "{down:?}");
 }
@@ -158,10 +119,10 @@ fn a_copy_that_joins_is_chosen_only_where_no_complete_one_is_up() {
         let copy = nodes[2].copy();
         harness.change(shard, RowOp::DropWitness { copy }).unwrap();
         harness.change(shard, RowOp::MarkJoining { copy }).unwrap();
-        set_state(&mut harness, nodes[0], NodeState::Down);
+        harness.set_down(nodes[0].node);
         let refused = force(&mut harness, shard, of(nodes[2]));
         assert!(matches!(refused, Err(Refusal::NotAllowed { .. })));
-        set_state(&mut harness, nodes[1], NodeState::Down);
+        harness.set_down(nodes[1].node);
         let empty = Forced {
             least: LogPosition::ZERO,
             ..of(nodes[2])
@@ -177,13 +138,10 @@ fn a_copy_that_joins_is_chosen_only_where_no_complete_one_is_up() {
 }
 
 #[test]
-fn the_stopped_process_is_exactly_the_primary_and_not_heard() {
+fn only_the_exact_primary_that_is_down_can_be_declared_stopped() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let epoch = Epoch(2);
-    let preferred = None;
-    harness
-        .change(shard, RowOp::BeginFailover { epoch, preferred })
-        .unwrap();
+    harness.begin_failover(shard, epoch);
     let stopped = |process: ProcessId| Forced {
         stopped: Some(process),
         ..of(nodes[1])
@@ -192,7 +150,7 @@ fn the_stopped_process_is_exactly_the_primary_and_not_heard() {
         force(&mut harness, shard, stopped(nodes[0])).is_err(),
         "it is heard"
     );
-    set_state(&mut harness, nodes[0], NodeState::Down);
+    harness.set_down(nodes[0].node);
     let other = ProcessId {
         incarnation: nodes[0].incarnation.next(),
         ..nodes[0]
@@ -203,36 +161,23 @@ fn the_stopped_process_is_exactly_the_primary_and_not_heard() {
     );
     force(&mut harness, shard, stopped(nodes[0])).unwrap();
     assert!(row(&harness, shard).primary_is_stopped());
-    // A failover that had begun keeps its epoch: what promised it goes on counting.
+    // A failover that had begun keeps its epoch, so earlier promises still count.
     assert_eq!(row(&harness, shard).begun.unwrap().epoch, epoch);
-    // A higher promise raises it, and the person's choice stays.
-    let epoch = Epoch(5);
-    harness
-        .change(shard, RowOp::BeginFailover { epoch, preferred })
-        .unwrap();
+    // A higher promise raises the epoch, and the operator's choice stays.
+    harness.begin_failover(shard, Epoch(5));
     assert_eq!(row(&harness, shard).forcing(), Some(stopped(nodes[0])));
 }
 
 #[test]
 fn later_failovers_know_that_one_was_forced() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    set_state(&mut harness, nodes[0], NodeState::Down);
+    harness.set_down(nodes[0].node);
     force(&mut harness, shard, of(nodes[1])).unwrap();
     let last = LogPosition::new(1, 9);
     promote(&mut harness, shard, nodes[1], last, &nodes[1..]).unwrap();
-    let epoch = Epoch(3);
-    let preferred = None;
-    harness
-        .change(shard, RowOp::BeginFailover { epoch, preferred })
-        .unwrap();
-    promote(
-        &mut harness,
-        shard,
-        nodes[1],
-        LogPosition::new(2, 10),
-        &nodes[1..],
-    )
-    .unwrap();
+    harness.begin_failover(shard, Epoch(3));
+    let later = LogPosition::new(2, 10);
+    promote(&mut harness, shard, nodes[1], later, &nodes[1..]).unwrap();
     let after = row(&harness, shard);
     assert_eq!((after.epoch, after.forced), (Epoch(3), Some(Epoch(2))));
     let assignment = after.assignment(nodes[0].copy());
@@ -240,12 +185,13 @@ fn later_failovers_know_that_one_was_forced() {
     assert!(assignment.open_cut_lists_me);
 }
 
-/// n2 got a new disk while n3 was away, so the row still names the old one. Then the primary is lost, before the new copy is a member.
+/// n2 got a new disk while n3 was away, so the row still names the old store. Then the primary is lost before the new
+/// replica is in the in-sync set.
 #[test]
 fn a_node_with_a_new_store_can_be_chosen_while_the_row_names_its_old_one() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    harness.is_down(nodes[2].node);
-    harness.is_down(nodes[1].node);
+    harness.set_down(nodes[2].node);
+    harness.set_down(nodes[1].node);
     let new = harness.register("n2", 22, "a").unwrap();
     let (epoch, copy, leaving) = (Epoch(1), new.copy(), false);
     for op in [
@@ -254,7 +200,7 @@ fn a_node_with_a_new_store_can_be_chosen_while_the_row_names_its_old_one() {
     ] {
         harness.change(shard, op).unwrap();
     }
-    harness.is_down(nodes[0].node);
+    harness.set_down(nodes[0].node);
     let copy = harness
         .tables
         .copy_at(row(&harness, shard), new.node)

@@ -1,4 +1,4 @@
-//! Tables that are full: what would make them larger is refused, until something has left them.
+//! Tests the tables' size limits: additions are refused until something is removed.
 
 use super::TablesHarness;
 use understudy_proto::ids::*;
@@ -33,7 +33,7 @@ fn no_more_stores_are_declared_lost_than_the_limit() {
     let mut harness = TablesHarness::default();
     let mut lose = |store| {
         let copy = harness.register("n", store, "a").unwrap().copy();
-        harness.is_down(copy.node);
+        harness.set_down(copy.node);
         harness.run(Command::DeclareStoreLost { copy })
     };
     for store in 1..=limits::LOST_STORES_MAX as u128 {
@@ -61,7 +61,7 @@ fn all_namespaces_together_have_no_more_shards_than_the_limit() {
 fn all_names_together_take_no_more_bytes_than_the_limit() {
     const BYTES: usize = 64 * 1_024;
     let mut harness = TablesHarness::default();
-    // With its name each takes exactly so many bytes.
+    // Each binding, including its name, takes exactly 1 KiB per endpoint.
     let mut bind = |number: usize, endpoints: usize| {
         let name = format!("{number:08}");
         let mut endpoints = vec!["e".repeat(1_024); endpoints];

@@ -1,5 +1,6 @@
-//! Tables, and commands that are applied to them one after another.
+//! A test harness that applies commands to the tables one after another.
 
+use crate::builders::{bind_command, create_namespace, placement, promotion, raise_clock};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::command::*;
@@ -10,7 +11,7 @@ pub struct TablesHarness {
     index: u64,
 }
 
-/// Tables that go by all rules.
+/// Tables at the current feature level.
 impl Default for TablesHarness {
     fn default() -> TablesHarness {
         let mut harness = TablesHarness::with_older_members();
@@ -23,7 +24,7 @@ impl Default for TablesHarness {
 }
 
 impl TablesHarness {
-    /// Nobody has said yet that all members know more than the first release.
+    /// Tables at the feature level of the first release.
     pub fn with_older_members() -> TablesHarness {
         TablesHarness {
             tables: Tables::default(),
@@ -51,7 +52,7 @@ impl TablesHarness {
         self.register_as(registration(name, store, launch))
     }
 
-    /// As a process does it that has the folder.
+    /// Registers a process as the owner of the data directory would, retrying with the current revision.
     pub fn register_as(&mut self, registration: Registration) -> Result<ProcessId, Refusal> {
         match self.run(Command::RegisterNode(registration.clone())) {
             Ok(Answer::Registered { process }) => Ok(process),
@@ -64,7 +65,7 @@ impl TablesHarness {
         }
     }
 
-    pub fn is_in(&mut self, node: NodeId, state: NodeState) {
+    pub fn set_state(&mut self, node: NodeId, state: NodeState) {
         let revision = self.tables.node(node).unwrap().revision;
         let command = Command::SetNodeState {
             node,
@@ -74,41 +75,33 @@ impl TablesHarness {
         self.run(command).unwrap();
     }
 
-    pub fn is_down(&mut self, node: NodeId) {
-        self.is_in(node, NodeState::Down);
+    pub fn set_down(&mut self, node: NodeId) {
+        self.set_state(node, NodeState::Down);
     }
 
     pub fn create(&mut self, name: &str, shards: u32) -> Result<Namespace, Refusal> {
         self.create_with(name, shards, NamespaceSettings::default())
     }
 
-    fn create_with(
+    pub fn create_with(
         &mut self,
         name: &str,
         shards: u32,
         settings: NamespaceSettings,
     ) -> Result<Namespace, Refusal> {
-        let name = name.to_string();
-        match self.run(Command::CreateNamespace {
-            name,
-            shards,
-            settings,
-        })? {
+        match self.run(create_namespace(name, shards, settings))? {
             Answer::Namespace(namespace) => Ok(*namespace),
             other => panic!("{other:?}"),
         }
     }
 
-    /// A shard in epoch 1 on the first three of so many new nodes, and the first of them is its primary.
+    /// Registers `nodes` nodes, and places a shard in epoch 1 on the first three, with the first as primary.
     pub fn place(&mut self, settings: NamespaceSettings, nodes: u128) -> (ShardId, Vec<ProcessId>) {
         let nodes = (1..=nodes).map(|n| self.register(&format!("n{n}"), n, "a").unwrap());
         let nodes: Vec<ProcessId> = nodes.collect();
         let namespace = self.create_with("main", 1, settings);
         let shard = namespace.unwrap().first_shard;
-        let place = RowOp::Place {
-            primary: nodes[0],
-            secondaries: vec![nodes[1].copy(), nodes[2].copy()],
-        };
+        let place = placement(nodes[0], &nodes[1..3]);
         self.change(shard, place).unwrap();
         (shard, nodes)
     }
@@ -138,22 +131,55 @@ impl TablesHarness {
         }
     }
 
+    #[track_caller]
+    pub fn begin_failover(&mut self, shard: ShardId, epoch: Epoch) {
+        let preferred = None;
+        let begin = RowOp::BeginFailover { epoch, preferred };
+        self.change(shard, begin).unwrap();
+    }
+
+    /// Completes the failover to `epoch`. The log of `promoted` ends at `last`.
+    #[track_caller]
+    pub fn promote(
+        &mut self,
+        shard: ShardId,
+        epoch: Epoch,
+        promoted: ProcessId,
+        last: LogPosition,
+        sealed: &[ProcessId],
+    ) {
+        let promote = promotion(epoch, promoted, last, sealed);
+        self.change(shard, promote).unwrap();
+    }
+
+    /// Records the operator's choice of `copy` for a forced promotion.
+    #[track_caller]
+    pub fn force(
+        &mut self,
+        shard: ShardId,
+        copy: CopyId,
+        least: LogPosition,
+        stopped: Option<ProcessId>,
+    ) {
+        let force = Command::ForcePromotion {
+            shard,
+            revision: self.tables.shard(shard).unwrap().revision,
+            forced: Forced {
+                copy,
+                least,
+                stopped,
+            },
+        };
+        self.run(force).unwrap();
+    }
+
     pub fn clock(&mut self, to_ms: u64) -> Result<Answer, Refusal> {
         let from_ms = self.tables.clock_ms();
-        self.run(Command::RaiseClock {
-            from_ms,
-            to_ms,
-            step: false,
-        })
+        self.run(raise_clock(from_ms, to_ms, false))
     }
 
     pub fn bind(&mut self, name: &str, lease_ms: Option<u64>) -> Result<Answer, Refusal> {
-        self.run(Command::Bind {
-            name: name.to_string(),
-            endpoints: vec!["h:1".to_string()],
-            lease_ms,
-            revision: None,
-        })
+        self.run(bind_command(name, "h:1", lease_ms))
     }
 }
 

@@ -1,6 +1,8 @@
-//! Tests of the in-sync set in the tables: who is in it, who may be promoted, who is remembered.
+//! Tests the in-sync set in the tables: its members, the candidates for promotion, and the former members that stay
+//! eligible.
 
 use super::TablesHarness;
+use crate::builders::{alter_namespace, in_sync_with_minimum, promotion};
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
@@ -8,11 +10,7 @@ use understudy_protocol::tables::*;
 /// An `in_sync` shard in epoch 1 on three nodes, the first of them primary.
 fn placed(min_in_sync: u32) -> (TablesHarness, ShardId, Vec<ProcessId>) {
     let mut harness = TablesHarness::default();
-    let settings = NamespaceSettings {
-        mode: ReplicationMode::InSync,
-        min_in_sync,
-        ..NamespaceSettings::default()
-    };
+    let settings = in_sync_with_minimum(min_in_sync);
     let (shard, nodes) = harness.place(settings, 3);
     (harness, shard, nodes)
 }
@@ -21,7 +19,7 @@ fn row(harness: &TablesHarness, shard: ShardId) -> &ShardRow {
     harness.tables.shard(shard).unwrap()
 }
 
-/// The nodes of the set, and those that are eligible.
+/// Returns the nodes in the in-sync set, and the eligible ones.
 fn sets(harness: &TablesHarness, shard: ShardId) -> (Vec<u64>, Vec<u64>) {
     let nodes = |set: &BTreeSet<CopyId>| set.iter().map(|c| c.node.0).collect();
     let row = row(harness, shard);
@@ -60,13 +58,17 @@ fn promote(
     let epoch = Epoch(epoch);
     let preferred = None;
     harness.change(shard, RowOp::BeginFailover { epoch, preferred })?;
-    let promote = RowOp::Promote {
-        epoch,
-        promoted,
-        last: LogPosition::new(1, 1),
-        sealed: sealed.iter().map(|p| p.copy()).collect(),
-    };
+    let promote = promotion(epoch, promoted, LogPosition::new(1, 1), sealed);
     harness.change(shard, promote)
+}
+
+fn report_exit(harness: &mut TablesHarness, process: ProcessId) {
+    let report = Command::ReportExit {
+        node: process.node,
+        incarnation: process.incarnation,
+        launch: LaunchId("a".to_string()),
+    };
+    harness.run(report).unwrap();
 }
 
 #[test]
@@ -93,7 +95,7 @@ fn only_copies_that_left_when_nothing_committed_any_more_are_eligible() {
     drop_one(&mut harness, shard, nodes[2]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![3]));
     assert_eq!(candidates(&harness, shard), [1, 3]);
-    // 2 comes in: from now on there may be commits that 3 lacks.
+    // Node 2 enters the set. From now on there may be commits that node 3 lacks.
     add(&mut harness, shard, nodes[1]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![1, 2], vec![]));
     assert_eq!(candidates(&harness, shard), [1, 2]);
@@ -104,34 +106,26 @@ fn only_copies_that_left_when_nothing_committed_any_more_are_eligible() {
 fn a_new_configuration_is_the_sealed_members_of_the_old_one() {
     let (mut harness, shard, nodes) = placed(2);
     drop_one(&mut harness, shard, nodes[2]).unwrap();
-    // The third was sealed too and is no member.
+    // The third replica was sealed too, but is not a member.
     promote(&mut harness, shard, 2, nodes[1], &[nodes[1], nodes[2]]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![2], vec![1]));
     assert!(
         row(&harness, shard).open_cuts.is_empty(),
         "nothing acknowledged was cut off"
     );
-    // The old primary comes back: it has everything, and 2 is lost.
+    // The old primary returns with all committed writes, and node 2 is lost.
     promote(&mut harness, shard, 3, nodes[0], &[nodes[0]]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![2]));
 }
 
 #[test]
-fn a_copy_that_loses_its_store_or_joins_anew_is_not_eligible() {
+fn replica_that_loses_its_store_or_rejoins_is_not_eligible() {
     let (mut harness, shard, nodes) = placed(3);
     drop_one(&mut harness, shard, nodes[1]).unwrap();
     drop_one(&mut harness, shard, nodes[2]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![2, 3]));
     let before = row(&harness, shard).revision;
-    let (node, incarnation) = (nodes[1].node, nodes[1].incarnation);
-    let launch = LaunchId("a".to_string());
-    harness
-        .run(Command::ReportExit {
-            node,
-            incarnation,
-            launch,
-        })
-        .unwrap();
+    report_exit(&mut harness, nodes[1]);
     harness.register("n2", 22, "b").unwrap();
     assert_eq!(sets(&harness, shard), (vec![1], vec![3]));
     assert!(row(&harness, shard).revision > before, "watchers see it");
@@ -144,15 +138,7 @@ fn a_copy_that_loses_its_store_or_joins_anew_is_not_eligible() {
 #[test]
 fn a_member_whose_store_is_gone_leaves_without_being_remembered() {
     let (mut harness, shard, nodes) = placed(3);
-    let (node, incarnation) = (nodes[1].node, nodes[1].incarnation);
-    let launch = LaunchId("a".to_string());
-    harness
-        .run(Command::ReportExit {
-            node,
-            incarnation,
-            launch,
-        })
-        .unwrap();
+    report_exit(&mut harness, nodes[1]);
     harness.register("n2", 22, "b").unwrap();
     drop_one(&mut harness, shard, nodes[1]).unwrap();
     assert_eq!(sets(&harness, shard), (vec![1, 3], vec![]));
@@ -181,44 +167,29 @@ fn the_minimum_changes_with_the_rows_and_the_mode_never() {
     harness.run(alter(ReplicationMode::InSync, 1)).unwrap();
     assert_eq!(row(&harness, shard).min_in_sync, Some(1));
     assert!(row(&harness, shard).revision > before);
-    // The primary alone commits from now on, so nobody else may be promoted.
+    // The primary commits alone from now on, so no other replica may be promoted.
     assert_eq!(sets(&harness, shard), (vec![1], vec![]));
 }
 
-/// A person lowers it, because nothing commits, and then the others come back.
+/// The operator lowers the minimum because nothing commits, and then the other replicas return.
 #[test]
 fn a_lower_minimum_takes_no_candidate_from_a_failover() {
     let (mut harness, shard, nodes) = placed(2);
     drop_one(&mut harness, shard, nodes[1]).unwrap();
     drop_one(&mut harness, shard, nodes[2]).unwrap();
-    let (epoch, preferred) = (Epoch(2), None);
-    let begin = RowOp::BeginFailover { epoch, preferred };
-    harness.change(shard, begin).unwrap();
-    let command = Command::AlterNamespace {
-        name: "main".to_string(),
-        revision: None,
-        settings: NamespaceSettings {
-            mode: ReplicationMode::InSync,
-            min_in_sync: 1,
-            ..NamespaceSettings::default()
-        },
-    };
+    let epoch = Epoch(2);
+    harness.begin_failover(shard, epoch);
+    let command = alter_namespace("main", in_sync_with_minimum(1));
     harness.run(command).unwrap();
     assert_eq!(candidates(&harness, shard), [1, 3]);
     let assignment = row(&harness, shard).assignment(nodes[0].copy());
     assert!(
-        !assignment.in_sync.unwrap().commits(),
+        !assignment.in_sync.unwrap().can_commit(),
         "the old primary may still have a lease"
     );
-    let promote = RowOp::Promote {
-        epoch,
-        promoted: nodes[2],
-        last: LogPosition::new(1, 1),
-        sealed: [nodes[2].copy()].into(),
-    };
-    harness.change(shard, promote).unwrap();
+    harness.promote(shard, epoch, nodes[2], LogPosition::new(1, 1), &[nodes[2]]);
     assert_eq!(sets(&harness, shard), (vec![3], vec![]));
-    assert!(row(&harness, shard).commits(), "by the new minimum");
+    assert!(row(&harness, shard).can_commit(), "by the new minimum");
 }
 
 #[test]
@@ -248,5 +219,5 @@ fn rows_and_snapshots_bear_the_set() {
         .in_sync
         .unwrap();
     assert_eq!((set.members.len(), set.min), (1, 2));
-    assert!(!set.commits());
+    assert!(!set.can_commit());
 }

@@ -1,16 +1,17 @@
-//! What comes late, and what is dated ahead of time: neither may change what holds for others.
+//! Tests late commands and future-dated client ids. Neither may affect other processes or clients.
 
 use super::harness::{TablesHarness, registration};
 use super::placed;
+use crate::builders::{bind_command, first_request};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::*;
 
-/// Clients whose answers are kept.
+/// The number of clients whose responses the tables keep.
 const CLIENTS_KEPT: u64 = 4_096;
 const YEAR: u64 = 365 * 24 * 3_600 * 1_000;
 
-/// The first process of a node asked a manager that stood still, and died.
+/// The node's first process sent its registration to a stalled manager, and died.
 #[test]
 fn a_late_registration_of_an_ended_process_does_not_end_the_living_one() {
     let mut harness = TablesHarness::default();
@@ -21,9 +22,9 @@ fn a_late_registration_of_an_ended_process_does_not_end_the_living_one() {
     assert_eq!(harness.tables.process_of(living.copy()), Some(living));
 }
 
-/// A manager that is cut off still tells its tables, and a node that starts must not go by them.
+/// A partitioned manager still serves its stale tables, and a starting node must not use them.
 #[test]
-fn tables_from_before_a_registration_are_told_from_later_ones() {
+fn tables_from_before_a_registration_are_detected() {
     let mut harness = TablesHarness::default();
     let empty = harness.tables.clone();
     let first = harness.register("n", 1, "first").unwrap();
@@ -40,19 +41,19 @@ fn tables_from_before_a_registration_are_told_from_later_ones() {
 }
 
 #[test]
-fn whoever_takes_a_place_names_the_row_as_it_is_now() {
+fn replacing_a_live_process_needs_the_current_revision() {
     let mut harness = TablesHarness::default();
     let first = harness.register("n", 1, "first").unwrap();
     let revision = Some(harness.tables.node(first.node).unwrap().revision);
     let second = harness.register("n", 1, "second").unwrap();
-    // It learned the revision before the second one registered.
+    // This process read the revision before the second one registered.
     let late = harness.run(Command::RegisterNode(Registration {
         revision,
         ..registration("n", 1, "late")
     }));
     assert!(matches!(late, Err(Refusal::Changed { .. })), "{late:?}");
     assert!(harness.tables.has_ended(first) && !harness.tables.has_ended(second));
-    // The end of the newest process was seen: nobody's place is taken.
+    // The newest process's exit was reported, so the next registration replaces no live process.
     let launch = LaunchId("second".to_string());
     let (node, incarnation) = (second.node, second.incarnation);
     let exit = Command::ReportExit {
@@ -65,18 +66,10 @@ fn whoever_takes_a_place_names_the_row_as_it_is_now() {
     assert!(third.is_ok(), "{third:?}");
 }
 
-/// What each of so many programs does when it starts: it binds its name, under a client id of its own.
+/// Binds a name under a new client id, as a program does when it starts.
 fn bind(tables: &mut Tables, index: u64, unix_ms: u64) -> Result<Answer, Refusal> {
-    let id = RequestId {
-        client: ClientId::from_parts(unix_ms, index.into()),
-        sequence: Sequence(1),
-    };
-    let command = Command::Bind {
-        name: format!("shop/{index}"),
-        endpoints: vec!["h:1".to_string()],
-        lease_ms: Some(10_000),
-        revision: None,
-    };
+    let id = first_request(ClientId::from_parts(unix_ms, index.into()));
+    let command = bind_command(&format!("shop/{index}"), "h:1", Some(10_000));
     tables.apply(index, &Envelope { id, command }).answer
 }
 
@@ -95,10 +88,7 @@ fn one_client_whose_clock_ran_ahead_shuts_out_no_other() {
             "client {index}, whose clock is right: {bound:?}"
         );
     }
-    let id = RequestId {
-        client: ClientId::from_parts(now + YEAR, 100),
-        sequence: Sequence(1),
-    };
+    let id = first_request(ClientId::from_parts(now + YEAR, 100));
     let command = Command::Unbind {
         name: "shop/200".to_string(),
         revision: None,
@@ -111,7 +101,7 @@ fn one_client_whose_clock_ran_ahead_shuts_out_no_other() {
     );
 }
 
-/// By the rules of earlier versions such a client had shut out everybody before the cluster was upgraded.
+/// Under the rules of earlier versions, such a client locks out all others until the cluster is upgraded.
 #[test]
 fn a_cluster_that_was_shut_out_is_open_again_when_the_level_rises() {
     let now = 50 * YEAR;
@@ -125,10 +115,7 @@ fn a_cluster_that_was_shut_out_is_open_again_when_the_level_rises() {
     let refused = bind(&mut tables, 10_000, now + 10_000);
     assert_eq!(refused, Err(Refusal::Expired));
     let drawn = ClientId::from_parts(now, 7);
-    let id = RequestId {
-        client: tables.id_of_server(drawn),
-        sequence: Sequence(1),
-    };
+    let id = first_request(tables.id_of_server(drawn));
     let (to, membership) = (FeatureLevel::KNOWN, tables.membership_revision());
     let command = Command::RaiseFeatureLevel { to, membership };
     let raised = tables.apply(10_001, &Envelope { id, command });
@@ -140,10 +127,10 @@ fn a_cluster_that_was_shut_out_is_open_again_when_the_level_rises() {
 fn a_new_store_takes_the_name_of_one_that_was_declared_lost_and_lives() {
     let (mut harness, _, nodes) = placed();
     let lost = nodes[2];
-    harness.is_down(lost.node);
+    harness.set_down(lost.node);
     let copy = lost.copy();
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    harness.is_in(lost.node, NodeState::Up);
+    harness.set_state(lost.node, NodeState::Up);
     let new = harness.register("n3", 30, "new").unwrap();
     assert_eq!(new.node, lost.node);
 }

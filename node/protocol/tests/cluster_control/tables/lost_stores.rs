@@ -1,7 +1,9 @@
-//! Stores that a person declares lost: only what may be meant, and with a way back.
+//! Tests declaring a store lost: only plausible stores are accepted, and the operator can readmit one
+//! (`TakeStoreBack`).
 
 use super::recovery::{self, MANAGERS, NOW, holds, runs};
 use super::{TablesHarness, placed};
+use crate::builders::with_mode;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::recover;
 use understudy_protocol::tables::*;
@@ -10,7 +12,7 @@ use understudy_protocol::tables::*;
 fn a_store_that_another_node_uses_is_not_declared_lost() {
     let (mut harness, _, nodes) = placed();
     let (gone, well) = (nodes[1], nodes[2]);
-    harness.is_down(gone.node);
+    harness.set_down(gone.node);
     let copy = CopyId {
         node: gone.node,
         store: well.store,
@@ -22,7 +24,7 @@ fn a_store_that_another_node_uses_is_not_declared_lost() {
 }
 
 #[test]
-fn a_store_that_nobody_knows_is_not_declared_lost() {
+fn unknown_store_is_not_declared_lost() {
     let (mut harness, _, nodes) = placed();
     let copy = CopyId {
         node: nodes[1].node,
@@ -36,25 +38,25 @@ fn a_store_that_nobody_knows_is_not_declared_lost() {
 }
 
 #[test]
-fn a_former_store_that_shards_wait_for_is_declared_lost_and_said_again_it_is_done() {
+fn former_store_can_be_declared_lost_idempotently() {
     let (mut harness, shard, nodes) = placed();
     let old = nodes[2];
     let copy = old.copy();
     harness.change(shard, RowOp::DropWitness { copy }).unwrap();
-    harness.is_down(old.node);
+    harness.set_down(old.node);
     harness.register("n3", 30, "new").unwrap();
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    assert!(!harness.tables.shard(shard).unwrap().names(copy));
+    assert!(!harness.tables.shard(shard).unwrap().has_copy(copy));
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
 }
 
 #[test]
-fn a_store_that_was_declared_lost_by_mistake_is_taken_back() {
+fn store_declared_lost_by_mistake_can_be_readmitted() {
     let (mut harness, shard, nodes) = placed();
     let node = nodes[2];
     let copy = node.copy();
     harness.change(shard, RowOp::DropWitness { copy }).unwrap();
-    harness.is_down(node.node);
+    harness.set_down(node.node);
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
     let refused = harness.register("n3", 3, "again").unwrap_err().to_string();
     assert!(
@@ -82,97 +84,63 @@ fn a_store_that_was_declared_lost_by_mistake_is_taken_back() {
 fn the_last_copy_that_is_left_may_be_promoted_after_it_was_declared_lost_by_mistake() {
     let (mut harness, shard, nodes) = placed();
     let copy = nodes[2].copy();
-    // It is away when the others burn.
+    // The replica is away when the other two are destroyed.
     harness.change(shard, RowOp::DropWitness { copy }).unwrap();
-    nodes.iter().for_each(|node| harness.is_down(node.node));
+    nodes.iter().for_each(|node| harness.set_down(node.node));
     let epoch = Epoch(2);
-    let begin = RowOp::BeginFailover {
-        epoch,
-        preferred: None,
-    };
-    harness.change(shard, begin).unwrap();
+    harness.begin_failover(shard, epoch);
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
     harness.run(Command::TakeStoreBack { copy }).unwrap();
     let promoted = harness.register("n3", 3, "again").unwrap();
-    let promote = RowOp::Promote {
-        epoch,
-        promoted,
-        last: LogPosition::new(1, 5),
-        sealed: [copy].into(),
-    };
-    harness.change(shard, promote).unwrap();
+    harness.promote(shard, epoch, promoted, LogPosition::new(1, 5), &[promoted]);
 }
 
-/// A lazy shard goes by the rules again when the copy is gone that a person chose; in an in_sync one a person chooses again.
+/// If the replica that the operator chose is gone, a lazy shard fails over normally. An in_sync shard needs a new
+/// choice.
 #[test]
 fn the_choice_of_a_copy_ends_with_its_store() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
-        let settings = NamespaceSettings {
-            mode,
-            ..NamespaceSettings::default()
-        };
+        let settings = with_mode(mode);
         let mut harness = TablesHarness::default();
         let (shard, nodes) = harness.place(settings, 3);
-        harness.is_down(nodes[0].node);
-        let forced = Forced {
-            copy: nodes[1].copy(),
-            least: LogPosition::ZERO,
-            stopped: None,
-        };
-        let revision = harness.tables.shard(shard).unwrap().revision;
-        let force = Command::ForcePromotion {
-            shard,
-            revision,
-            forced,
-        };
-        harness.run(force).unwrap();
+        harness.set_down(nodes[0].node);
+        harness.force(shard, nodes[1].copy(), LogPosition::ZERO, None);
         let chosen = |harness: &TablesHarness| {
             let row = harness.tables.shard(shard).unwrap();
             row.forcing().is_some()
         };
-        let begin = |epoch| RowOp::BeginFailover {
-            epoch: Epoch(epoch),
-            preferred: None,
-        };
-        harness.change(shard, begin(5)).unwrap();
+        harness.begin_failover(shard, Epoch(5));
         assert!(chosen(&harness), "its store is there");
-        harness.is_down(nodes[1].node);
+        harness.set_down(nodes[1].node);
         harness.register("n2", 20, "new").unwrap();
-        harness.change(shard, begin(6)).unwrap();
+        harness.begin_failover(shard, Epoch(6));
         assert_eq!(chosen(&harness), mode == ReplicationMode::InSync);
     }
 }
 
-/// Fails over to the next epoch, with that process as the only one that is sealed.
+/// Fails over to the next epoch, with `promoted` as the only sealed replica.
 fn promote(harness: &mut TablesHarness, shard: ShardId, promoted: ProcessId, last: LogPosition) {
     let row = harness.tables.shard(shard).unwrap();
     let epoch = row.begun.map_or(row.epoch.next(), |begun| begun.epoch);
     if row.begun.is_none() {
-        let preferred = None;
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.begin_failover(shard, epoch);
     }
-    let promote = RowOp::Promote {
-        epoch,
-        promoted,
-        last,
-        sealed: [promoted.copy()].into(),
-    };
-    harness.change(shard, promote).unwrap();
+    harness.promote(shard, epoch, promoted, last, &[promoted]);
 }
 
-/// n2 acknowledges a write at 2.3, and n3 goes on without it up to 3.3. Then n2 leads again, and fails. n3 was given up by mistake, before
-/// that or after, so no cut lists it when it takes over. Up to the cut it may trim its log, and forget outcomes.
+/// n2 acknowledges a write at 2.3, and n3 continues without it up to 3.3. Then n2 is primary again, and fails. n3 was
+/// wrongly declared lost, before or after that, so no cut lists it when it takes over. Up to the cut, n3 may trim its
+/// log and drop dedup entries.
 #[test]
-fn the_cut_is_before_what_a_store_lacks_that_was_taken_back() {
+fn cut_precedes_the_writes_that_a_readmitted_store_lacks() {
     for has_left_the_row in [true, false] {
         let (mut harness, shard, nodes) = placed();
         let (second, copy, last) = (nodes[1], nodes[2].copy(), LogPosition::new(3, 3));
         let (shared, written) = (LogPosition::new(1, 1), LogPosition::new(2, 3));
-        harness.is_down(nodes[0].node);
+        harness.set_down(nodes[0].node);
         promote(&mut harness, shard, second, shared);
         promote(&mut harness, shard, nodes[2], shared);
-        harness.is_down(copy.node);
+        harness.set_down(copy.node);
         promote(&mut harness, shard, second, written);
         let close = RowOp::CloseCuts {
             copy: second.copy(),
@@ -185,10 +153,8 @@ fn the_cut_is_before_what_a_store_lacks_that_was_taken_back() {
         if has_left_the_row {
             harness.run(lost(copy)).unwrap();
         }
-        harness.is_down(second.node);
-        let (epoch, preferred) = (Epoch(5), None);
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.set_down(second.node);
+        harness.begin_failover(shard, Epoch(5));
         harness.run(lost(copy)).unwrap();
         harness.run(Command::TakeStoreBack { copy }).unwrap();
         let back = harness.register("n3", 3, "again").unwrap();
@@ -196,37 +162,28 @@ fn the_cut_is_before_what_a_store_lacks_that_was_taken_back() {
             let leaving = true;
             let named = RowOp::AddJoining { copy, leaving };
             harness.change(shard, named).unwrap();
-            let choose = Command::ForcePromotion {
-                shard,
-                revision: harness.tables.shard(shard).unwrap().revision,
-                forced: Forced {
-                    copy,
-                    least: last,
-                    stopped: Some(second),
-                },
-            };
-            harness.run(choose).unwrap();
+            harness.force(shard, copy, last, Some(second));
         }
         promote(&mut harness, shard, back, last);
 
         let row = harness.tables.shard(shard).unwrap();
         let cut = row.assignment(copy).oldest_open_cut;
-        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
 }
 
-/// n3 has 1.9, which n2 lacked when it took over. A person gives n3 up by mistake, and n3 takes over before it has followed anybody.
+/// n3 has 1.9, which n2 lacked when it took over. n3 is wrongly declared lost, and takes over before it has followed
+/// any primary.
 #[test]
-fn neither_a_witness_nor_a_later_cut_vouches_for_a_store_that_was_taken_back() {
+fn neither_a_witness_nor_a_later_cut_vouches_for_a_readmitted_store() {
     for is_witness in [true, false] {
         let (mut harness, shard, nodes) = placed();
         let (second, copy) = (nodes[1], nodes[2].copy());
         let (shared, last) = (LogPosition::new(1, 1), LogPosition::new(1, 9));
-        harness.is_down(nodes[0].node);
-        let (epoch, preferred) = (Epoch(2), None);
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.set_down(nodes[0].node);
+        let epoch = Epoch(2);
+        harness.begin_failover(shard, epoch);
         let witness = is_witness.then_some(copy);
         let first = RowOp::Promote {
             epoch,
@@ -235,7 +192,7 @@ fn neither_a_witness_nor_a_later_cut_vouches_for_a_store_that_was_taken_back() {
             sealed: witness.into_iter().chain([second.copy()]).collect(),
         };
         harness.change(shard, first).unwrap();
-        harness.is_down(copy.node);
+        harness.set_down(copy.node);
         for copy in [nodes[0].copy(), copy] {
             harness.run(Command::DeclareStoreLost { copy }).unwrap();
         }
@@ -246,71 +203,62 @@ fn neither_a_witness_nor_a_later_cut_vouches_for_a_store_that_was_taken_back() {
             let named = RowOp::AddJoining { copy, leaving };
             harness.change(shard, named).unwrap();
             promote(&mut harness, shard, second, LogPosition::new(2, 5));
-            assert!(harness.tables.shard(shard).unwrap().cut_lists(copy));
+            assert!(harness.tables.shard(shard).unwrap().is_in_open_cut(copy));
         }
-        harness.is_down(second.node);
+        harness.set_down(second.node);
         if !is_witness {
-            let choose = Command::ForcePromotion {
-                shard,
-                revision: harness.tables.shard(shard).unwrap().revision,
-                forced: Forced {
-                    copy,
-                    least: last,
-                    stopped: Some(second),
-                },
-            };
-            harness.run(choose).unwrap();
+            harness.force(shard, copy, last, Some(second));
         }
         promote(&mut harness, shard, back, last);
 
         let row = harness.tables.shard(shard).unwrap();
         let cut = row.assignment(copy).oldest_open_cut;
-        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
 }
 
-/// The same logs. n3 is given up during a failover, so it stays a secondary. Then the managers are lost, and n3 answers the recovery, which
-/// takes it back. The folder need not even know that it was given up. n2 goes on while n3 is slow, and later n3 takes over.
+/// The same logs. n3 is declared lost during a failover, so it stays a secondary. Then the managers are lost, and n3
+/// responds to the recovery, which readmits it. The recovered directory may not even know that it was declared lost. n2
+/// continues while n3 is slow, and later n3 takes over.
 #[test]
-fn no_later_cut_vouches_for_a_store_that_a_recovery_took_back() {
-    for folder_knows in [true, false] {
+fn no_later_cut_vouches_for_a_store_readmitted_by_a_recovery() {
+    for dir_knows in [true, false] {
         let (mut harness, shard, nodes) = recovery::placed(ReplicationMode::Lazy);
         let (second, third) = (nodes[1], nodes[2]);
         let shared = LogPosition::new(1, 1);
-        harness.is_down(nodes[0].node);
-        harness.is_down(third.node);
+        harness.set_down(nodes[0].node);
+        harness.set_down(third.node);
         promote(&mut harness, shard, second, shared);
         let lost = |node: ProcessId| Command::DeclareStoreLost { copy: node.copy() };
         harness.run(lost(nodes[0])).unwrap();
         let first = harness.register("n1", 11, "new").unwrap();
         let older = harness.tables.clone();
-        let (epoch, preferred) = (Epoch(3), None);
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.begin_failover(shard, Epoch(3));
         harness.run(lost(third)).unwrap();
 
         let followed = harness.tables.clone();
         let mut found = [(first, (0, 0)), (second, (2, 5)), (third, (1, 9))]
             .map(|(node, last)| runs(node, shard, last, &followed));
         found[0].copies.clear();
-        let folder = if folder_knows { followed } else { older };
-        harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+        let dir = if dir_knows { followed } else { older };
+        harness.tables = recover(dir, &found, MANAGERS, NOW).unwrap().tables;
         assert!(!harness.tables.is_lost(third.copy()));
         promote(&mut harness, shard, second, LogPosition::new(2, 5));
-        harness.is_down(second.node);
+        harness.set_down(second.node);
         promote(&mut harness, shard, third, LogPosition::new(1, 9));
 
         let row = harness.tables.shard(shard).unwrap();
         let cut = row.assignment(third.copy()).oldest_open_cut;
-        assert!(row.cut_lists(second.copy()), "{row:?}");
+        assert!(row.is_in_open_cut(second.copy()), "{row:?}");
         assert!(cut.is_some_and(|cut| cut <= shared), "{row:?}");
     }
 }
 
-/// The same logs, and n3 was given up. A new copy on n1 has all that n2 acknowledged, but still joins when n2 is lost with the managers. So
-/// the recovery names n3 in the primary's place. Either it takes n3 back, or a person has, and n3 joins and is listed by a later cut.
-/// A person may also give n3 up after the recovery, and take it back.
+/// The same logs, and n3 was declared lost. A new replica on n1 has all that n2 acknowledged, but is still joining when
+/// n2 is lost with the managers. So the recovery names n3 as primary. Either the recovery readmits n3, or the operator
+/// has done so and n3 is joining and listed by a later cut. The operator may also declare n3 lost after the recovery,
+/// and readmit it.
 #[test]
 fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
     let cuts = [(false, false), (true, false), (false, true)].map(|(joins, again)| {
@@ -321,8 +269,8 @@ fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
             copy: node.copy(),
             leaving: false,
         };
-        harness.is_down(nodes[0].node);
-        harness.is_down(third.node);
+        harness.set_down(nodes[0].node);
+        harness.set_down(third.node);
         promote(&mut harness, shard, second, LogPosition::new(1, 1));
         harness.run(lost(nodes[0])).unwrap();
         if joins {
@@ -331,17 +279,15 @@ fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
             harness.run(Command::TakeStoreBack { copy }).unwrap();
             let back = harness.register("n3", 3, "again").unwrap();
             harness.change(shard, join(back)).unwrap();
-            harness.is_down(back.node);
+            harness.set_down(back.node);
             second = harness.register("n2", 2, "again").unwrap();
             promote(&mut harness, shard, second, LogPosition::new(2, 5));
         }
         let first = harness.register("n1", 11, "new").unwrap();
         harness.change(shard, join(first)).unwrap();
-        harness.is_down(second.node);
+        harness.set_down(second.node);
         let old = harness.tables.shard(shard).unwrap().epoch;
-        let (epoch, preferred) = (old.next(), None);
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.begin_failover(shard, old.next());
         if !joins {
             harness.run(lost(third)).unwrap();
         }
@@ -353,7 +299,7 @@ fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
         harness.tables = recovery::recovered(&harness, &found).tables;
         if again {
             let copy = third.copy();
-            harness.is_down(copy.node);
+            harness.set_down(copy.node);
             harness.run(lost(third)).unwrap();
             harness.run(Command::TakeStoreBack { copy }).unwrap();
         }
@@ -362,7 +308,7 @@ fn a_recovery_does_not_vouch_for_the_old_copy_that_it_names_as_primary() {
         harness.run(lost(second)).unwrap();
 
         let row = harness.tables.shard(shard).unwrap();
-        assert!(row.cut_lists(first.copy()), "{row:?}");
+        assert!(row.is_in_open_cut(first.copy()), "{row:?}");
         row.assignment(back.copy()).oldest_open_cut.unwrap()
     });
     let shared = LogPosition::new(1, 1);

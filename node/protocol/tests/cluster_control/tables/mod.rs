@@ -1,5 +1,6 @@
 //! The tables: one test for each rule, and random commands on two managers.
 
+use crate::builders::{first_request, lease_change, placement, promotion, raise_clock};
 use understudy_proto::failure::{Applied as WasApplied, Failure, Reason};
 use understudy_proto::ids::*;
 use understudy_proto::limits;
@@ -46,10 +47,7 @@ fn placed() -> (TablesHarness, ShardId, Vec<ProcessId>) {
 #[test]
 fn a_repeated_command_gets_the_first_answer_and_does_not_run() {
     let mut tables = Tables::default();
-    let id = RequestId {
-        client: ClientId::from_parts(1, 0),
-        sequence: Sequence(1),
-    };
+    let id = first_request(ClientId::from_parts(1, 0));
     let command = Command::RegisterNode(registration("n", 1, ""));
     let first = tables.apply(
         1,
@@ -66,9 +64,9 @@ fn a_repeated_command_gets_the_first_answer_and_does_not_run() {
     };
     let misused = tables.apply(3, &Envelope { id, command: other });
     assert_eq!(misused.answer, Err(Refusal::IdReused));
-    assert!(tables.was_carried_out(id), "the first one was");
+    assert!(tables.has_succeeded(id), "the first one was");
     let sequence = id.sequence.next();
-    assert!(!tables.was_carried_out(RequestId { sequence, ..id }));
+    assert!(!tables.has_succeeded(RequestId { sequence, ..id }));
 }
 
 #[test]
@@ -96,16 +94,7 @@ fn a_live_nodes_name_is_refused_to_another_store() {
     assert!(matches!(taken, Refusal::NodeNameTaken { .. }), "{taken}");
     let taken = harness.register("m", 1, "b").unwrap_err();
     assert!(matches!(taken, Refusal::StoreTaken { .. }), "{taken}");
-    let revision = harness.tables.node(first.node).unwrap().revision;
-    let state = NodeState::Down;
-    let node = first.node;
-    harness
-        .run(Command::SetNodeState {
-            node,
-            revision,
-            state,
-        })
-        .unwrap();
+    harness.set_down(first.node);
     let second = harness.register("n", 2, "b").unwrap();
     assert_eq!(second.node, first.node);
     assert!(
@@ -243,18 +232,17 @@ fn only_a_sealed_candidate_of_a_begun_failover_is_promoted() {
     );
 }
 
-/// Two nodes fail in turn, and each is promoted with a tail that the other lacks: their logs part where the first of them ended.
+/// Two nodes fail in turn, and each is promoted with a tail that the other lacks. Their logs diverge where the first
+/// tail began.
 #[test]
-fn a_cut_is_where_the_logs_part() {
+fn open_cut_is_at_the_divergence_point() {
     let mut harness = TablesHarness::default();
     let (shard, nodes) = harness.place(NamespaceSettings::default(), 3);
     let (to, membership) = (FeatureLevel::KNOWN, harness.tables.membership_revision());
     let _ = harness.run(Command::RaiseFeatureLevel { to, membership });
     let mut fail_over = |epoch: u64, promoted: usize, last, sealed: &[usize]| {
         let epoch = Epoch(epoch);
-        let preferred = None;
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        harness.begin_failover(shard, epoch);
         let promote = RowOp::Promote {
             epoch,
             promoted: nodes[promoted],
@@ -267,25 +255,25 @@ fn a_cut_is_where_the_logs_part() {
     };
     let at = LogPosition::new;
     assert_eq!(fail_over(2, 1, at(1, 4), &[1]), [at(1, 4)]);
-    // The first one is back, with what it alone has: up to 1.9. The second one has more of its own, and is gone.
+    // The first node is back with its unreplicated tail up to 1.9. The second has its own tail, and is gone.
     assert_eq!(fail_over(3, 0, at(1, 9), &[0]), [at(1, 4), at(1, 4)]);
-    // Neither hears of the other: the cut of what parted later is no later.
+    // Neither node has seen the other's tail, so the new cut is at the same point.
     assert_eq!(fail_over(4, 1, at(2, 7), &[1, 2]), [at(1, 4); 3]);
 }
 
-/// A copy follows a primary, and leaves its cut before it has the epoch start. Then one of another branch is promoted, whose log goes
-/// further and lacks what this one has. Without a cut that waits for it, its write would come back when the outcome is forgotten.
+/// A replica follows a primary, and is removed from the open cut before it has the epoch's start. Then a replica of
+/// another branch is promoted, whose log is longer but lacks the first one's write. Unless a cut lists the first
+/// replica, that write would be resubmitted after its dedup entry has expired.
 #[test]
 fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
     let mut harness = TablesHarness::default();
     let (shard, nodes) = harness.place(NamespaceSettings::default(), 3);
     let (to, membership) = (FeatureLevel::KNOWN, harness.tables.membership_revision());
     let _ = harness.run(Command::RaiseFeatureLevel { to, membership });
-    // The copies that are listed after the failover. Then all that were sealed follow.
+    // Fails over and returns which replicas an open cut lists. Afterwards all sealed replicas follow the new primary.
     let mut fail_over = |epoch: u64, last, sealed: &[usize]| {
-        let (epoch, preferred) = (Epoch(epoch), None);
-        let begin = RowOp::BeginFailover { epoch, preferred };
-        harness.change(shard, begin).unwrap();
+        let epoch = Epoch(epoch);
+        harness.begin_failover(shard, epoch);
         let copies = sealed.iter().map(|node| nodes[*node].copy());
         let promote = RowOp::Promote {
             epoch,
@@ -295,20 +283,20 @@ fn a_cut_lists_sealed_copies_when_the_promoted_one_may_be_of_another_branch() {
         };
         harness.change(shard, promote).unwrap();
         let row = harness.tables.shard(shard).unwrap().clone();
-        for copy in copies.filter(|copy| row.cut_lists(*copy)) {
+        for copy in copies.filter(|copy| row.is_in_open_cut(*copy)) {
             let followed = epoch;
             let close = RowOp::CloseCuts { copy, followed };
             harness.change(shard, close).unwrap();
         }
-        [0, 1, 2].map(|node| row.cut_lists(nodes[node].copy()))
+        [0, 1, 2].map(|node| row.is_in_open_cut(nodes[node].copy()))
     };
     let at = LogPosition::new;
-    // The first and the third have 1.2, and the second goes on without it.
+    // The first and third replicas have 1.2, and the second continues without it.
     assert_eq!(fail_over(2, at(1, 1), &[1]), [true, false, true]);
     assert_eq!(fail_over(3, at(1, 2), &[0, 2]), [true; 3]);
     // The third is still at 1.2.
     assert_eq!(fail_over(4, at(2, 2), &[1, 2]), [true; 3]);
-    // Of one branch: who was sealed has nothing that the promoted one lacks.
+    // On a single branch, a sealed replica has nothing that the promoted one lacks.
     assert_eq!(fail_over(5, at(4, 3), &[1, 2]), [true, false, false]);
 }
 
@@ -320,10 +308,7 @@ fn a_removed_node_stays_out_with_its_store_and_takes_no_copy() {
     harness.run(remove()).unwrap();
     harness.run(remove()).expect("said again it is done");
     let shard = harness.create("more", 1).unwrap().first_shard;
-    let place = RowOp::Place {
-        primary: gone,
-        secondaries: Vec::new(),
-    };
+    let place = placement(gone, &[]);
     assert!(harness.change(shard, place).is_err());
     assert!(harness.register("n4", 4, "b").is_err(), "the same folder");
     assert!(harness.register("n5", 4, "b").is_err(), "by another name");
@@ -331,18 +316,12 @@ fn a_removed_node_stays_out_with_its_store_and_takes_no_copy() {
     assert!(new.node > gone.node, "an id is never given again");
 }
 
-/// A shard whose failover has begun, and the promotion of its second copy, which alone is sealed.
+/// Returns a shard whose failover has begun, and the promotion of its second replica, the only one sealed.
 fn failing_over(last: LogPosition) -> (TablesHarness, ShardId, Vec<ProcessId>, RowOp) {
     let (mut harness, shard, nodes) = placed();
-    let (epoch, preferred) = (Epoch(2), None);
-    let begin = RowOp::BeginFailover { epoch, preferred };
-    harness.change(shard, begin).unwrap();
-    let promote = RowOp::Promote {
-        epoch,
-        promoted: nodes[1],
-        last,
-        sealed: [nodes[1].copy()].into_iter().collect(),
-    };
+    let epoch = Epoch(2);
+    harness.begin_failover(shard, epoch);
+    let promote = promotion(epoch, nodes[1], last, &[nodes[1]]);
     (harness, shard, nodes, promote)
 }
 
@@ -354,7 +333,7 @@ fn a_process_that_is_not_the_newest_is_not_promoted() {
 }
 
 #[test]
-fn a_cut_closes_store_by_store_or_by_a_persons_word() {
+fn cut_closes_store_by_store_or_when_a_store_is_declared_lost() {
     let (mut harness, shard, nodes, promote) = failing_over(LogPosition::new(1, 1));
     harness.change(shard, promote).unwrap();
     let (a, b) = (nodes[0].copy(), nodes[2].copy());
@@ -375,23 +354,15 @@ fn a_cut_closes_store_by_store_or_by_a_persons_word() {
             },
         )
         .unwrap();
-    assert!(!harness.tables.shard(shard).unwrap().cut_lists(a));
+    assert!(!harness.tables.shard(shard).unwrap().is_in_open_cut(a));
     assert!(
         harness.run(Command::DeclareStoreLost { copy: b }).is_err(),
         "its node lives"
     );
-    let (node, revision) = (b.node, harness.tables.node(b.node).unwrap().revision);
-    let state = NodeState::Down;
-    harness
-        .run(Command::SetNodeState {
-            node,
-            revision,
-            state,
-        })
-        .unwrap();
+    harness.set_down(b.node);
     harness.run(Command::DeclareStoreLost { copy: b }).unwrap();
     let entry = harness.tables.shard(shard).unwrap();
-    assert!(entry.open_cuts.is_empty() && !entry.names(b));
+    assert!(entry.open_cuts.is_empty() && !entry.has_copy(b));
     assert!(
         harness.register("n3", 3, "again").is_err(),
         "a lost store does not come back"
@@ -433,15 +404,15 @@ fn an_ended_client_id_is_never_registered_again() {
 fn after_a_clock_ran_ahead_new_ids_are_dated_by_the_tables() {
     let mut harness = TablesHarness::default();
     harness.clock(30 * DAY).unwrap();
-    // The machines' clocks were mended; the tables' never falls, and neither does the floor.
+    // The machines' clocks were corrected, but the tables' clock and the floor never decrease.
     let client = ClientId::from_parts(10 * DAY, 3);
     let refused = harness
         .run(Command::RegisterSession { client })
         .unwrap_err();
     let failure = Failure::from(refused);
     assert_eq!(failure.reason, Reason::ClientIdRefused);
-    let told: u64 = failure.metadata["table_time_ms"].parse().unwrap();
-    let client = client.dated(told);
+    let table_time_ms: u64 = failure.metadata["table_time_ms"].parse().unwrap();
+    let client = client.dated(table_time_ms);
     harness.run(Command::RegisterSession { client }).unwrap();
 }
 
@@ -473,7 +444,7 @@ fn a_session_that_was_silent_for_the_horizon_ends_for_good() {
     let clients = vec![silent, active];
     harness.clock(2 * DAY).unwrap();
     assert_eq!(
-        harness.tables.silent_clients(9),
+        harness.tables.idle_clients(9),
         [],
         "a horizon is not over yet"
     );
@@ -483,10 +454,10 @@ fn a_session_that_was_silent_for_the_horizon_ends_for_good() {
         })
         .unwrap();
     harness.clock(2 * DAY + 1).unwrap();
-    assert_eq!(harness.tables.silent_clients(9), [silent]);
-    assert_eq!(harness.tables.silent_clients(0), []);
+    assert_eq!(harness.tables.idle_clients(9), [silent]);
+    assert_eq!(harness.tables.idle_clients(0), []);
 
-    // Whoever was active after all is passed over.
+    // A client that turned out to be active is skipped.
     let before = harness.tables.revision();
     harness
         .run(Command::ExpireSessions {
@@ -499,7 +470,7 @@ fn a_session_that_was_silent_for_the_horizon_ends_for_good() {
     assert_eq!(state(&harness, silent), Some(SessionState::Closed));
     assert!(harness.tables.revision() > before, "nodes are told");
 
-    // The tombstone goes once the floor is above it; the id stays refused.
+    // The tombstone is dropped once the floor is above it; the id stays refused.
     harness.clock(2 * DAY + 2).unwrap();
     assert_eq!(state(&harness, silent), None);
     let again = Command::RegisterSession { client: silent };
@@ -508,14 +479,10 @@ fn a_session_that_was_silent_for_the_horizon_ends_for_good() {
         Err(Refusal::ClientIdRefused { .. })
     ));
 
-    // A new leader's step of the clock: nobody could renew, so whoever is there has the whole time again.
-    let step = Command::RaiseClock {
-        from_ms: 2 * DAY + 2,
-        to_ms: 9 * DAY,
-        step: true,
-    };
+    // No client could renew before a new leader steps the clock, so every session gets the full time again.
+    let step = raise_clock(2 * DAY + 2, 9 * DAY, true);
     harness.run(step).unwrap();
-    assert_eq!(harness.tables.silent_clients(9), []);
+    assert_eq!(harness.tables.idle_clients(9), []);
 
     let clients = vec![silent; RENEWALS_MAX + 1];
     let many = harness.run(Command::ExpireSessions { clients });
@@ -548,13 +515,7 @@ fn bindings_are_listed_by_prefix_and_expire_by_the_tables_clock() {
     harness.clock(1_899).unwrap();
     assert!(harness.tables.binding("a/b").is_some(), "it was renewed");
     let (from_ms, to_ms, step) = (1_899, 99_000, true);
-    harness
-        .run(Command::RaiseClock {
-            from_ms,
-            to_ms,
-            step,
-        })
-        .unwrap();
+    harness.run(raise_clock(from_ms, to_ms, step)).unwrap();
     assert!(
         harness.tables.binding("a/b").is_some(),
         "nobody could renew before a new leader's step"
@@ -572,7 +533,7 @@ fn bindings_are_listed_by_prefix_and_expire_by_the_tables_clock() {
 }
 
 #[test]
-fn lengths_keep_their_rules() {
+fn duration_settings_are_validated() {
     let mut harness = TablesHarness::default();
     let ms = Duration::from_millis;
     let mut set = |change: SettingsChange| {
@@ -580,20 +541,8 @@ fn lengths_keep_their_rules() {
         (done, harness.tables.settings().clone())
     };
     let none = SettingsChange::default;
-    assert!(
-        !set(SettingsChange {
-            lease: Some(ms(799)),
-            ..none()
-        })
-        .0
-    );
-    assert!(
-        set(SettingsChange {
-            lease: Some(ms(800)),
-            ..none()
-        })
-        .0
-    );
+    assert!(!set(lease_change(799)).0);
+    assert!(set(lease_change(800)).0);
     assert!(
         !set(SettingsChange {
             heartbeat_interval: Some(ms(49)),
@@ -622,7 +571,7 @@ fn lengths_keep_their_rules() {
 }
 
 #[test]
-fn bytes_that_are_no_whole_snapshot_are_refused() {
+fn invalid_snapshots_are_rejected() {
     let (harness, _, _) = placed();
     let bytes = harness.tables.encode();
     assert_eq!(Tables::decode(&bytes).as_ref(), Ok(&harness.tables));

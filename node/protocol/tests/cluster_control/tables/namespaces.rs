@@ -1,6 +1,7 @@
-//! What changes of namespaces leave to others: their settings, and their log positions.
+//! Tests that namespace changes preserve concurrent changes of other settings, and never reuse log positions.
 
 use super::placed;
+use crate::builders::{first_request, placement};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
@@ -26,7 +27,7 @@ fn log_bytes() -> Command {
 }
 
 #[test]
-fn two_people_who_change_different_settings_at_once_both_get_them() {
+fn concurrent_changes_of_different_settings_both_apply() {
     let (mut harness, _, _) = placed();
     harness.run(copies()).unwrap();
     harness.run(log_bytes()).unwrap();
@@ -40,55 +41,40 @@ fn two_people_who_change_different_settings_at_once_both_get_them() {
 }
 
 #[test]
-fn a_change_whose_answer_was_lost_is_known_again_after_another_persons() {
+fn retried_change_is_deduplicated_after_another_clients_change() {
     let (mut harness, _, _) = placed();
-    let id = |client| RequestId {
-        client: ClientId::from_parts(9, client),
-        sequence: Sequence(1),
-    };
-    let mut ask = |index, client, command| {
+    let id = |client| first_request(ClientId::from_parts(9, client));
+    let mut apply = |index, client, command| {
         let id = id(client);
         harness.tables.apply(index, &Envelope { id, command })
     };
-    let first = ask(1_000, 1, copies());
-    ask(1_001, 2, log_bytes()).answer.unwrap();
-    let again = ask(1_002, 1, copies());
+    let first = apply(1_000, 1, copies());
+    apply(1_001, 2, log_bytes()).answer.unwrap();
+    let again = apply(1_002, 1, copies());
     assert!(again.duplicate && first.answer.is_ok());
     assert_eq!(again.answer, first.answer);
 }
 
-/// Whoever kept a log position of the old one, such as a follower's cursor or the condition of a write, must not find it in the new one.
+/// A log position of the old namespace, such as a follower's cursor or a write's condition, must not exist in the new
+/// one.
 #[test]
 fn a_namespace_that_is_made_again_begins_above_every_epoch_of_the_old_one() {
     let (mut harness, shard, nodes) = placed();
     let epoch = Epoch(4);
-    let begin = RowOp::BeginFailover {
-        epoch,
-        preferred: None,
-    };
-    harness.change(shard, begin).unwrap();
-    let promote = RowOp::Promote {
-        epoch,
-        promoted: nodes[1],
-        last: LogPosition::new(1, 7),
-        sealed: nodes.iter().map(|node| node.copy()).collect(),
-    };
-    harness.change(shard, promote).unwrap();
+    harness.begin_failover(shard, epoch);
+    harness.promote(shard, epoch, nodes[1], LogPosition::new(1, 7), &nodes);
     for expected in [5, 6] {
         let name = "main".to_string();
         harness.run(Command::DeleteNamespace { name }).unwrap();
         let shard = harness.create("main", 1).unwrap().first_shard;
-        let place = RowOp::Place {
-            primary: nodes[0],
-            secondaries: vec![nodes[1].copy(), nodes[2].copy()],
-        };
+        let place = placement(nodes[0], &nodes[1..3]);
         harness.change(shard, place).unwrap();
         let row = harness.tables.shard(shard).unwrap();
         assert_eq!(row.epoch, Epoch(expected));
     }
 }
 
-/// Refusals are kept like all answers, and repeat what was asked.
+/// Refusals are stored like all responses, and quote the request.
 #[test]
 fn a_refusal_of_a_very_long_name_is_short() {
     let (mut harness, _, _) = placed();

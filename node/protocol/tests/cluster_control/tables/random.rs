@@ -1,15 +1,15 @@
 //! Random commands on two managers.
 
 use super::harness::registration;
+use crate::builders::{bind_command, force_promotion, lease_change, raise_clock};
 use proptest::prelude::*;
 use understudy_proto::ids::*;
 use understudy_protocol::control::message;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::access::*;
 use understudy_protocol::tables::command::*;
-use understudy_protocol::tables::invariants::faults;
+use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::*;
-use understudy_protocol::time::Duration;
 
 fn copy() -> impl Strategy<Value = CopyId> {
     (1..5_u64).prop_map(|n| CopyId {
@@ -88,7 +88,7 @@ fn access_change() -> impl Strategy<Value = (String, bool, AccessChange)> {
     (name(), any::<bool>(), change)
 }
 
-/// Commands whose revisions are made right when they are applied (`true`) or left wrong.
+/// Generates a command, and whether its revisions are corrected before it is applied.
 fn command() -> impl Strategy<Value = (Command, bool)> {
     let name = || (0..3_u8).prop_map(|n| format!("x{n}"));
     let client = || (0..4_u64).prop_map(|n| ClientId::from_parts(n * 40_000, n.into()));
@@ -135,21 +135,13 @@ fn command() -> impl Strategy<Value = (Command, bool)> {
         1 => client().prop_map(|client| Command::RegisterSession { client }),
         1 => client().prop_map(|client| Command::CloseSession { client }),
         1 => (0..200_000_u64).prop_map(|to_ms| Command::RaiseClock { from_ms: 0, to_ms, step: false }),
-        1 => (name(), prop::option::of(1..50_000_u64)).prop_map(|(name, lease_ms)| Command::Bind {
-            name,
-            endpoints: vec!["h:1".to_string()],
-            lease_ms,
-            revision: None,
-        }),
+        1 => (name(), prop::option::of(1..50_000_u64)).prop_map(|(name, lease_ms)| bind_command(&name, "h:1", lease_ms)),
         1 => name().prop_map(|name| Command::Unbind { name, revision: None }),
         2 => access_change().prop_map(|(by, certified, change)| {
             let by = Administrator { name: by, certified };
             Command::ChangeAccess { by, change }
         }),
-        1 => (700..3_000_u64).prop_map(|lease| Command::SetSettings(SettingsChange {
-            lease: Some(Duration::from_millis(lease)),
-            ..SettingsChange::default()
-        })),
+        1 => (700..3_000_u64).prop_map(|lease| Command::SetSettings(lease_change(lease))),
     ];
     (commands, prop::bool::weighted(0.9))
 }
@@ -165,11 +157,7 @@ fn with_right_revisions(tables: &Tables, command: Command) -> Command {
         }
         Command::ForcePromotion { shard, forced, .. } => {
             let revision = tables.shard(shard).map_or(Revision::ZERO, |r| r.revision);
-            Command::ForcePromotion {
-                shard,
-                revision,
-                forced,
-            }
+            force_promotion(shard, revision, forced)
         }
         Command::SetNodeState { node, state, .. } => {
             let revision = tables.node(node).map_or(Revision::ZERO, |n| n.revision);
@@ -185,11 +173,7 @@ fn with_right_revisions(tables: &Tables, command: Command) -> Command {
         },
         Command::RaiseClock { to_ms, step, .. } => {
             let from_ms = tables.clock_ms();
-            Command::RaiseClock {
-                from_ms,
-                to_ms,
-                step,
-            }
+            raise_clock(from_ms, to_ms, step)
         }
         other => other,
     }
@@ -198,8 +182,8 @@ fn with_right_revisions(tables: &Tables, command: Command) -> Command {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// One manager applies all; another starts from a snapshot somewhere between, with every entry encoded. They are
-    /// equal, nothing is ever inconsistent, and no epoch falls.
+    /// One manager applies every command. Another restarts from a snapshot midway, and every entry is encoded and
+    /// decoded. Their tables must be equal and consistent, and no epoch may decrease.
     #[test]
     fn managers_that_applied_the_same_log_are_equal(
         commands in prop::collection::vec((command(), 0..40_u64), 1..120),
@@ -215,7 +199,7 @@ proptest! {
             let envelope: Envelope = message::decode(&bytes).unwrap();
             let before = one.shards().clone();
             let applied = one.apply(n as u64 + 1, &envelope);
-            prop_assert_eq!(faults(&one), Vec::<String>::new());
+            prop_assert_eq!(violations(&one), Vec::<String>::new());
             for (shard, entry) in one.shards() {
                 prop_assert!(before.get(shard).is_none_or(|b| b.epoch <= entry.epoch));
             }

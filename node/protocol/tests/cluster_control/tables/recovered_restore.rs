@@ -1,21 +1,22 @@
-//! A recovery from tables that are older than the end of a restore: the ids of the backup's shards count as deleted there, and came back.
+//! Tests a recovery from tables that predate the end of a restore. In those tables the restored shards' ids count as
+//! deleted.
 
 use super::TablesHarness;
-use super::recovery::{MANAGERS, NOW, create, holds, known, placed, runs};
+use super::recovery::{MANAGERS, NOW, create, holds, placed, remembers, runs};
 use super::restore::{backup, begin, run};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
 
-/// Somebody deletes the namespace by mistake, then another one to make room, and restores the first to n1.
+/// The operator deletes a namespace by mistake, deletes another one to free space, and restores the first to n1.
 struct Restored {
     harness: TablesHarness,
     before: Tables,
-    /// With the other namespace only.
+    /// The tables with only the other namespace.
     between: Tables,
     meanwhile: Tables,
     shard: ShardId,
-    /// In which the shard went on.
+    /// The epoch in which the restored shard continued.
     epoch: Epoch,
     nodes: Vec<ProcessId>,
 }
@@ -45,31 +46,32 @@ impl Restored {
         }
     }
 
-    /// All nodes were restarted, and have kept these tables, as has the folder. n1 has a record of that epoch.
+    /// Recovers after all nodes restarted. They and the manager directory have the tables `kept`, and n1 has a record
+    /// of `epoch`.
     fn recover_with_all(&self, kept: &Tables, epoch: Epoch) -> Recovered {
-        let found = self.nodes.iter().map(|node| Inventory {
-            tables: Some(known(kept)),
-            ..holds(*node, self.shard, (epoch.0, 20))
-        });
+        let found = self
+            .nodes
+            .iter()
+            .map(|node| remembers(*node, self.shard, (epoch.0, 20), kept));
         let mut found: Vec<_> = found.collect();
         found[1..].iter_mut().for_each(|it| it.copies.clear());
         recover(kept.clone(), &found, MANAGERS, NOW).unwrap()
     }
 }
 
-/// n3 was cut off while the shard was sent to n1. The others went on, and are missing at the recovery.
+/// n3 was partitioned while the shard was sent to n1. The other nodes continued, and are missing at the recovery.
 #[test]
 fn a_shard_that_missing_stores_restored_is_not_deleted() {
     let it = Restored::new();
     let mut found = [runs(it.nodes[2], it.shard, (0, 0), &it.meanwhile)];
     found[0].copies.clear();
-    for folder in [it.before, it.meanwhile] {
-        let tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    for dir in [it.before, it.meanwhile] {
+        let tables = recover(dir, &found, MANAGERS, NOW).unwrap().tables;
         assert!(!tables.shard_is_deleted(it.shard), "its copies would go");
     }
 }
 
-/// The folder's manager was behind, and the nodes lost their power before one had kept the tables with the namespace.
+/// The directory's manager was behind, and the nodes lost power before any had stored the tables with the namespace.
 #[test]
 fn a_restored_copy_that_has_served_stays() {
     let it = Restored::new();
@@ -80,9 +82,9 @@ fn a_restored_copy_that_has_served_stays() {
     }
 }
 
-/// The folder was copied before the restore. The nodes are out of reach, or none has its file of the tables.
+/// The directory was copied before the restore. The nodes are unreachable, or none has its tables file.
 #[test]
-fn a_restored_shard_that_nobody_remembers_is_not_deleted() {
+fn restored_shard_that_no_tables_remember_is_not_deleted() {
     let it = Restored::new();
     let without_tables = [holds(it.nodes[0], it.shard, (it.epoch.0, 20))];
     for found in [&[][..], &without_tables] {
@@ -98,5 +100,5 @@ fn a_restore_that_did_not_end_can_be_repeated() {
     let tables = it.recover_with_all(&it.meanwhile, Epoch(1)).tables;
     let mut harness = it.harness;
     harness.tables = tables;
-    run(&mut harness, backup(ReplicationMode::InSync).0.begin()).unwrap();
+    run(&mut harness, backup(ReplicationMode::InSync).0.begin_step()).unwrap();
 }

@@ -1,6 +1,9 @@
-//! How each shard goes on after a recovery: its primary, its in-sync set, and its open cuts.
+//! Tests each shard's row after a recovery: its primary, its in-sync set and its open cuts.
 
-use super::recovery::{MANAGERS, NOW, create, holds, known, place, placed, recovered, runs};
+use super::recovery::{
+    MANAGERS, NOW, create, holds, known, place, placed, recovered, remembers, runs,
+};
+use crate::builders::promotion;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
@@ -33,15 +36,16 @@ fn a_row_that_is_older_than_the_copies_follows_those_of_the_last_epoch() {
     let missing = report
         .nodes
         .iter()
-        .filter(|node| node.answered == NodeResponse::No);
+        .filter(|node| node.response == NodeResponse::No);
     assert_eq!(
         missing.map(|node| node.node).collect::<Vec<_>>(),
         [nodes[2].node]
     );
 }
 
-/// The second copy took over from the first, which has a tail, and no tables remember it. All three are sealed. Without a cut nothing would
-/// tell of that tail if the first fails again, and the outcomes by which it is judged would be forgotten.
+/// The second replica took over from the first, which has an unreplicated tail, and no tables remember that. All three
+/// are sealed. Without a cut, nothing would record the tail if the first fails again, and the dedup entries needed to
+/// resolve it would be dropped.
 #[test]
 fn a_failover_that_the_tables_forgot_leaves_a_cut() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
@@ -51,13 +55,8 @@ fn a_failover_that_the_tables_forgot_leaves_a_cut() {
 
     harness.tables = recovered(&harness, &found([(1, 9), (2, 12), (2, 12)])).tables;
     let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
-    let promote = RowOp::Promote {
-        epoch,
-        promoted: harness.register("n2", 2, "b").unwrap(),
-        last: LogPosition::new(2, 12),
-        sealed: nodes.iter().map(|node| node.copy()).collect(),
-    };
-    harness.change(shard, promote).unwrap();
+    let promoted = harness.register("n2", 2, "b").unwrap();
+    harness.promote(shard, epoch, promoted, LogPosition::new(2, 12), &nodes);
     let first = harness
         .tables
         .shard(shard)
@@ -74,7 +73,8 @@ fn a_failover_that_the_tables_forgot_leaves_a_cut() {
     assert_eq!(harness.tables.shard(shard).unwrap().open_cuts, []);
 }
 
-/// The first copy has undone its tail for a primary of which no record is left, so no log shows that failover. All three are sealed.
+/// The first replica has undone its tail for a primary that left no record, so no log shows that failover. All three
+/// are sealed.
 #[test]
 fn a_store_with_orphans_is_listed_though_no_log_shows_a_failover() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
@@ -84,15 +84,10 @@ fn a_store_with_orphans_is_listed_though_no_log_shows_a_failover() {
         found[0].copies[0].orphans = 2;
         harness.tables = recovered(&harness, &found).tables;
         let row = harness.tables.shard(shard).unwrap();
-        assert_eq!(row.faults(), [""; 0]);
+        assert_eq!(row.violations(), [""; 0]);
         let epoch = row.begun.unwrap().epoch;
-        let promote = RowOp::Promote {
-            epoch,
-            promoted: harness.register("n2", 2, "b").unwrap(),
-            last: LogPosition::new(1, 7),
-            sealed: nodes.iter().map(|node| node.copy()).collect(),
-        };
-        harness.change(shard, promote).unwrap();
+        let promoted = harness.register("n2", 2, "b").unwrap();
+        harness.promote(shard, epoch, promoted, LogPosition::new(1, 7), &nodes);
         let row = harness.tables.shard(shard).unwrap();
         let first = row.assignment(nodes[0].copy());
         assert!(first.open_cut_lists_me, "{row:?}");
@@ -105,7 +100,8 @@ fn a_store_with_orphans_is_listed_though_no_log_shows_a_failover() {
     }
 }
 
-/// A person promoted the second copy, which lacked what the first had committed, and no tables remember it. Everybody answers.
+/// The operator promoted the second replica, which lacked writes that the first had committed, and no tables remember
+/// that. All nodes respond.
 #[test]
 fn a_forced_promotion_that_the_tables_forgot_leaves_a_cut() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
@@ -113,26 +109,23 @@ fn a_forced_promotion_that_the_tables_forgot_leaves_a_cut() {
     let mut found = [0, 1, 2].map(|n| holds(nodes[n], shard, ends[n]));
     found[0].tables = Some(known(&harness.tables));
     harness.tables = recovered(&harness, &found).tables;
-    let promote = RowOp::Promote {
-        epoch: harness.tables.shard(shard).unwrap().begun.unwrap().epoch,
-        promoted: harness.register("n2", 2, "b").unwrap(),
-        last: LogPosition::new(2, 12),
-        sealed: [nodes[1].copy(), nodes[2].copy()].into(),
-    };
-    harness.change(shard, promote).unwrap();
+    let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
+    let promoted = harness.register("n2", 2, "b").unwrap();
+    let last = LogPosition::new(2, 12);
+    harness.promote(shard, epoch, promoted, last, &[nodes[1], nodes[2]]);
     let row = harness.tables.shard(shard).unwrap();
-    assert!(row.cut_lists(nodes[0].copy()), "{row:?}");
+    assert!(row.is_in_open_cut(nodes[0].copy()), "{row:?}");
 }
 
 #[test]
-fn an_in_sync_shard_promotes_only_who_certainly_has_what_was_committed() {
+fn in_sync_shard_promotes_only_a_replica_that_has_all_commits() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
-    // Two of three are needed to commit, so one of any two has everything.
+    // A commit needs two of three replicas, so one of any two has every commit.
     let two = [
         runs(nodes[1], shard, (1, 9), &harness.tables),
         holds(nodes[2], shard, (1, 12)),
     ];
-    // A change that nodes may not have heard of yet says nothing about the shard.
+    // An unrelated change that the nodes have not seen yet does not affect the shard.
     harness.bind("later", None).unwrap();
     let Recovered { tables, report } = recovered(&harness, &two);
     let row = tables.shard(shard).unwrap();
@@ -141,48 +134,30 @@ fn an_in_sync_shard_promotes_only_who_certainly_has_what_was_committed() {
 
     let one = [holds(nodes[1], shard, (1, 9))];
     let Recovered { tables, report } = recovered(&harness, &one);
-    assert_eq!(report.shards[0].action, RecoveryAction::Person);
+    assert_eq!(report.shards[0].action, RecoveryAction::OperatorChoice);
     let row = tables.shard(shard).unwrap().clone();
-    assert!(row.awaits_a_person());
+    assert!(row.awaits_operator());
 
     harness.tables = tables;
     let process = harness.register("n2", 2, "b").unwrap();
     let begun = row.begun.unwrap().epoch;
-    let promote = RowOp::Promote {
-        epoch: begun,
-        promoted: process,
-        last: LogPosition::new(1, 9),
-        sealed: [process.copy()].into(),
-    };
+    let promote = promotion(begun, process, LogPosition::new(1, 9), &[process]);
     assert!(harness.change(shard, promote.clone()).is_err());
-    let forced = Forced {
-        copy: process.copy(),
-        least: LogPosition::new(1, 9),
-        stopped: None,
-    };
-    let command = Command::ForcePromotion {
-        shard,
-        revision: harness.tables.shard(shard).unwrap().revision,
-        forced,
-    };
-    harness.run(command).unwrap();
+    harness.force(shard, process.copy(), LogPosition::new(1, 9), None);
     harness.change(shard, promote).unwrap();
     let row = harness.tables.shard(shard).unwrap();
     assert_eq!((row.epoch, row.primary), (begun, Some(process)));
-    assert!(row.cut_lists(nodes[0].copy()) && row.cut_lists(nodes[2].copy()));
+    assert!(row.is_in_open_cut(nodes[0].copy()) && row.is_in_open_cut(nodes[2].copy()));
 }
 
-/// A person lowers `min_in_sync` when two of three copies are down. From then on the third one commits alone.
+/// The operator lowers `min_in_sync` when two of three replicas are down. From then on the third commits alone.
 #[test]
 fn a_minimum_that_may_have_been_lowered_since_is_not_counted_on() {
     let (harness, shard, nodes) = placed(ReplicationMode::InSync);
     let alone = holds(nodes[0], shard, (1, 20));
-    let others = [nodes[1], nodes[2]].map(|node| Inventory {
-        tables: Some(known(&harness.tables)),
-        ..holds(node, shard, (1, 9))
-    });
+    let others = [nodes[1], nodes[2]].map(|node| remembers(node, shard, (1, 9), &harness.tables));
     let action = |found: &[Inventory]| recovered(&harness, found).report.shards[0].action;
-    assert_eq!(action(&others), RecoveryAction::Person);
+    assert_eq!(action(&others), RecoveryAction::OperatorChoice);
     let [second, third] = others;
     let Recovered { tables, report } = recovered(&harness, &[alone, second, third]);
     assert_eq!(report.shards[0].action, RecoveryAction::Failover);
@@ -190,87 +165,74 @@ fn a_minimum_that_may_have_been_lowered_since_is_not_counted_on() {
     assert_eq!(row.promotable().collect::<Vec<_>>(), [nodes[0].copy()]);
 }
 
-/// A site may be cut off, go on with the managers and other copies there, and be lost then. The others cannot tell.
+/// A partitioned site may continue with the managers and other replicas there, and then be lost. The remaining nodes
+/// cannot detect that.
 #[test]
-fn what_a_missing_store_may_have_is_waited_for_in_an_in_sync_shard_too() {
+fn in_sync_shard_also_waits_for_a_missing_store() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::InSync);
     let found = [nodes[1], nodes[2]].map(|node| runs(node, shard, (1, 9), &harness.tables));
     let Recovered { tables, report } = recovered(&harness, &found);
     assert_eq!(report.shards[0].action, RecoveryAction::Failover);
     harness.tables = tables;
     let begun = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
-    let (epoch, preferred) = (begun.next(), None);
-    let raise = RowOp::BeginFailover { epoch, preferred };
-    harness.change(shard, raise).unwrap();
-    let promote = RowOp::Promote {
-        epoch,
-        promoted: nodes[1],
-        last: LogPosition::new(1, 9),
-        sealed: [nodes[1].copy(), nodes[2].copy()].into(),
-    };
-    harness.change(shard, promote).unwrap();
+    let epoch = begun.next();
+    harness.begin_failover(shard, epoch);
+    let last = LogPosition::new(1, 9);
+    harness.promote(shard, epoch, nodes[1], last, &[nodes[1], nodes[2]]);
     let row = harness.tables.shard(shard).unwrap();
-    assert!(row.cut_lists(nodes[0].copy()) && !row.cut_lists(nodes[2].copy()));
-    // So what n1 brings back is no rest that nobody was told of.
+    assert!(row.is_in_open_cut(nodes[0].copy()) && !row.is_in_open_cut(nodes[2].copy()));
+    // So n1's extra records are not discarded as unacknowledged when it returns.
     assert_eq!(row.forced, Some(epoch));
 }
 
 #[test]
-fn a_primary_that_may_be_cut_off_alone_waits_for_a_person() {
+fn primary_that_may_have_been_isolated_waits_for_the_operator() {
     let (harness, shard, nodes) = placed(ReplicationMode::InSync);
     let alone = runs(nodes[0], shard, (1, 9), &harness.tables);
     let action = |found: &[Inventory]| recovered(&harness, found).report.shards[0].action;
-    // The two others may have promoted one of them, and committed since.
-    assert_eq!(action(std::slice::from_ref(&alone)), RecoveryAction::Person);
+    // The other two may have promoted one of themselves, and committed since.
+    assert_eq!(
+        action(std::slice::from_ref(&alone)),
+        RecoveryAction::OperatorChoice
+    );
     let with_another = [alone, runs(nodes[1], shard, (1, 9), &harness.tables)];
     assert_eq!(action(&with_another), RecoveryAction::Failover);
 }
 
-/// New shards begin above the epochs of those that were deleted. Whoever has the copies comes back with the epoch that they promised.
+/// New shards begin above the epochs of deleted ones. The nodes that have the replicas will return with that epoch as
+/// their promise.
 #[test]
-fn a_shard_that_was_placed_meanwhile_goes_on_above_the_epoch_with_which_it_began() {
+fn shard_placed_meanwhile_continues_above_its_initial_epoch() {
     let (mut harness, deleted, nodes) = placed(ReplicationMode::Lazy);
     let far = Epoch(1 << 32);
-    let begin = RowOp::BeginFailover {
-        epoch: far,
-        preferred: None,
-    };
-    harness.change(deleted, begin).unwrap();
-    let promote = RowOp::Promote {
-        epoch: far,
-        promoted: nodes[0],
-        last: LogPosition::new(1, 5),
-        sealed: nodes.iter().map(|node| node.copy()).collect(),
-    };
-    harness.change(deleted, promote).unwrap();
+    harness.begin_failover(deleted, far);
+    harness.promote(deleted, far, nodes[0], LogPosition::new(1, 5), &nodes);
     let name = "main".to_string();
     harness.run(Command::DeleteNamespace { name }).unwrap();
     let shard = create(&mut harness, "main", ReplicationMode::Lazy);
-    let folder = harness.tables.clone();
+    let dir = harness.tables.clone();
     place(&mut harness, shard, &nodes);
     let placed = harness.tables.shard(shard).unwrap().epoch;
     let other = Inventory {
         copies: Vec::new(),
         ..holds(nodes[2], shard, (0, 0))
     };
-    let Recovered { tables, .. } = recover(folder, &[other], MANAGERS, NOW).unwrap();
+    let Recovered { tables, .. } = recover(dir, &[other], MANAGERS, NOW).unwrap();
     let row = tables.shard(shard).unwrap();
     assert!(row.begun.unwrap().epoch > placed, "{row:?} after {placed}");
 }
 
-/// All tables are from before the placement. A person has promoted n2 since, while n1 was away with more that was acknowledged.
+/// All tables predate the placement. Since then the operator has promoted n2, while n1 was away with more acknowledged
+/// writes.
 #[test]
 fn a_failover_may_have_been_forced_since_a_row_from_before_its_placement() {
     let (mut harness, _, nodes) = placed(ReplicationMode::InSync);
     let shard = create(&mut harness, "later", ReplicationMode::InSync);
     for (epoch, forced) in [(1, None), (2, Some(Epoch(2)))] {
         let found = nodes.iter().zip([(1, 9), (epoch, 5), (epoch, 5)]);
-        let found = found.map(|(node, last)| Inventory {
-            tables: Some(known(&harness.tables)),
-            ..holds(*node, shard, last)
-        });
+        let found = found.map(|(node, last)| remembers(*node, shard, last, &harness.tables));
         let tables = recovered(&harness, &found.collect::<Vec<_>>()).tables;
-        // Without it n1 drops what it does not know to be committed.
+        // Without this, n1 drops records that it does not know to be committed.
         assert_eq!(tables.shard(shard).unwrap().forced, forced);
     }
 }

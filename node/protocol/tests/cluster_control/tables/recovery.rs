@@ -1,6 +1,8 @@
-//! Tests of the recovery: what has to hold of the new tables, whatever the folder missed.
+//! Tests the recovery of lost managers: properties of the new tables, however old the manager directory is. Also has
+//! the helpers of the `recovered_*` tests.
 
 use super::{TablesHarness, registration};
+use crate::builders::{placement, with_mode};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::recovery::*;
@@ -25,30 +27,16 @@ pub(super) fn placed(mode: ReplicationMode) -> (TablesHarness, ShardId, Vec<Proc
 }
 
 pub(super) fn create(harness: &mut TablesHarness, name: &str, mode: ReplicationMode) -> ShardId {
-    let settings = NamespaceSettings {
-        mode,
-        ..NamespaceSettings::default()
-    };
-    let command = Command::CreateNamespace {
-        name: name.to_string(),
-        shards: 1,
-        settings,
-    };
-    match harness.run(command) {
-        Ok(Answer::Namespace(namespace)) => namespace.first_shard,
-        other => panic!("{other:?}"),
-    }
+    let settings = with_mode(mode);
+    harness.create_with(name, 1, settings).unwrap().first_shard
 }
 
 pub(super) fn place(harness: &mut TablesHarness, shard: ShardId, nodes: &[ProcessId]) {
-    let op = RowOp::Place {
-        primary: nodes[0],
-        secondaries: nodes[1..].iter().map(|node| node.copy()).collect(),
-    };
+    let op = placement(nodes[0], &nodes[1..]);
     harness.change(shard, op).unwrap();
 }
 
-/// What a node holds of the shard, which waits for managers.
+/// The inventory of a restarted node that holds the shard up to `last` (epoch, version) and waits for managers.
 pub(super) fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Inventory {
     let last = LogPosition::new(last.0, last.1);
     let name = format!("n{}", node.node);
@@ -69,7 +57,20 @@ pub(super) fn holds(node: ProcessId, shard: ShardId, last: (u64, u64)) -> Invent
     }
 }
 
-/// The same of a process that runs and follows these tables.
+/// Like `holds`, for a node that has stored `tables`.
+pub(super) fn remembers(
+    node: ProcessId,
+    shard: ShardId,
+    last: (u64, u64),
+    tables: &Tables,
+) -> Inventory {
+    Inventory {
+        tables: Some(known(tables)),
+        ..holds(node, shard, last)
+    }
+}
+
+/// Like `holds`, for a process that still runs and follows `tables`.
 pub(super) fn runs(
     node: ProcessId,
     shard: ShardId,
@@ -84,12 +85,13 @@ pub(super) fn runs(
     }
 }
 
-pub(super) fn known(tables: &Tables) -> KnownTables {
+/// Returns the tables as a node caches them.
+pub(super) fn known(tables: &Tables) -> CachedTables {
     let sessions = tables.sessions().iter();
-    KnownTables {
+    CachedTables {
         recovery: tables.version().recovery,
         revision: tables.revision(),
-        led: Led::default(),
+        led: LeaderMark::default(),
         settings: Some(tables.settings().clone()),
         nodes: tables.nodes().cloned().collect(),
         namespaces: tables.namespaces().cloned().collect(),
@@ -104,23 +106,23 @@ pub(super) fn known(tables: &Tables) -> KnownTables {
     }
 }
 
-pub(super) fn recovered(harness: &TablesHarness, found: &[Inventory]) -> Recovered {
-    recover(harness.tables.clone(), found, MANAGERS, NOW).unwrap()
+pub(super) fn recovered(harness: &TablesHarness, inventories: &[Inventory]) -> Recovered {
+    recover(harness.tables.clone(), inventories, MANAGERS, NOW).unwrap()
 }
 
 #[test]
-fn a_primary_that_runs_stays_and_everybody_reads_the_tables_anew() {
+fn running_primary_stays_and_all_nodes_reload_the_tables() {
     let (harness, shard, nodes) = placed(ReplicationMode::InSync);
-    let found: Vec<_> = nodes
+    let inventories: Vec<_> = nodes
         .iter()
         .map(|node| runs(*node, shard, (1, 9), &harness.tables))
         .collect();
-    let Recovered { tables, report } = recovered(&harness, &found);
+    let Recovered { tables, report } = recovered(&harness, &inventories);
     let (old, new) = (
         harness.tables.shard(shard).unwrap(),
         tables.shard(shard).unwrap(),
     );
-    assert_eq!(report.shards[0].action, RecoveryAction::Stays);
+    assert_eq!(report.shards[0].action, RecoveryAction::KeepPrimary);
     assert_eq!((new.epoch, new.begun), (old.epoch, None));
     assert_eq!((new.primary, &new.witnesses), (old.primary, &old.witnesses));
     assert!(new.revision > harness.tables.revision());
@@ -128,37 +130,37 @@ fn a_primary_that_runs_stays_and_everybody_reads_the_tables_anew() {
     assert_eq!(tables.process_of(nodes[0].copy()), Some(nodes[0]));
 }
 
-/// Whoever could take another one's session would read its answers and write in its name.
+/// A client that took over another's session could read its responses and write in its name.
 #[test]
 fn sessions_that_nodes_remember_keep_their_owners() {
     let (harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let client = ClientId::from_parts(NOW, 7);
-    let told = KnownTables {
-        // Later than what the manager's folder has.
+    let remembered = CachedTables {
+        // Newer than the tables in the manager's directory.
         revision: harness.tables.revision().next(),
         sessions: vec![(client, true)],
         owners: vec![(client, "alice".into())],
         ..known(&harness.tables)
     };
-    let found = [Inventory {
-        tables: Some(told),
+    let inventories = [Inventory {
+        tables: Some(remembered),
         ..holds(nodes[0], shard, (1, 9))
     }];
-    let Recovered { tables, .. } = recovered(&harness, &found);
+    let Recovered { tables, .. } = recovered(&harness, &inventories);
     let owner = tables.session(client).and_then(|row| row.owner.as_deref());
     assert_eq!(owner, Some("alice"));
 }
 
 #[test]
-fn processes_that_ended_are_nobody_and_their_numbers_are_never_given_again() {
+fn exited_processes_count_as_ended_and_their_incarnations_are_not_reused() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    let mut found: Vec<_> = nodes
+    let mut inventories: Vec<_> = nodes
         .iter()
         .map(|node| holds(*node, shard, (1, 9)))
         .collect();
-    found[2].copies[0].promise = Epoch(4);
-    found[1].tables = Some(known(&harness.tables));
-    let Recovered { tables, report } = recovered(&harness, &found);
+    inventories[2].copies[0].promise = Epoch(4);
+    inventories[1].tables = Some(known(&harness.tables));
+    let Recovered { tables, report } = recovered(&harness, &inventories);
     let row = tables.shard(shard).unwrap();
     assert_eq!(report.shards[0].action, RecoveryAction::Failover);
     assert_eq!(row.begun.unwrap().epoch, Epoch(5), "above every promise");
@@ -166,127 +168,121 @@ fn processes_that_ended_are_nobody_and_their_numbers_are_never_given_again() {
     assert!(row.witnesses.is_empty());
 
     harness.tables = tables;
-    let again = harness.register("n1", 1, "b").unwrap();
-    assert_eq!(again.copy(), nodes[0].copy());
-    assert!(again.incarnation.0 > 1_000, "{again}");
+    let restarted = harness.register("n1", 1, "b").unwrap();
+    assert_eq!(restarted.copy(), nodes[0].copy());
+    assert!(restarted.incarnation.0 > 1_000, "{restarted}");
 }
 
-/// One site was recovered without the other, and was lost an hour later. The other one knows nothing of it. Both have data when they meet.
+/// One site was recovered without the other, and was lost an hour later. The other site knows nothing of that. Both
+/// have data when they meet.
 #[test]
-fn two_recoveries_that_know_nothing_of_each_other_give_nothing_twice() {
+fn independent_recoveries_assign_no_epoch_or_id_twice() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    let folder = harness.tables.clone();
-    let mut given = |node: ProcessId, now| {
-        let found = [runs(node, shard, (1, 9), &folder)];
-        let recovered = recover(folder.clone(), &found, MANAGERS, now).unwrap();
+    let dir = harness.tables.clone();
+    let mut recover_ids = |node: ProcessId, now| {
+        let inventories = [runs(node, shard, (1, 9), &dir)];
+        let recovered = recover(dir.clone(), &inventories, MANAGERS, now).unwrap();
         harness.tables = recovered.tables;
         let epoch = harness.tables.shard(shard).unwrap().begun.unwrap().epoch;
         (epoch, create(&mut harness, "new", ReplicationMode::Lazy))
     };
-    let (first, second) = (given(nodes[0], NOW), given(nodes[1], NOW + 3_600_000));
-    // More than an hour of failovers and of new shards lies between them.
+    let (first, second) = (
+        recover_ids(nodes[0], NOW),
+        recover_ids(nodes[1], NOW + 3_600_000),
+    );
+    // The gap allows for more than an hour of failovers and new shards.
     assert!(second.0.0 >= first.0.0 + 3_600, "{first:?} {second:?}");
     assert!(second.1.0 >= first.1.0 + 3_600, "{first:?} {second:?}");
 }
 
-/// The folder is of the time between a mistake and its correction.
+/// The directory dates from when the store was wrongly declared lost.
 #[test]
 fn a_store_that_answers_is_not_lost() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    harness.is_down(nodes[0].node);
+    harness.set_down(nodes[0].node);
     let copy = nodes[0].copy();
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    let folder = harness.tables.clone();
+    let dir = harness.tables.clone();
     harness.run(Command::TakeStoreBack { copy }).unwrap();
-    let found = nodes.iter();
-    let found: Vec<_> = found
+    let inventories = nodes.iter();
+    let inventories: Vec<_> = inventories
         .map(|node| runs(*node, shard, (1, 9), &harness.tables))
         .collect();
-    let Recovered { tables, .. } = recover(folder, &found, MANAGERS, NOW).unwrap();
+    let Recovered { tables, .. } = recover(dir, &inventories, MANAGERS, NOW).unwrap();
     assert!(!tables.is_lost(copy));
 }
 
-/// The same folder. The store became primary after it was taken back, and does not answer now.
+/// The same directory. The store became primary after it was readmitted, and does not respond now.
 #[test]
 fn a_store_that_later_rows_name_is_waited_for() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let (node, copy) = (nodes[1].node, nodes[1].copy());
-    harness.is_down(node);
+    harness.set_down(node);
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
-    let folder = harness.tables.clone();
+    let dir = harness.tables.clone();
     harness.run(Command::TakeStoreBack { copy }).unwrap();
-    harness.is_in(node, NodeState::Up);
+    harness.set_state(node, NodeState::Up);
     let promote = |harness: &mut TablesHarness, promoted, sealed: &[ProcessId]| {
         let row = harness.tables.shard(shard).unwrap();
-        let op = RowOp::Promote {
-            epoch: row.begun.unwrap().epoch,
-            promoted,
-            last: LogPosition::new(row.epoch.0, 9),
-            sealed: sealed.iter().map(|node| node.copy()).collect(),
-        };
-        harness.change(shard, op).unwrap();
+        let epoch = row.begun.unwrap().epoch;
+        let last = LogPosition::new(row.epoch.0, 9);
+        harness.promote(shard, epoch, promoted, last, sealed);
     };
-    let (epoch, preferred) = (Epoch(2), None);
-    let begin = RowOp::BeginFailover { epoch, preferred };
-    harness.change(shard, begin).unwrap();
+    harness.begin_failover(shard, Epoch(2));
     promote(&mut harness, nodes[1], &nodes);
     let others = [nodes[0], nodes[2]];
-    let found = others.map(|node| runs(node, shard, (2, 9), &harness.tables));
-    harness.tables = recover(folder, &found, MANAGERS, NOW).unwrap().tables;
+    let inventories = others.map(|node| runs(node, shard, (2, 9), &harness.tables));
+    harness.tables = recover(dir, &inventories, MANAGERS, NOW).unwrap().tables;
     promote(&mut harness, nodes[0], &others);
-    assert!(harness.tables.shard(shard).unwrap().cut_lists(copy));
+    assert!(harness.tables.shard(shard).unwrap().is_in_open_cut(copy));
 }
 
-/// The machine that was replaced runs again, and the folder still has its address.
+/// The replaced machine runs again, and the directory still has its address.
 #[test]
-fn of_two_stores_of_a_node_the_one_counts_that_the_newest_tables_name() {
+fn of_two_stores_of_a_node_the_one_in_the_newest_tables_counts() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
-    let folder = harness.tables.clone();
-    let old = Inventory {
-        tables: Some(known(&folder)),
-        ..holds(nodes[1], shard, (1, 9))
-    };
+    let dir = harness.tables.clone();
+    let old = remembers(nodes[1], shard, (1, 9), &dir);
     let copy = nodes[1].copy();
-    harness.is_down(copy.node);
+    harness.set_down(copy.node);
     harness.run(Command::DeclareStoreLost { copy }).unwrap();
     let successor = harness.register("n2", 22, "a").unwrap();
-    let new = Inventory {
-        tables: Some(known(&harness.tables)),
-        ..holds(successor, shard, (1, 20))
-    };
-    for found in [[old.clone(), new.clone()], [new, old]] {
-        let Recovered { tables, report } = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
+    let new = remembers(successor, shard, (1, 20), &harness.tables);
+    for inventories in [[old.clone(), new.clone()], [new, old]] {
+        let Recovered { tables, report } =
+            recover(dir.clone(), &inventories, MANAGERS, NOW).unwrap();
         assert_eq!(tables.node(copy.node).unwrap().store, successor.store);
         let best = (copy.node, LogPosition::new(1, 20));
         assert_eq!(report.shards[0].best, Some(best));
     }
 }
 
-/// The same, and the successor does not answer. It is primary, and may run: a person has to say that it does not.
+/// The same, but the successor does not respond. It is primary and may be running, so the operator must confirm that it
+/// is not.
 #[test]
 fn a_machine_that_was_replaced_does_not_answer_for_its_successor() {
     let (mut harness, _, mut nodes) = placed(ReplicationMode::Lazy);
-    let (folder, old) = (harness.tables.clone(), nodes[0]);
-    harness.is_down(old.node);
+    let (dir, old) = (harness.tables.clone(), nodes[0]);
+    harness.set_down(old.node);
     nodes[0] = harness.register("n1", 11, "a").unwrap();
     let shard = create(&mut harness, "later", ReplicationMode::Lazy);
     place(&mut harness, shard, &nodes);
-    let with = |first: ProcessId| {
+    let report_for = |first: ProcessId| {
         let first = Inventory {
-            tables: Some(known(&folder)),
+            tables: Some(known(&dir)),
             copies: Vec::new(),
             ..holds(first, shard, (0, 0))
         };
         let others = [1, 2].map(|n| runs(nodes[n], shard, (1, 9), &harness.tables));
-        let found: Vec<_> = others.into_iter().chain([first]).collect();
-        let Recovered { report, .. } = recover(folder.clone(), &found, MANAGERS, NOW).unwrap();
-        (report.nodes[0].answered, report.nodes[0].store)
+        let inventories: Vec<_> = others.into_iter().chain([first]).collect();
+        let Recovered { report, .. } = recover(dir.clone(), &inventories, MANAGERS, NOW).unwrap();
+        (report.nodes[0].response, report.nodes[0].store)
     };
-    assert_eq!(with(old), (NodeResponse::No, nodes[0].store));
-    // A node that has just set a damaged store aside has one that no tables know.
+    assert_eq!(report_for(old), (NodeResponse::No, nodes[0].store));
+    // A node that has just set a corrupt store aside has a new store that no tables know.
     let store = StoreId(12);
     let empty = ProcessId { store, ..old };
-    assert_eq!(with(empty), (NodeResponse::Holds, store));
+    assert_eq!(report_for(empty), (NodeResponse::Inactive, store));
 }
 
 #[test]
@@ -302,10 +298,10 @@ fn tables_that_a_node_followed_are_taken_over_where_they_are_newer() {
         .unwrap();
     let later = create(&mut harness, "later", ReplicationMode::Lazy);
     place(&mut harness, later, &nodes);
-    let mut found = holds(nodes[0], later, (1, 2));
-    found.tables = Some(known(&harness.tables));
-    found.newest_client_ms = 5;
-    let Recovered { tables, report } = recover(old, &[found], MANAGERS, NOW).unwrap();
+    let mut inventories = holds(nodes[0], later, (1, 2));
+    inventories.tables = Some(known(&harness.tables));
+    inventories.newest_client_ms = 5;
+    let Recovered { tables, report } = recover(old, &[inventories], MANAGERS, NOW).unwrap();
     assert_eq!(
         report.newer,
         Some((nodes[0].node, harness.tables.revision()))
@@ -335,11 +331,11 @@ fn tables_that_a_node_followed_are_taken_over_where_they_are_newer() {
 fn copies_that_no_table_knows_stay_and_their_ids_are_not_given_again() {
     let (mut harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let unknown = ShardId(shard.0 + 40);
-    let found: Vec<_> = nodes
+    let inventories: Vec<_> = nodes
         .iter()
         .map(|node| holds(*node, unknown, (2, 3)))
         .collect();
-    let Recovered { tables, report } = recovered(&harness, &found);
+    let Recovered { tables, report } = recovered(&harness, &inventories);
     assert_eq!(report.unknown[0].shard, unknown);
     assert_eq!(report.unknown[0].copies.len(), 3);
     assert!(!tables.shard_is_deleted(unknown));
@@ -347,7 +343,7 @@ fn copies_that_no_table_knows_stay_and_their_ids_are_not_given_again() {
     assert!(!harness.tables.shard_is_deleted(unknown));
     let name = "main".to_string();
     harness.run(Command::DeleteNamespace { name }).unwrap();
-    let restore = Command::Restore(Box::new(SavedTables::default().begin()));
+    let restore = Command::Restore(Box::new(SavedTables::default().begin_step()));
     let refused = harness.run(restore).unwrap_err().to_string();
     assert!(refused.contains("restore removes them"), "{refused}");
     assert!(create(&mut harness, "new", ReplicationMode::Lazy) > unknown);
@@ -374,7 +370,7 @@ fn a_node_that_joined_since_keeps_its_id_and_another_cluster_is_refused() {
 }
 
 #[test]
-fn what_any_store_was_allowed_to_hold_stays_allowed() {
+fn recovery_keeps_the_highest_feature_level_of_any_store() {
     let (harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let store = |feature_level| Inventory {
         feature_level,
@@ -392,52 +388,59 @@ fn what_any_store_was_allowed_to_hold_stays_allowed() {
 fn tables_of_a_later_recovery_are_newer_whatever_their_revision() {
     let (harness, shard, nodes) = placed(ReplicationMode::Lazy);
     let old = harness.tables.clone();
-    let again = |tables: &Tables, found: &[Inventory], now| {
-        let recovered = recover(tables.clone(), found, MANAGERS, now).unwrap();
+    let run_recovery = |tables: &Tables, inventories: &[Inventory], now| {
+        let recovered = recover(tables.clone(), inventories, MANAGERS, now).unwrap();
         Tables::decode(&recovered.tables.encode()).unwrap()
     };
-    let first = again(&old, &[holds(nodes[0], shard, (1, 9))], NOW);
-    assert_eq!(old.judge(first.version()), Seen::Recovered);
-    assert_eq!(first.judge(old.version()), Seen::Known);
+    let first = run_recovery(&old, &[holds(nodes[0], shard, (1, 9))], NOW);
+    assert_eq!(old.freshness(first.version()), Freshness::Recovered);
+    assert_eq!(first.freshness(old.version()), Freshness::Known);
     assert_eq!(
-        Tables::default().judge(first.version()),
-        Seen::Known,
+        Tables::default().freshness(first.version()),
+        Freshness::Known,
         "it is about to join"
     );
     let later = |tables: &Tables| TablesVersion {
         revision: Revision(tables.revision().0 + 1),
         ..tables.version()
     };
-    assert_eq!(first.judge(later(&first)), Seen::Newer);
-    assert_eq!(first.judge(later(&old)), Seen::Known);
+    assert_eq!(first.freshness(later(&first)), Freshness::Newer);
+    assert_eq!(first.freshness(later(&old)), Freshness::Known);
 
-    // Elsewhere, by somebody who knows nothing of the first one.
-    let elsewhere = again(&old, &[holds(nodes[1], shard, (1, 9))], NOW + 1);
-    assert_eq!(first.judge(elsewhere.version()), Seen::Recovered);
-    // With a clock that is behind, and from a folder that is older than what a node knows.
+    // A recovery elsewhere that knows nothing of the first one.
+    let elsewhere = run_recovery(&old, &[holds(nodes[1], shard, (1, 9))], NOW + 1);
+    assert_eq!(first.freshness(elsewhere.version()), Freshness::Recovered);
+    // A recovery with a slow clock, from a directory that is older than a node's tables.
     let node = runs(nodes[0], shard, (1, 9), &first);
-    let second = again(&old, &[node], 5);
-    assert_eq!(first.judge(second.version()), Seen::Recovered);
+    let second = run_recovery(&old, &[node], 5);
+    assert_eq!(first.freshness(second.version()), Freshness::Recovered);
     assert!(second.revision() > first.revision());
 }
 
 #[test]
-fn tables_that_were_set_back_are_known_also_when_they_have_passed_what_was_seen() {
-    let led = |term, revision| Led {
+fn rolled_back_tables_are_detected_even_after_passing_the_seen_revision() {
+    let mark = |term, revision| LeaderMark {
         term,
         revision: Revision(revision),
         process: 1,
     };
     let mut terms = Terms::default();
     for (term, revision) in [(1, 0), (1, 5), (3, 9), (3, 20), (4, 30)] {
-        terms.next(term, Revision(revision));
+        terms.record(term, Revision(revision));
     }
-    assert!(terms.follow(led(1, 9)) && terms.follow(led(2, 7)) && terms.follow(led(3, 30)));
-    assert!(!terms.follow(led(1, 10)), "the next leader began with less");
-    assert!(!terms.follow(led(3, 31)));
-    assert!(terms.follow(led(4, 99)) && terms.follow(led(0, 0)));
+    assert!(
+        terms.is_consistent_with(mark(1, 9))
+            && terms.is_consistent_with(mark(2, 7))
+            && terms.is_consistent_with(mark(3, 30))
+    );
+    assert!(
+        !terms.is_consistent_with(mark(1, 10)),
+        "the next leader began with less"
+    );
+    assert!(!terms.is_consistent_with(mark(3, 31)));
+    assert!(terms.is_consistent_with(mark(4, 99)) && terms.is_consistent_with(mark(0, 0)));
     for term in 5..1_000 {
-        terms.next(term, Revision(30 + term));
+        terms.record(term, Revision(30 + term));
     }
-    assert!(terms.follow(led(1, 9)) && !terms.follow(led(998, 1_030)));
+    assert!(terms.is_consistent_with(mark(1, 9)) && !terms.is_consistent_with(mark(998, 1_030)));
 }

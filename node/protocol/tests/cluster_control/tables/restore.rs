@@ -1,14 +1,16 @@
-//! Tests of the restore: what the tables of another cluster make of those in a backup.
+//! Tests how the tables of a new cluster are restored from the tables in a backup.
 
 use super::{DAY, TablesHarness};
+use crate::builders::{bind_command, placement, raise_clock, with_mode};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::tables::invariants::faults;
+use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::saved::RestoredRow;
 use understudy_protocol::tables::*;
 
 const NOW: u64 = 1_800_000_000_000;
+/// The minimum gap between the epochs of the lost cluster and those of the restored one.
 const BEYOND: u64 = 1 << 32;
 
 fn client(n: u128) -> ClientId {
@@ -18,22 +20,15 @@ fn client(n: u128) -> ClientId {
 fn clock(harness: &mut TablesHarness, to_ms: u64) {
     let from_ms = harness.tables.clock_ms();
     let step = true;
-    let raise = Command::RaiseClock {
-        from_ms,
-        to_ms,
-        step,
-    };
+    let raise = raise_clock(from_ms, to_ms, step);
     harness.run(raise).unwrap();
 }
 
-/// Of a cluster with a shard on three nodes, an open and an ended client, and a binding.
+/// Returns the backup of a cluster with a shard on three nodes, an open and a closed session, and a binding.
 pub(super) fn backup(mode: ReplicationMode) -> (SavedTables, ShardId) {
     let mut harness = TablesHarness::default();
     clock(&mut harness, NOW);
-    let settings = NamespaceSettings {
-        mode,
-        ..NamespaceSettings::default()
-    };
+    let settings = with_mode(mode);
     let (shard, _) = harness.place(settings, 3);
     for client in [client(1), client(2)] {
         harness.run(Command::RegisterSession { client }).unwrap();
@@ -41,12 +36,7 @@ pub(super) fn backup(mode: ReplicationMode) -> (SavedTables, ShardId) {
     let ended = Command::CloseSession { client: client(2) };
     harness.run(ended).unwrap();
     for name in ["svc/seats", "understudy/managers/1"] {
-        let bind = Command::Bind {
-            name: name.to_string(),
-            endpoints: vec!["a:1".to_string()],
-            lease_ms: None,
-            revision: None,
-        };
+        let bind = bind_command(name, "a:1", None);
         harness.run(bind).unwrap();
     }
     let namespaces: BTreeSet<NamespaceId> = harness.tables.namespaces().map(|it| it.id).collect();
@@ -68,23 +58,23 @@ pub(super) fn run(harness: &mut TablesHarness, step: RestoreStep) -> Result<Revi
     }
 }
 
-/// Up to the last step, which is given back.
+/// Runs all steps of a restore except the last, and returns that step.
 pub(super) fn begin(
     harness: &mut TablesHarness,
     saved: &SavedTables,
     copy: RestoredCopy,
 ) -> RestoreStep {
-    let restore = run(harness, saved.begin()).unwrap();
-    for step in saved.beside(restore, FeatureLevel::KNOWN) {
+    let restore = run(harness, saved.begin_step()).unwrap();
+    for step in saved.client_steps(restore, FeatureLevel::KNOWN) {
         run(harness, step).unwrap();
     }
     let shards = saved.shards.iter().map(|(shard, _)| (*shard, copy));
     let shards: BTreeMap<ShardId, RestoredCopy> = shards.collect();
-    saved.namespaces(restore, &shards).unwrap()
+    saved.final_step(restore, &shards).unwrap()
 }
 
 #[test]
-fn a_restored_shard_begins_with_a_failover_far_above_what_the_lost_cluster_reached() {
+fn restored_shard_fails_over_to_an_epoch_far_above_the_lost_cluster() {
     for mode in [ReplicationMode::Lazy, ReplicationMode::InSync] {
         let (saved, shard) = backup(mode);
         let (mut harness, process) = empty();
@@ -93,26 +83,23 @@ fn a_restored_shard_begins_with_a_failover_far_above_what_the_lost_cluster_reach
         assert!(harness.tables.shards().is_empty());
         run(&mut harness, last).unwrap();
         let tables = &harness.tables;
-        assert_eq!(faults(tables), Vec::<String>::new());
+        assert_eq!(violations(tables), Vec::<String>::new());
         assert!(tables.revision() > saved.revision);
         let row = tables.shard(shard).unwrap();
         let epoch = row.begun.unwrap().epoch;
         assert!(epoch >= Epoch(5 + BEYOND), "{epoch}");
-        assert!(tables.has_ended(row.primary.unwrap()), "nobody acts by it");
-        let promote = RowOp::Promote {
-            epoch,
-            promoted: process,
-            last: LogPosition::new(5, 9),
-            sealed: BTreeSet::from([process.copy()]),
-        };
-        harness.change(shard, promote).unwrap();
+        assert!(
+            tables.has_ended(row.primary.unwrap()),
+            "no process may act as this primary"
+        );
+        harness.promote(shard, epoch, process, LogPosition::new(5, 9), &[process]);
         let row = harness.tables.shard(shard).unwrap();
         assert_eq!((row.primary, row.open_cuts.len()), (Some(process), 0));
     }
 }
 
 #[test]
-fn clients_and_bindings_go_on_and_ids_are_not_given_again() {
+fn sessions_and_bindings_survive_and_ids_are_not_reused() {
     let (mut saved, shard) = backup(ReplicationMode::Lazy);
     saved.owners.push((client(1), "alice".into()));
     let (mut harness, process) = empty();
@@ -131,12 +118,12 @@ fn clients_and_bindings_go_on_and_ids_are_not_given_again() {
     assert!(harness.tables.binding("understudy/managers/1").is_none());
     let (id, first) = (saved.namespaces[0].id, saved.namespaces[0].first_shard);
     assert_eq!(first, shard);
-    let made = harness.create("later", 1).unwrap();
-    assert!(made.first_shard.0 > shard.0 + 1_000 && made.id.0 > id.0 + 1_000);
+    let created = harness.create("later", 1).unwrap();
+    assert!(created.first_shard.0 > shard.0 + 1_000 && created.id.0 > id.0 + 1_000);
 }
 
 #[test]
-fn what_was_known_last_stays_so_in_a_restore_of_an_earlier_time() {
+fn point_in_time_restore_keeps_the_newest_sessions_epochs_and_ids() {
     let (earlier, shard) = backup(ReplicationMode::Lazy);
     let mut newest = SavedTables {
         namespaces: Vec::new(),
@@ -146,7 +133,7 @@ fn what_was_known_last_stays_so_in_a_restore_of_an_earlier_time() {
         ..earlier.clone()
     };
     newest.shards[0].1.epoch = Epoch(9);
-    let saved = earlier.beside_newest(newest);
+    let saved = earlier.merged_with_newest(newest);
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
     let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
@@ -162,7 +149,7 @@ fn what_was_known_last_stays_so_in_a_restore_of_an_earlier_time() {
 }
 
 #[test]
-fn a_restore_is_refused_beside_data_after_another_one_and_after_a_restart() {
+fn restore_is_refused_with_existing_data_a_newer_restore_or_a_restarted_node() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
     let copy = RestoredCopy {
@@ -178,19 +165,21 @@ fn a_restore_is_refused_beside_data_after_another_one_and_after_a_restart() {
     assert!(why.contains("started again"), "{why}");
     assert!(harness.tables.shards().is_empty());
     harness.create("main", 1).unwrap();
-    let why = run(&mut harness, saved.begin()).unwrap_err().to_string();
+    let why = run(&mut harness, saved.begin_step())
+        .unwrap_err()
+        .to_string();
     assert!(why.contains("without namespaces"), "{why}");
 }
 
 #[test]
-fn what_no_backup_has_is_refused_and_changes_nothing() {
+fn invalid_backup_is_refused_and_changes_nothing() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
     let far = SavedTables {
         revision: Revision(u64::MAX),
         ..saved.clone()
     };
-    assert!(run(&mut harness, far.begin()).is_err());
+    assert!(run(&mut harness, far.begin_step()).is_err());
     let epoch = Epoch(1);
     let RestoreStep::Namespaces {
         restore,
@@ -201,21 +190,24 @@ fn what_no_backup_has_is_refused_and_changes_nothing() {
         panic!("the last step has the namespaces");
     };
     let (namespace, rows) = namespaces[0].clone();
-    let beside = Namespace {
+    let overlapping = Namespace {
         id: NamespaceId(namespace.id.0 + 1),
         name: "other".to_string(),
         ..namespace.clone()
     };
-    let with = |row| vec![(namespace.clone(), vec![row])];
+    let with_row = |row| vec![(namespace.clone(), vec![row])];
     let step = |namespaces| RestoreStep::Namespaces {
         restore,
         copies: copies.clone(),
         namespaces,
     };
     for wrong in [
-        vec![(namespace.clone(), rows.clone()), (beside, rows.clone())],
-        with(RestoredRow(Epoch(u64::MAX), 0, false)),
-        with(RestoredRow(epoch, 9, false)),
+        vec![
+            (namespace.clone(), rows.clone()),
+            (overlapping, rows.clone()),
+        ],
+        with_row(RestoredRow(Epoch(u64::MAX), 0, false)),
+        with_row(RestoredRow(epoch, 9, false)),
     ] {
         let why = run(&mut harness, step(wrong)).unwrap_err().to_string();
         assert!(why.contains("not those of the backup"), "{why}");
@@ -232,16 +224,13 @@ fn a_namespace_that_the_lost_cluster_had_deleted_begins_above_its_epochs() {
     let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
     run(&mut harness, last).unwrap();
     let shard = harness.create("deleted", 1).unwrap().first_shard;
-    let place = RowOp::Place {
-        primary: process,
-        secondaries: Vec::new(),
-    };
+    let place = placement(process, &[]);
     harness.change(shard, place).unwrap();
     let row = harness.tables.shard(shard).unwrap();
     assert!(row.epoch > Epoch(saved.revision.0), "{row:?}");
 }
 
-/// The cluster that was restored first is lost, too, or was restored as of the wrong time. Its clients have log positions.
+/// The first restored cluster was lost too, or was restored to the wrong time. Its clients still hold log positions.
 #[test]
 fn a_backup_that_is_restored_again_begins_above_the_epochs_of_the_first_restore() {
     let (saved, shard) = backup(ReplicationMode::Lazy);
@@ -258,16 +247,16 @@ fn a_backup_that_is_restored_again_begins_above_the_epochs_of_the_first_restore(
     }
 }
 
-/// It may know names that were bound after the backup, and nothing will ever unbind them.
+/// A watcher may know names that were bound after the backup, and would never get an unbind event for them.
 #[test]
-fn who_watched_the_lost_cluster_is_told_to_read_anew() {
+fn watcher_of_the_lost_cluster_must_read_again() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let (mut harness, process) = empty();
     let epoch = Epoch(1);
     let last = begin(&mut harness, &saved, RestoredCopy { epoch, process });
     run(&mut harness, last).unwrap();
     let tables = &harness.tables;
-    // The last one is of managers that were recovered after the backup.
+    // The last revision is from managers that were recovered after the backup.
     for seen in [1, saved.revision.0 + 7, NOW * 100] {
         let refused = tables.changes_to_watch(Revision(seen)).err();
         let first = refused.expect("the watch would miss something").first;
@@ -278,9 +267,9 @@ fn who_watched_the_lost_cluster_is_told_to_read_anew() {
     assert_eq!(harness.tables.changes_to_watch(read).unwrap().count(), 1);
 }
 
-/// Clients of the cluster that was restored first have its revisions, and log positions of namespaces that were made there.
+/// Clients of the first restored cluster hold its revisions, and log positions of namespaces that were created there.
 #[test]
-fn a_backup_that_is_restored_again_gives_no_revision_and_no_first_epoch_twice() {
+fn second_restore_reuses_no_revision_and_no_first_epoch() {
     let (saved, _) = backup(ReplicationMode::Lazy);
     let [first, second] = [2_000, 600_000].map(|ms| {
         let (mut harness, process) = empty();
@@ -290,15 +279,12 @@ fn a_backup_that_is_restored_again_gives_no_revision_and_no_first_epoch_twice() 
         run(&mut harness, last).unwrap();
         harness.bind(&format!("svc/{ms}"), None).unwrap();
         let shard = harness.create("later", 1).unwrap().first_shard;
-        let place = RowOp::Place {
-            primary: process,
-            secondaries: Vec::new(),
-        };
+        let place = placement(process, &[]);
         harness.change(shard, place).unwrap();
         (harness.tables.shard(shard).unwrap().epoch, harness.tables)
     });
     let watch = second.1.changes_to_watch(first.1.revision());
-    assert!(watch.is_err(), "it would never hear of the other name");
+    assert!(watch.is_err(), "the watcher would miss the other name");
     assert!(
         second.0.0 > first.0.0 + 500,
         "{} after {}",
@@ -307,9 +293,9 @@ fn a_backup_that_is_restored_again_gives_no_revision_and_no_first_epoch_twice() 
     );
 }
 
-/// After a restore or a recovery revisions go by the time already, and a backup that is made then has them.
+/// After a restore or a recovery, revisions are already derived from the time, and so are those in a backup taken then.
 #[test]
-fn a_young_backup_of_a_restored_cluster_gives_no_revision_twice() {
+fn recent_backup_of_a_restored_cluster_reuses_no_revision() {
     let restored = |saved: &SavedTables, ms| {
         let (mut harness, process) = empty();
         clock(&mut harness, NOW + ms);
@@ -324,7 +310,7 @@ fn a_young_backup_of_a_restored_cluster_gives_no_revision_twice() {
         let saved = tables.saved(&tables.namespaces().map(|it| it.id).collect());
         let [first, second] = [0, 600_000].map(|ms| restored(&saved, round * 1_000_000 + ms));
         let watch = second.changes_to_watch(first.revision()).is_ok();
-        assert!(!watch, "it would never hear of the other name");
+        assert!(!watch, "the watcher would miss the other name");
         tables = second;
     }
 }

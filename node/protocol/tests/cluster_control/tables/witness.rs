@@ -1,6 +1,8 @@
-//! Tests of the witness set in the tables: who is in it at first, who enters, who leaves, and that the last one stays.
+//! Tests the witness set in the tables: its initial members, additions, removals, and the protection of the last
+//! witness. A witness is a replica that renews the primary's lease.
 
 use super::TablesHarness;
+use crate::builders::lease_change;
 use std::collections::BTreeSet;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
@@ -27,14 +29,11 @@ fn ids(nodes: &[ProcessId]) -> Vec<u64> {
 }
 
 #[test]
-fn a_placement_begins_with_the_secondaries_and_a_failover_with_the_sealed() {
+fn initial_witnesses_are_the_secondaries_or_after_failover_the_sealed_replicas() {
     let (mut harness, shard, nodes) = placed();
     assert_eq!(witnesses(&harness, shard), ids(&nodes[1..3]));
-    let (epoch, preferred) = (Epoch(2), None);
-    harness
-        .change(shard, RowOp::BeginFailover { epoch, preferred })
-        .unwrap();
-    // A failover that began takes none in.
+    harness.begin_failover(shard, Epoch(2));
+    // No witness can be added once a failover has begun.
     let (epoch, copy) = (Epoch(1), nodes[1].copy());
     harness.change(shard, RowOp::DropWitness { copy }).unwrap();
     assert!(
@@ -42,29 +41,23 @@ fn a_placement_begins_with_the_secondaries_and_a_failover_with_the_sealed() {
             .change(shard, RowOp::AddWitness { epoch, copy })
             .is_err()
     );
-    let sealed = [nodes[0].copy(), nodes[1].copy()];
-    let promote = RowOp::Promote {
-        epoch: Epoch(2),
-        promoted: nodes[1],
-        last: LogPosition::new(1, 1),
-        sealed: sealed.into_iter().collect(),
-    };
-    harness.change(shard, promote).unwrap();
-    // The promoted one is not its own witness, the old primary that was sealed is.
+    let last = LogPosition::new(1, 1);
+    harness.promote(shard, Epoch(2), nodes[1], last, &nodes[..2]);
+    // The promoted replica is not its own witness. The sealed old primary is one.
     assert_eq!(witnesses(&harness, shard), ids(&nodes[..1]));
 }
 
 #[test]
-fn only_secondaries_of_that_epoch_enter() {
+fn only_secondaries_of_the_current_epoch_become_witnesses() {
     let (mut harness, shard, nodes) = placed();
     let copy = nodes[2].copy();
-    let (now, before) = (Epoch(1), Epoch(0));
+    let (current, earlier) = (Epoch(1), Epoch(0));
     harness.change(shard, RowOp::DropWitness { copy }).unwrap();
     let wrong = [
-        (before, copy),
-        (now, nodes[0].copy()),
-        (now, nodes[1].copy()),
-        (now, nodes[3].copy()),
+        (earlier, copy),
+        (current, nodes[0].copy()),
+        (current, nodes[1].copy()),
+        (current, nodes[3].copy()),
     ];
     for (epoch, copy) in wrong {
         assert!(
@@ -73,7 +66,7 @@ fn only_secondaries_of_that_epoch_enter() {
                 .is_err()
         );
     }
-    let epoch = now;
+    let epoch = current;
     harness
         .change(shard, RowOp::AddWitness { epoch, copy })
         .unwrap();
@@ -81,7 +74,7 @@ fn only_secondaries_of_that_epoch_enter() {
 }
 
 #[test]
-fn the_last_witness_goes_only_at_the_primarys_request_and_keeps_its_place_until_then() {
+fn last_witness_stays_until_the_primary_requests_its_removal() {
     let (mut harness, shard, nodes) = placed();
     let (one, other) = (nodes[1].copy(), nodes[2].copy());
     let epoch = Epoch(1);
@@ -97,7 +90,7 @@ fn the_last_witness_goes_only_at_the_primarys_request_and_keeps_its_place_until_
             .change(shard, RowOp::DropWitness { copy: other })
             .is_err()
     );
-    // As a copy that joins anew it still bears witness.
+    // A replica that is being rebuilt remains a witness.
     harness
         .change(shard, RowOp::MarkJoining { copy: other })
         .unwrap();
@@ -115,14 +108,10 @@ fn the_last_witness_goes_only_at_the_primarys_request_and_keeps_its_place_until_
 }
 
 #[test]
-fn the_longest_lease_ever_does_not_fall() {
+fn longest_lease_ever_never_decreases() {
     let mut harness = TablesHarness::default();
     let mut set = |ms: u64| {
-        let lease = Some(understudy_protocol::time::Duration::from_millis(ms));
-        let change = SettingsChange {
-            lease,
-            ..SettingsChange::default()
-        };
+        let change = lease_change(ms);
         harness.run(Command::SetSettings(change)).unwrap();
         harness.tables.settings().lease_ever.as_millis()
     };

@@ -1,4 +1,4 @@
-//! Reports while managers come and go, with managers that are only played.
+//! Tests of exit reports against mock managers that come and go.
 
 use super::*;
 use futures::Stream;
@@ -9,36 +9,41 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response};
-use understudy_ports::connector::Connector;
 use understudy_proto::ClusterId;
 use understudy_proto::v1::heartbeat_server::{Heartbeat, HeartbeatServer};
 use understudy_proto::v1::replica_server::{Replica, ReplicaServer};
 use understudy_proto::v1::{ControlResponse, ManagerAddress, ManagerList};
+use understudy_runtime::connector::Connector;
 
 #[tokio::test]
-async fn a_report_that_nobody_takes_is_waited_for_and_only_so_long() {
+async fn flush_waits_for_a_pending_report_until_its_timeout() {
     let limit = Duration::from_millis(100);
-    let folder = tempfile::tempdir().unwrap();
-    let known = |managers: &[String]| KnownManagers::open(managers, folder.path());
-    let nobody = Reporter::new(Channels::new(Connector::plain()), known(&[]));
-    nobody.ended(Launch::draw());
-    timeout(limit, nobody.all_told(PATIENCE)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let known = |managers: &[String]| KnownManagers::open(managers, dir.path());
+    let standalone = Reporter::new(Channels::new(Connector::plain()), known(&[]));
+    standalone.report_exit(Launch::random());
+    timeout(limit, standalone.flush(REPORT_TIMEOUT))
+        .await
+        .unwrap();
     // A port that nothing listens on.
     let managers = vec!["127.0.0.1:1".to_string()];
     let reporter = Reporter::new(Channels::new(Connector::plain()), known(&managers));
-    reporter.ended(Launch::draw());
+    reporter.report_exit(Launch::random());
     let began = Instant::now();
-    reporter.all_told(limit).await;
+    reporter.flush(limit).await;
     assert!(began.elapsed() >= limit);
-    drop(Untold::new(&nobody.untold));
-    timeout(limit, nobody.all_told(PATIENCE)).await.unwrap();
+    drop(PendingReport::new(&standalone.pending));
+    timeout(limit, standalone.flush(REPORT_TIMEOUT))
+        .await
+        .unwrap();
 }
 
 const CLUSTER: ClusterId = ClusterId(7);
 
 type Answer = Result<Response<ControlResponse>, Status>;
 
-/// One port where a node names itself as the manager, and the manager takes every report.
+/// A server that acts both as a node, which names this address as the manager, and as that manager, which accepts every
+/// report.
 #[derive(Clone)]
 struct Mock {
     address: SocketAddr,
@@ -61,8 +66,8 @@ impl Mock {
     }
 }
 
-fn not_asked() -> Answer {
-    Err(Status::unimplemented("nobody asks for it here"))
+fn unexpected_call() -> Answer {
+    Err(Status::unimplemented("the test does not expect this call"))
 }
 
 #[tonic::async_trait]
@@ -78,22 +83,22 @@ impl Heartbeat for Mock {
     }
 
     async fn register(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 
     async fn beat(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 
     async fn managers(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 
     async fn follow(
         &self,
         _: Request<ControlRequest>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        Err(Status::unimplemented("nobody asks for it here"))
+        Err(Status::unimplemented("the test does not expect this call"))
     }
 }
 
@@ -117,34 +122,34 @@ impl Replica for Mock {
     }
 
     async fn seal(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 
     async fn hand_over(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 
     async fn describe(&self, _: Request<ControlRequest>) -> Answer {
-        not_asked()
+        unexpected_call()
     }
 }
 
 #[tokio::test]
-async fn when_no_manager_takes_a_report_the_nodes_are_asked_for_others_at_once() {
-    // It takes connections and never answers.
+async fn nodes_are_queried_for_other_managers_at_once_if_none_accepts_a_report() {
+    // This listener accepts connections and never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let managers = [&closed, &silent].map(|port| port.local_addr().unwrap().to_string());
     drop(closed);
     for gone in managers {
         let mock = Mock::start().await;
-        let folder = tempfile::tempdir().unwrap();
-        let known = KnownManagers::open(std::slice::from_ref(&gone), folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let known = KnownManagers::open(std::slice::from_ref(&gone), dir.path());
         known.set_nodes(CLUSTER, vec![mock.address.to_string()]);
         let reporter = Reporter::new(Channels::new(Connector::plain()), known);
-        // Nothing else looks for managers here.
-        let told = reporter.tell(&Launch::draw()).await;
-        assert_eq!(told, Some(ExitReportState::Ended), "{gone}");
+        // The polling task does not run in this test, so only the report can find the mock.
+        let state = reporter.report_once(&Launch::random()).await;
+        assert_eq!(state, Some(ExitReportState::Ended), "{gone}");
         assert_eq!(mock.reports.load(SeqCst), 1);
     }
 }

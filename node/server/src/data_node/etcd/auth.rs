@@ -1,8 +1,9 @@
-//! The service `Auth`. The primary keeps users and roles, and decides what each may do; this node hashes passwords and makes tokens.
+//! etcd's `Auth` service. The primary stores users and roles and checks their permissions. This node hashes passwords
+//! and creates tokens.
 
 use super::EtcdServer;
-use super::ask::Unanswered;
-use super::asker::{Asker, asker, hash_of_token};
+use super::caller::{EtcdCaller, etcd_caller, hash_of_token};
+use super::execute::CommandError;
 use super::passwords;
 use super::status::{failed, status};
 use base64::Engine;
@@ -17,27 +18,29 @@ use understudy_etcd::refusal;
 type Header = Option<pb::ResponseHeader>;
 
 impl EtcdServer {
-    async fn pass_on<M>(
+    async fn forward_auth<M>(
         &self,
         request: Request<M>,
         kind: fn(M) -> Kind,
     ) -> Result<(AuthAnswer, Header), Status> {
-        let asker = asker(&request)?;
-        Ok(self.ask_auth(&asker, kind(request.into_inner())).await?)
+        let caller = etcd_caller(&request)?;
+        Ok(self
+            .execute_auth(&caller, kind(request.into_inner()))
+            .await?)
     }
 
-    /// Nothing is hashed for a caller who is no root. An empty password is none.
+    /// Hashes a new password, but only if the caller is root. An empty password means no password.
     async fn new_password(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         name: String,
         password: String,
         hashed: &str,
     ) -> Result<NewPassword, Status> {
-        self.check_root(asker).await?;
+        self.check_root(caller).await?;
         if !hashed.is_empty() {
             return Err(Status::invalid_argument(
-                "hashes of bcrypt are not taken; give the password itself",
+                "bcrypt hashes are not accepted; send the password itself",
             ));
         }
         let password = match password.is_empty() {
@@ -58,7 +61,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::Enable).await?;
+        let (_, header) = self.forward_auth(request, Kind::Enable).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -66,7 +69,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::Disable).await?;
+        let (_, header) = self.forward_auth(request, Kind::Disable).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 
@@ -74,7 +77,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (answer, header) = self.pass_on(request, Kind::Status).await?;
+        let (answer, header) = self.forward_auth(request, Kind::Status).await?;
         let state = answer.state.unwrap_or_default();
         Ok(Response::new(pb::AuthStatusResponse {
             header,
@@ -87,28 +90,31 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        // Whoever has the grant to read may log in, so the node writes the token for him.
-        let head = self.head(&asker(&request)?.who).await;
-        if !head.map_err(|failure| failed(&failure))?.has_users {
+        // Any caller with a read grant may log in, so the node stores the token under its own identity.
+        let head = self.head(&etcd_caller(&request)?.identity).await;
+        if !head.map_err(|failure| failed(&failure))?.auth_enabled {
             return Err(status(refusal::AUTH_NOT_ENABLED));
         }
-        let itself = Asker::plain(self.node.access.itself());
+        let node_caller = EtcdCaller::without_user(self.node.access.own_principal());
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let kept = match self.ask_auth(&itself, Kind::PasswordOf(name.clone())).await {
+        let stored = match self
+            .execute_auth(&node_caller, Kind::PasswordOf(name.clone()))
+            .await
+        {
             Ok((answer, _)) => answer.password,
-            Err(Unanswered::Refused(why)) if why.message() == refusal::AUTH_FAILED.text => None,
-            Err(unanswered) => return Err(unanswered.into()),
+            Err(CommandError::Refused(why)) if why.message() == refusal::AUTH_FAILED.text => None,
+            Err(error) => return Err(error.into()),
         };
-        if !passwords::is_right(password, kept.clone()).await? {
+        if !passwords::is_correct(password, stored.clone()).await? {
             return Err(status(refusal::AUTH_FAILED));
         }
         let token = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>());
         let login = Login {
             name,
-            password: kept,
+            password: stored,
             token: hash_of_token(token.as_bytes()),
         };
-        let (_, header) = self.ask_auth(&itself, Kind::Login(login)).await?;
+        let (_, header) = self.execute_auth(&node_caller, Kind::Login(login)).await?;
         Ok(Response::new(pb::AuthenticateResponse { header, token }))
     }
 
@@ -116,14 +122,14 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
-        let (asker, asked) = (asker(&request)?, request.into_inner());
-        let new = self.new_password(&asker, asked.name, asked.password, &asked.hashed_password);
-        let no_password = asked.options.is_some_and(|options| options.no_password);
+        let (caller, req) = (etcd_caller(&request)?, request.into_inner());
+        let new = self.new_password(&caller, req.name, req.password, &req.hashed_password);
+        let no_password = req.options.is_some_and(|options| options.no_password);
         let new = NewPassword {
             no_password,
             ..new.await?
         };
-        let (_, header) = self.ask_auth(&asker, Kind::UserAdd(new)).await?;
+        let (_, header) = self.execute_auth(&caller, Kind::UserAdd(new)).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header }))
     }
 
@@ -131,7 +137,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (answer, header) = self.pass_on(request, Kind::UserGet).await?;
+        let (answer, header) = self.forward_auth(request, Kind::UserGet).await?;
         let roles = answer.names;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
@@ -140,7 +146,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let (answer, header) = self.pass_on(request, Kind::UserList).await?;
+        let (answer, header) = self.forward_auth(request, Kind::UserList).await?;
         let users = answer.names;
         Ok(Response::new(pb::AuthUserListResponse { header, users }))
     }
@@ -149,7 +155,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::UserDelete).await?;
+        let (_, header) = self.forward_auth(request, Kind::UserDelete).await?;
         Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
@@ -157,10 +163,10 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
-        let (asker, asked) = (asker(&request)?, request.into_inner());
-        let new = self.new_password(&asker, asked.name, asked.password, &asked.hashed_password);
+        let (caller, req) = (etcd_caller(&request)?, request.into_inner());
+        let new = self.new_password(&caller, req.name, req.password, &req.hashed_password);
         let (_, header) = self
-            .ask_auth(&asker, Kind::UserChangePassword(new.await?))
+            .execute_auth(&caller, Kind::UserChangePassword(new.await?))
             .await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
@@ -169,7 +175,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::UserGrantRole).await?;
+        let (_, header) = self.forward_auth(request, Kind::UserGrantRole).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
@@ -177,7 +183,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::UserRevokeRole).await?;
+        let (_, header) = self.forward_auth(request, Kind::UserRevokeRole).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
@@ -185,7 +191,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::RoleAdd).await?;
+        let (_, header) = self.forward_auth(request, Kind::RoleAdd).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
@@ -193,7 +199,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (answer, header) = self.pass_on(request, Kind::RoleGet).await?;
+        let (answer, header) = self.forward_auth(request, Kind::RoleGet).await?;
         let perm = answer.permissions;
         Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
     }
@@ -202,7 +208,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let (answer, header) = self.pass_on(request, Kind::RoleList).await?;
+        let (answer, header) = self.forward_auth(request, Kind::RoleList).await?;
         let roles = answer.names;
         Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
     }
@@ -211,7 +217,7 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::RoleDelete).await?;
+        let (_, header) = self.forward_auth(request, Kind::RoleDelete).await?;
         Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
@@ -219,7 +225,9 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::RoleGrantPermission).await?;
+        let (_, header) = self
+            .forward_auth(request, Kind::RoleGrantPermission)
+            .await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
             header,
         }))
@@ -229,7 +237,9 @@ impl Auth for EtcdServer {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let (_, header) = self.pass_on(request, Kind::RoleRevokePermission).await?;
+        let (_, header) = self
+            .forward_auth(request, Kind::RoleRevokePermission)
+            .await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
             header,
         }))

@@ -1,20 +1,22 @@
-//! The service `Cluster`: who is there. Whoever wants to change members is sent to Understudy's own commands.
+//! etcd's `Cluster` service, which lists the members. Calls that change members fail and refer to Understudy's own
+//! commands.
 
 use super::EtcdServer;
-use super::status::not_here;
+use super::status::not_supported;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::cluster_server::Cluster;
-use understudy_ports::access::who;
 use understudy_proto::LogPosition;
 use understudy_protocol::tables::NodeState;
+use understudy_runtime::access::principal_of;
 
 impl EtcdServer {
-    /// The nodes, at the addresses where clients at this node's place reach them: clients go there next, and nowhere else.
+    /// Lists the nodes with their addresses as seen from this node's site. Clients use only these addresses from then
+    /// on.
     fn members(&self) -> Vec<pb::Member> {
         let scheme = if self.encrypted { "https" } else { "http" };
         let directory = self.node.directory.read();
-        let there = directory
+        let nodes = directory
             .nodes()
             .filter(|node| node.state != NodeState::Removed);
         let member = |node: &understudy_protocol::tables::NodeRow| {
@@ -28,7 +30,7 @@ impl EtcdServer {
                 is_learner: false,
             })
         };
-        there.filter_map(member).collect()
+        nodes.filter_map(member).collect()
     }
 }
 
@@ -38,25 +40,25 @@ impl Cluster for EtcdServer {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        who(&request)?.asks_for_each();
-        Err(not_here("start another node with `understudy node`"))
+        principal_of(&request)?.mark_checked();
+        Err(not_supported("start another node with `understudy node`"))
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        who(&request)?.asks_for_each();
-        Err(not_here("use `understudy cluster remove`"))
+        principal_of(&request)?.mark_checked();
+        Err(not_supported("use `understudy cluster remove`"))
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        who(&request)?.asks_for_each();
-        Err(not_here(
-            "a node tells its addresses itself, see its settings",
+        principal_of(&request)?.mark_checked();
+        Err(not_supported(
+            "a node advertises its own addresses; change its settings",
         ))
     }
 
@@ -64,9 +66,9 @@ impl Cluster for EtcdServer {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        who(&request)?.asks_for_each();
+        principal_of(&request)?.mark_checked();
         Ok(Response::new(pb::MemberListResponse {
-            // Without a revision, as etcd has it.
+            // The header has no revision, as in etcd.
             header: self.header(LogPosition::ZERO),
             members: self.members(),
         }))
@@ -76,7 +78,7 @@ impl Cluster for EtcdServer {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        who(&request)?.asks_for_each();
-        Err(not_here("no node is a learner"))
+        principal_of(&request)?.mark_checked();
+        Err(not_supported("no node is a learner"))
     }
 }

@@ -1,8 +1,9 @@
-//! The service `Election`: whoever is first in a `queue` leads, and the value of his key is what he proclaims.
+//! etcd's `Election` service. Candidates wait in a queue of keys (see `queue`). The first one is the election's leader,
+//! and the value of its key is the proclaimed value.
 
 use super::EtcdServer;
-use super::asker::{Asker, asker};
-use super::queue::{Place, as_of_queue, end_of_queue, revision};
+use super::caller::{EtcdCaller, etcd_caller};
+use super::queue::{QueueEntry, end_of_queue, revision, to_queue_status};
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
 use tokio::sync::mpsc;
@@ -14,11 +15,11 @@ use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_etcd::messages::v3electionpb as pb;
 use understudy_etcd::messages::v3electionpb::election_server::Election;
 
-type Observed = Result<pb::LeaderResponse, Status>;
+type LeaderResult = Result<pb::LeaderResponse, Status>;
 
-fn place_of(leader: Option<pb::LeaderKey>) -> Result<Place, Status> {
+fn to_queue_entry(leader: Option<pb::LeaderKey>) -> Result<QueueEntry, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    Ok(Place {
+    Ok(QueueEntry {
         key: leader.key,
         created: leader.rev,
         lease: leader.lease,
@@ -31,14 +32,16 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let asker = asker(&request)?;
+        let caller = etcd_caller(&request)?;
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let (place, header) = self.queue(asker, name.clone(), lease, value).await?;
+        let (entry, header) = self
+            .wait_in_queue(caller, name.clone(), lease, value)
+            .await?;
         let leader = Some(pb::LeaderKey {
             name,
-            key: place.key,
-            rev: place.created,
-            lease: place.lease,
+            key: entry.key,
+            rev: entry.created,
+            lease: entry.lease,
         });
         Ok(Response::new(pb::CampaignResponse { header, leader }))
     }
@@ -47,10 +50,13 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let asker = asker(&request)?;
-        let asked = request.into_inner();
-        let asked = place_of(asked.leader)?.put(asked.value);
-        let answer = self.transaction(&asker, asked).await.map_err(as_of_queue)?;
+        let caller = etcd_caller(&request)?;
+        let req = request.into_inner();
+        let req = to_queue_entry(req.leader)?.put(req.value);
+        let answer = self
+            .transaction(&caller, req)
+            .await
+            .map_err(to_queue_status)?;
         let header = answer.header;
         match answer.succeeded {
             true => Ok(Response::new(pb::ProclaimResponse { header })),
@@ -62,33 +68,33 @@ impl Election for EtcdServer {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<pb::LeaderResponse>, Status> {
-        let asker = asker(&request)?;
-        let first = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
-        let found = self.read_range(&asker, first).await;
+        let caller = etcd_caller(&request)?;
+        let first_query = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
+        let result = self.read_range(&caller, first_query).await;
         let RangeResponse {
             header, mut kvs, ..
-        } = found.map_err(as_of_queue)?;
+        } = result.map_err(to_queue_status)?;
         match kvs.pop() {
             None => Err(Status::unknown("election: no leader")),
             kv => Ok(Response::new(pb::LeaderResponse { header, kv })),
         }
     }
 
-    type ObserveStream = Pin<Box<dyn Stream<Item = Observed> + Send>>;
+    type ObserveStream = Pin<Box<dyn Stream<Item = LeaderResult> + Send>>;
 
     async fn observe(
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let asker = asker(&request)?;
-        asker.who.asks_for_each();
-        let first = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
-        let (out, observed) = mpsc::channel(1);
+        let caller = etcd_caller(&request)?;
+        caller.identity.mark_checked();
+        let first_query = end_of_queue(&request.get_ref().name, SortOrder::Ascend);
+        let (out, receiver) = mpsc::channel(1);
         let server = self.clone();
         tokio::spawn(async move {
             let leaders = async {
                 loop {
-                    if let Err(status) = server.observe_one(&asker, &first, &out).await {
+                    if let Err(status) = server.observe_one(&caller, &first_query, &out).await {
                         return status;
                     }
                 }
@@ -98,45 +104,46 @@ impl Election for EtcdServer {
                 () = out.closed() => {}
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(observed))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
     async fn resign(
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
-        let asker = asker(&request)?;
-        let asked = place_of(request.into_inner().leader)?.delete();
-        let header = self.transaction(&asker, asked).await?.header;
+        let caller = etcd_caller(&request)?;
+        let req = to_queue_entry(request.into_inner().leader)?.delete();
+        let header = self.transaction(&caller, req).await?.header;
         Ok(Response::new(pb::ResignResponse { header }))
     }
 }
 
 impl EtcdServer {
-    /// Tells of the leader, or of the next one if there is none, and of all that he proclaims. Returns when he is gone.
+    /// Sends the current leader, or the next one if there is none, and every value that this leader proclaims. Returns
+    /// when the leader is gone.
     async fn observe_one(
         &self,
-        asker: &Asker,
-        first: &RangeRequest,
-        out: &mpsc::Sender<Observed>,
+        caller: &EtcdCaller,
+        first_query: &RangeRequest,
+        out: &mpsc::Sender<LeaderResult>,
     ) -> Result<(), Status> {
-        let tell = |header, kv| out.send(Ok(pb::LeaderResponse { header, kv }));
+        let send = |header, kv| out.send(Ok(pb::LeaderResponse { header, kv }));
         let RangeResponse {
             header, mut kvs, ..
-        } = self.read_range(asker, first.clone()).await?;
+        } = self.read_range(caller, first_query.clone()).await?;
         let mut leader = kvs.first().map(|kv| kv.key.clone());
         if leader.is_some() {
-            // That the reader went is noticed by the caller.
-            let _ = tell(header, kvs.pop()).await;
+            // The caller detects a closed stream.
+            let _ = send(header, kvs.pop()).await;
         }
         let queue = WatchCreateRequest {
-            key: first.key.clone(),
-            range_end: first.range_end.clone(),
+            key: first_query.key.clone(),
+            range_end: first_query.range_end.clone(),
             start_revision: revision(&header) + 1,
             ..WatchCreateRequest::default()
         };
-        let mut told = self.watch_these(asker, vec![queue]).await?;
-        while let Some(answer) = told.next().await.transpose()? {
+        let mut responses = self.start_watches(caller, vec![queue]).await?;
+        while let Some(answer) = responses.next().await.transpose()? {
             if answer.canceled {
                 break;
             }
@@ -148,7 +155,7 @@ impl EtcdServer {
                 if event.r#type() == EventType::Delete {
                     return Ok(());
                 }
-                let _ = tell(answer.header, event.kv).await;
+                let _ = send(answer.header, event.kv).await;
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! The same services as JSON over HTTP, as etcd's gateway has them below `/v3/`. A stream is one document after the other.
+//! The etcd services as JSON over HTTP, like etcd's gateway under `/v3/`. A stream is a sequence of JSON documents.
 
 use super::EtcdServer;
-use super::asker::{Asker, asker};
+use super::caller::{EtcdCaller, etcd_caller};
 use super::maintenance::VERSION;
 use crate::data_node::http::Caller;
 use axum::Router;
@@ -26,7 +26,7 @@ use understudy_etcd::messages::v3lockpb::lock_server::Lock;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 
-/// A refusal as programs of all versions read it.
+/// An error response, in a format that etcd clients of all versions can read.
 pub struct Refused(Status);
 
 impl From<Status> for Refused {
@@ -35,7 +35,7 @@ impl From<Status> for Refused {
     }
 }
 
-fn told(status: &Status) -> serde_json::Value {
+fn error_json(status: &Status) -> serde_json::Value {
     let (text, code) = (status.message(), status.code() as i32);
     json!({ "error": text, "message": text, "code": code })
 }
@@ -55,12 +55,12 @@ impl IntoResponse for Refused {
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        (status, axum::Json(told(&self.0))).into_response()
+        (status, axum::Json(error_json(&self.0))).into_response()
     }
 }
 
 fn read<M: prost::Message + prost::Name + Default>(body: &Bytes) -> Result<M, Refused> {
-    // Who asks for nothing may send nothing.
+    // An empty body is a request without fields.
     let text = if body.is_empty() { &b"{}"[..] } else { body };
     from_json(text).map_err(|why| Refused(Status::invalid_argument(why)))
 }
@@ -69,8 +69,8 @@ fn document(text: Vec<u8>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-/// Each message in a line of its own; an error ends it.
-fn documents<M, S>(answers: S) -> Response
+/// Streams each message on its own line. An error ends the stream.
+fn json_stream<M, S>(answers: S) -> Response
 where
     M: prost::Message + prost::Name + 'static,
     S: Stream<Item = Result<M, Status>> + Send + 'static,
@@ -94,8 +94,8 @@ where
 macro_rules! calls {
     ($router:ident: $($($path:literal)|+ => $service:ident::$method:ident;)+) => {$(
         let handler = |State(server): State<EtcdServer>, caller: Caller, body: Bytes| async move {
-            let asked = read(&body)?;
-            let answer = $service::$method(&server, caller.asks(asked)).await?;
+            let message = read(&body)?;
+            let answer = $service::$method(&server, caller.request(message)).await?;
             Ok::<_, Refused>(document(to_json(answer.get_ref())))
         };
         $($router = $router.route($path, post(handler));)+
@@ -159,10 +159,10 @@ pub fn router(server: EtcdServer) -> Router {
         .with_state(server)
 }
 
-fn who(caller: Caller) -> Result<Asker, Refused> {
-    let asker = asker(&caller.asks(()))?;
-    asker.who.asks_for_each();
-    Ok(asker)
+fn identify(caller: Caller) -> Result<EtcdCaller, Refused> {
+    let user = etcd_caller(&caller.request(()))?;
+    user.identity.mark_checked();
+    Ok(user)
 }
 
 async fn keep_alive(
@@ -170,21 +170,21 @@ async fn keep_alive(
     caller: Caller,
     body: Bytes,
 ) -> Result<Response, Refused> {
-    let asked: pb::LeaseKeepAliveRequest = read(&body)?;
-    let renewed = server.renew(&who(caller)?, asked).await?;
-    Ok(documents(futures::stream::iter([Ok(renewed)])))
+    let req: pb::LeaseKeepAliveRequest = read(&body)?;
+    let renewed = server.renew(&identify(caller)?, req).await?;
+    Ok(json_stream(futures::stream::iter([Ok(renewed)])))
 }
 
-/// It goes on until its reader goes.
+/// Starts a watch, which runs until the client disconnects.
 async fn watch(
     State(server): State<EtcdServer>,
     caller: Caller,
     body: Bytes,
 ) -> Result<Response, Refused> {
-    let asked: pb::WatchRequest = read(&body)?;
-    let incoming = futures::stream::iter([Ok(asked)]);
-    let watched = server.watch_for(who(caller)?, Box::pin(incoming), false);
-    Ok(documents(watched.await?))
+    let req: pb::WatchRequest = read(&body)?;
+    let incoming = futures::stream::iter([Ok(req)]);
+    let responses = server.watch_for(identify(caller)?, Box::pin(incoming), false);
+    Ok(json_stream(responses.await?))
 }
 
 async fn observe(
@@ -192,8 +192,8 @@ async fn observe(
     caller: Caller,
     body: Bytes,
 ) -> Result<Response, Refused> {
-    let observed = server.observe(caller.asks(read(&body)?)).await?;
-    Ok(documents(observed.into_inner()))
+    let responses = server.observe(caller.request(read(&body)?)).await?;
+    Ok(json_stream(responses.into_inner()))
 }
 
 async fn version() -> Response {
@@ -202,14 +202,14 @@ async fn version() -> Response {
     axum::Json(version).into_response()
 }
 
-/// Whether the namespace can be written and read.
+/// Reports whether the namespace can be written and read.
 async fn health(State(server): State<EtcdServer>, caller: Caller) -> Response {
     let newest = async {
-        let asker = who(caller).map_err(|refused| {
+        let user = identify(caller).map_err(|refused| {
             Failure::from_status(&refused.0)
                 .unwrap_or_else(|| Failure::no(Reason::Internal, refused.0.message()))
         })?;
-        server.newest(&asker.who).await
+        server.newest(&user.identity).await
     };
     let (status, healthy, reason) = match newest.await {
         Ok(_) => (StatusCode::OK, "true", String::new()),

@@ -1,19 +1,19 @@
-//! How the namespace stands, at one moment.
+//! The state of the etcd namespace at one moment.
 
 use understudy_proto::LogPosition;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Head {
-    /// The newest record that somebody was told of.
-    pub at: LogPosition,
-    /// The revision up to which somebody gave up what was there before.
+    /// The log position of the newest record that any client may have seen.
+    pub position: LogPosition,
+    /// The revision up to which the history has been compacted.
     pub compacted: i64,
-    /// Callers have to be users of etcd.
-    pub has_users: bool,
+    /// Whether etcd authentication is enabled, so that callers have to be etcd users.
+    pub auth_enabled: bool,
 }
 
 impl Head {
     pub fn revision(&self) -> i64 {
-        self.at.version.0 as i64
+        self.position.version.0 as i64
     }
 }

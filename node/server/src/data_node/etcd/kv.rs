@@ -1,24 +1,26 @@
-//! The service `KV`.
+//! etcd's `KV` service.
 
 use super::EtcdServer;
-use super::asker::asker;
+use super::caller::etcd_caller;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::kv_server::Kv;
 
-/// An answer of the kind that belongs to the question, with its header.
+/// Executes the request on the primary, and returns the response of the matching type with its header.
 macro_rules! answered {
     ($server:expr, $request:expr, $kind:ident) => {{
-        let asker = asker(&$request)?;
-        let asked = Kind::$kind($request.into_inner());
-        match $server.ask(&asker, asked).await? {
+        let caller = etcd_caller(&$request)?;
+        let command = Kind::$kind($request.into_inner());
+        match $server.execute(&caller, command).await? {
             (Answered::$kind(mut answer), at) => {
                 answer.header = $server.header(at);
                 Ok(Response::new(answer))
             }
-            _ => Err(Status::internal("an answer of another kind")),
+            _ => Err(Status::internal(
+                "unexpected response type from the primary",
+            )),
         }
     }};
 }
@@ -30,8 +32,8 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let asker = asker(&request)?;
-        let answer = self.read_range(&asker, request.into_inner()).await?;
+        let caller = etcd_caller(&request)?;
+        let answer = self.read_range(&caller, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
@@ -53,8 +55,8 @@ impl Kv for EtcdServer {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let asker = asker(&request)?;
-        let answer = self.transaction(&asker, request.into_inner()).await?;
+        let caller = etcd_caller(&request)?;
+        let answer = self.transaction(&caller, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 

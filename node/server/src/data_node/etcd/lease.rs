@@ -1,8 +1,8 @@
-//! The service `Lease`.
+//! etcd's `Lease` service.
 
 use super::EtcdServer;
-use super::ask::Unanswered;
-use super::asker::{Asker, asker};
+use super::caller::{EtcdCaller, etcd_caller};
+use super::execute::CommandError;
 use super::kv::answered;
 use futures::{Stream, StreamExt};
 use std::pin::Pin;
@@ -16,75 +16,83 @@ use understudy_etcd::{Keys, attached_keys, to_user_key};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
-/// Renewals of one stream that are asked for at the same time.
-const RENEWALS_AT_ONCE: usize = 64;
+/// The maximum number of concurrent renewals per stream.
+const CONCURRENT_RENEWALS: usize = 64;
 
-type Renewed = Result<pb::LeaseKeepAliveResponse, Status>;
+type RenewResult = Result<pb::LeaseKeepAliveResponse, Status>;
 
 impl EtcdServer {
-    pub(super) async fn renew(&self, asker: &Asker, asked: pb::LeaseKeepAliveRequest) -> Renewed {
-        match self.ask(asker, Kind::KeepAlive(asked)).await? {
+    pub(super) async fn renew(
+        &self,
+        caller: &EtcdCaller,
+        req: pb::LeaseKeepAliveRequest,
+    ) -> RenewResult {
+        match self.execute(caller, Kind::KeepAlive(req)).await? {
             (Answered::KeepAlive(mut answer), at) => {
                 answer.header = self.header(at);
                 Ok(answer)
             }
-            _ => Err(Status::internal("an answer of another kind")),
+            _ => Err(Status::internal(
+                "unexpected response type from the primary",
+            )),
         }
     }
 
     async fn time_to_live(
         &self,
-        asker: &Asker,
-        asked: pb::LeaseTimeToLiveRequest,
-    ) -> Result<pb::LeaseTimeToLiveResponse, Unanswered> {
-        match self.ask(asker, Kind::TimeToLive(asked)).await? {
+        caller: &EtcdCaller,
+        req: pb::LeaseTimeToLiveRequest,
+    ) -> Result<pb::LeaseTimeToLiveResponse, CommandError> {
+        match self.execute(caller, Kind::TimeToLive(req)).await? {
             (Answered::TimeToLive(mut response), at) => {
                 response.header = self.header(at);
                 Ok(response)
             }
-            _ => Err(Unanswered::Refused(Status::internal(
-                "an answer of another kind",
+            _ => Err(CommandError::Refused(Status::internal(
+                "unexpected response type from the primary",
             ))),
         }
     }
 
-    /// For a lease with more keys than one request may read. The keys come from the lease's index, without their objects.
+    /// Serves `LeaseTimeToLive` for a lease with more keys than one request may read. The keys come from the lease's
+    /// index, without their objects.
     async fn time_to_live_in_pages(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         id: i64,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let (from, to, head) = attached_keys(id);
-        let attached = self.scan(&asker.who, &Keys::Range(from, to)).await?;
-        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let mut response = self.time_to_live(asker, asked).await?;
+        let (from, to, prefix_len) = attached_keys(id);
+        let attached = self.scan(&caller.identity, &Keys::Range(from, to)).await?;
+        let req = pb::LeaseTimeToLiveRequest { id, keys: false };
+        let mut response = self.time_to_live(caller, req).await?;
         if response.granted_ttl > 0 {
-            let keys = attached.keys().map(|key| key.slice(head..));
+            let keys = attached.keys().map(|key| key.slice(prefix_len..));
             response.keys = keys.filter_map(|key| to_user_key(&key)).collect();
         }
         Ok(response)
     }
 
-    /// Revokes a lease or has it expire, in as many steps as that takes.
+    /// Revokes or expires a lease, in as many steps as its keys need.
     pub(super) async fn end_lease(
         &self,
-        asker: &Asker,
-        asked: Kind,
-    ) -> Result<(pb::LeaseRevokeResponse, LogPosition), Unanswered> {
-        let mut ending = None;
+        caller: &EtcdCaller,
+        req: Kind,
+    ) -> Result<(pb::LeaseRevokeResponse, LogPosition), CommandError> {
+        let mut last_step = None;
         loop {
-            match (self.ask(asker, asked.clone()).await, ending) {
+            match (self.execute(caller, req.clone()).await, last_step) {
                 (Ok((Answered::Revoke(answer), at)), _) => return Ok((answer, at)),
-                (Ok((Answered::Ending(_), at)), _) => ending = Some(at),
-                // Somebody else ended the rest.
-                (Err(Unanswered::Refused(_)), Some(at)) => {
+                // The lease has more keys to delete, so the command is sent again.
+                (Ok((Answered::Ending(_), at)), _) => last_step = Some(at),
+                // Another caller completed the revocation.
+                (Err(CommandError::Refused(_)), Some(at)) => {
                     return Ok((pb::LeaseRevokeResponse::default(), at));
                 }
-                (Err(unanswered), _) => return Err(unanswered),
+                (Err(error), _) => return Err(error),
                 (Ok(_), _) => {
-                    let why = "an answer of another kind";
+                    let why = "unexpected response type from the primary";
                     let failure = Failure::unknown(Reason::Internal, why);
-                    return Err(Unanswered::Failed(failure));
+                    return Err(CommandError::Failed(failure));
                 }
             }
         }
@@ -98,10 +106,10 @@ impl Lease for EtcdServer {
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let mut request = request;
-        let asked = request.get_mut();
-        if asked.id == 0 {
-            // The same for all attempts.
-            asked.id = rand::random_range(1..=i64::MAX);
+        let req = request.get_mut();
+        if req.id == 0 {
+            // Choose the id here, so that all attempts use the same one.
+            req.id = rand::random_range(1..=i64::MAX);
         }
         answered!(self, request, Grant)
     }
@@ -110,41 +118,43 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let asker = asker(&request)?;
-        let asked = Kind::Revoke(request.into_inner());
-        let (mut answer, at) = self.end_lease(&asker, asked).await?;
+        let caller = etcd_caller(&request)?;
+        let req = Kind::Revoke(request.into_inner());
+        let (mut answer, at) = self.end_lease(&caller, req).await?;
         answer.header = self.header(at);
         Ok(Response::new(answer))
     }
 
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Renewed> + Send>>;
+    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = RenewResult> + Send>>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let asker = asker(&request)?;
-        asker.who.asks_for_each();
+        let caller = etcd_caller(&request)?;
+        caller.identity.mark_checked();
         let server = self.clone();
-        let renewed = request.into_inner().map(move |asked| {
-            let (server, asker) = (server.clone(), asker.clone());
-            async move { server.renew(&asker, asked?).await }
+        let renewals = request.into_inner().map(move |req| {
+            let (server, caller) = (server.clone(), caller.clone());
+            async move { server.renew(&caller, req?).await }
         });
-        Ok(Response::new(Box::pin(renewed.buffered(RENEWALS_AT_ONCE))))
+        Ok(Response::new(Box::pin(
+            renewals.buffered(CONCURRENT_RENEWALS),
+        )))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let asker = asker(&request)?;
-        let asked = request.into_inner();
-        let response = match self.time_to_live(&asker, asked).await {
-            // The keys of a user who is not root are checked only by the primary.
-            Err(Unanswered::Failed(failure))
-                if failure.reason == Reason::TooLarge && self.check_root(&asker).await.is_ok() =>
+        let caller = etcd_caller(&request)?;
+        let req = request.into_inner();
+        let response = match self.time_to_live(&caller, req).await {
+            // Only the primary can check the keys of a user who is not root.
+            Err(CommandError::Failed(failure))
+                if failure.reason == Reason::TooLarge && self.check_root(&caller).await.is_ok() =>
             {
-                self.time_to_live_in_pages(&asker, asked.id).await?
+                self.time_to_live_in_pages(&caller, req.id).await?
             }
             response => response?,
         };
@@ -155,9 +165,9 @@ impl Lease for EtcdServer {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let asker = asker(&request)?;
-        let at = self.head_for(&asker, Check::default()).await?.at;
-        let leases = self.leases(&asker.who).await?.into_iter();
+        let caller = etcd_caller(&request)?;
+        let at = self.head_for(&caller, Check::default()).await?.position;
+        let leases = self.leases(&caller.identity).await?.into_iter();
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: self.header(at),
             leases: leases.map(|(id, _)| pb::LeaseStatus { id }).collect(),

@@ -1,7 +1,7 @@
-//! The service `Lock`: whoever is first in a `queue` holds it.
+//! etcd's `Lock` service. Callers wait in a queue of keys (see `queue.rs`), and the first one holds the lock.
 
 use super::EtcdServer;
-use super::asker::asker;
+use super::caller::etcd_caller;
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 use understudy_etcd::messages::command::Kind;
@@ -15,10 +15,12 @@ impl Lock for EtcdServer {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        let asker = asker(&request)?;
+        let caller = etcd_caller(&request)?;
         let pb::LockRequest { name, lease } = request.into_inner();
-        let (place, header) = self.queue(asker, name, lease, Bytes::new()).await?;
-        let key = place.key;
+        let (entry, header) = self
+            .wait_in_queue(caller, name, lease, Bytes::new())
+            .await?;
+        let key = entry.key;
         Ok(Response::new(pb::LockResponse { header, key }))
     }
 
@@ -26,12 +28,12 @@ impl Lock for EtcdServer {
         &self,
         request: Request<pb::UnlockRequest>,
     ) -> Result<Response<pb::UnlockResponse>, Status> {
-        let asker = asker(&request)?;
-        let asked = DeleteRangeRequest {
+        let caller = etcd_caller(&request)?;
+        let req = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
-        let (_, at) = self.ask(&asker, Kind::DeleteRange(asked)).await?;
+        let (_, at) = self.execute(&caller, Kind::DeleteRange(req)).await?;
         let header = self.header(at);
         Ok(Response::new(pb::UnlockResponse { header }))
     }

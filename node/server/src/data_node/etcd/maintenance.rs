@@ -1,8 +1,9 @@
-//! The service `Maintenance`: how the namespace is. For snapshots and another primary there are Understudy's own commands.
+//! etcd's `Maintenance` service: the namespace's status, alarms and hashes. Snapshots and leader transfers are left to
+//! Understudy's own commands.
 
-use super::asker::{Asker, asker};
+use super::caller::{EtcdCaller, etcd_caller};
 use super::kv::answered;
-use super::status::{failed, not_here};
+use super::status::{failed, not_supported};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
 use futures::Stream;
@@ -14,10 +15,10 @@ use understudy_etcd::messages::command::Kind;
 use understudy_etcd::messages::etcdserverpb as pb;
 use understudy_etcd::messages::etcdserverpb::maintenance_server::Maintenance;
 
-/// As whose protocol this is: clients read what a server can from its version.
+/// The etcd version that this server reports. Clients infer a server's features from it.
 pub const VERSION: &str = "3.5.16";
-/// Keys that are read at once for a hash.
-const HASHED_AT_ONCE: i64 = 500;
+/// The number of keys per page when hashing.
+const HASH_PAGE_KEYS: i64 = 500;
 
 impl EtcdServer {
     fn primary(&self) -> u64 {
@@ -28,14 +29,18 @@ impl EtcdServer {
         primary.map_or(0, |primary| primary.0)
     }
 
-    /// Of all keys as they were at a revision, by default the newest. Every node reads them at the primary, so this tells whether keys
-    /// changed, and not whether copies differ: `understudy cluster verify` does that.
-    async fn hash_keys(&self, asker: &Asker, revision: i64) -> Result<pb::HashKvResponse, Status> {
-        let head = self.check_root(asker).await?;
+    /// Hashes all keys at a revision, by default the newest. Every node reads them from the primary, so the hash shows
+    /// whether keys changed, and not whether replicas differ. `understudy cluster verify` compares replicas.
+    async fn hash_keys(
+        &self,
+        caller: &EtcdCaller,
+        revision: i64,
+    ) -> Result<pb::HashKvResponse, Status> {
+        let head = self.check_root(caller).await?;
         let mut page = pb::RangeRequest {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
-            limit: HASHED_AT_ONCE,
+            limit: HASH_PAGE_KEYS,
             revision: if revision > 0 {
                 revision
             } else {
@@ -45,17 +50,17 @@ impl EtcdServer {
         };
         let mut hash = 0;
         loop {
-            let found = self.read_pages(&asker.who, &page, head).await?;
-            for kv in &found.kvs {
+            let response = self.read_pages(&caller.identity, &page, head).await?;
+            for kv in &response.kvs {
                 hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
             }
-            match found.kvs.last().filter(|_| found.more) {
+            match response.kvs.last().filter(|_| response.more) {
                 Some(last) => page.key = [&last.key[..], &[0]].concat().into(),
                 None => break,
             }
         }
         Ok(pb::HashKvResponse {
-            header: self.header(head.at),
+            header: self.header(head.position),
             hash,
             compact_revision: if head.compacted > 0 {
                 head.compacted
@@ -79,10 +84,10 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let asker = asker(&request)?;
-        asker.who.asks_for_each();
+        let caller = etcd_caller(&request)?;
+        caller.identity.mark_checked();
         let at = self
-            .newest(&asker.who)
+            .newest(&caller.identity)
             .await
             .map_err(|failure| failed(&failure))?;
         let header = self.header(at);
@@ -107,8 +112,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.check_root(&asker(&request)?).await?;
-        // The store frees room by itself. etcd's answer has no header.
+        self.check_root(&etcd_caller(&request)?).await?;
+        // The store reclaims space by itself. etcd's response has no header.
         Ok(Response::new(pb::DefragmentResponse::default()))
     }
 
@@ -116,7 +121,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        let pb::HashKvResponse { header, hash, .. } = self.hash_keys(&asker(&request)?, 0).await?;
+        let pb::HashKvResponse { header, hash, .. } =
+            self.hash_keys(&etcd_caller(&request)?, 0).await?;
         Ok(Response::new(pb::HashResponse { header, hash }))
     }
 
@@ -124,8 +130,8 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        let (asker, revision) = (asker(&request)?, request.get_ref().revision);
-        Ok(Response::new(self.hash_keys(&asker, revision).await?))
+        let (caller, revision) = (etcd_caller(&request)?, request.get_ref().revision);
+        Ok(Response::new(self.hash_keys(&caller, revision).await?))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
@@ -134,7 +140,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        asker(&request)?.who.asks_for_each();
+        etcd_caller(&request)?.identity.mark_checked();
         Err(Status::unimplemented("use `understudy backup`"))
     }
 
@@ -142,7 +148,7 @@ impl Maintenance for EtcdServer {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        asker(&request)?.who.asks_for_each();
-        Err(not_here("use `understudy cluster transfer`"))
+        etcd_caller(&request)?.identity.mark_checked();
+        Err(not_supported("use `understudy cluster transfer`"))
     }
 }

@@ -1,18 +1,22 @@
-//! etcd v3 on a node's public port: whoever speaks it finds the namespace `etcd`.
+//! The etcd v3 API on a node's public port, backed by the namespace `etcd`.
 //!
-//! What changes or compares something is worked out by the primary of the namespace's one shard, by `understudy-etcd`. Any node takes a
-//! call and passes it on there (`ask`). `range` reads, `pages` and `past` what is large or older; `watch` tells what changes; `leases` knows, at
-//! the node of the primary, what nobody renewed, and `ending` ends it. `queue` has those who wait for a lock or to lead.
-//! `asker` is who calls, `permit` asks what he may do as a user of etcd, and `passwords` hashes.
-//! The other files are services, and `gateway` the same with JSON.
+//! The primary of the namespace's single shard evaluates every write and comparison, with the functions of
+//! `understudy-etcd`. Any node accepts a call and forwards it there (`execute`).
+//!
+//! - `range` serves reads. `pages` reads large ranges, and `past` reads older revisions.
+//! - `watch` streams changes.
+//! - `leases` tracks lease renewals on the primary's node, and `expiry` revokes expired leases.
+//! - `queue` orders the waiters of a lock or an election.
+//! - `caller` identifies the caller, `permit` checks the permissions of an etcd user, and `passwords` hashes passwords.
+//! - The other files implement the gRPC services, and `gateway` offers them as JSON over HTTP.
 
 mod answer;
-mod ask;
-mod asker;
 mod auth;
+mod caller;
 mod cluster;
 mod election;
-pub mod ending;
+mod execute;
+pub mod expiry;
 pub mod gateway;
 mod head;
 mod kv;
@@ -36,7 +40,7 @@ use super::node::Node;
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
 use parking_lot::Mutex;
-use past::Pasts;
+use past::PastCache;
 use sessions::Sessions;
 use std::sync::Arc;
 use tonic::service::RoutesBuilder;
@@ -47,21 +51,24 @@ use watch::hub::Hub;
 
 /// The namespace that etcd's clients use.
 pub const NAMESPACE: &str = "etcd";
-/// A range comes in one message: 64 MiB of keys and values, and what is told beside each.
+/// The maximum response size. A range is returned in one message: 64 MiB of keys and values, plus the metadata of each
+/// key.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// All of etcd's services. Clones are the same.
+/// The implementation of all etcd services. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct EtcdServer {
     node: Arc<Node>,
     objects: ObjectsServer,
     log: RequestLogServer,
     sessions: Arc<Sessions>,
-    pasts: Arc<Pasts>,
+    past_cache: Arc<PastCache>,
+    /// The state that all watches share.
     hub: Arc<Hub>,
-    /// The newest position that an answer of this node named. Its copy hears of a commit after the client does.
-    told: Arc<Mutex<LogPosition>>,
-    /// The port has TLS.
+    /// The newest log position that this node has named in a response. The node's replica may learn of a commit later
+    /// than the client.
+    newest_reported: Arc<Mutex<LogPosition>>,
+    /// Whether the port uses TLS.
     encrypted: bool,
 }
 
@@ -71,9 +78,9 @@ impl EtcdServer {
             objects: ObjectsServer::new(node.clone()),
             log: RequestLogServer::new(node.clone()),
             sessions: Arc::default(),
-            pasts: Arc::default(),
+            past_cache: Arc::default(),
             hub: Arc::default(),
-            told: Arc::new(Mutex::new(LogPosition::ZERO)),
+            newest_reported: Arc::new(Mutex::new(LogPosition::ZERO)),
             node,
             encrypted,
         }
@@ -101,9 +108,10 @@ impl EtcdServer {
         );
     }
 
-    /// What stands at the head of an answer. Clients leave a server whose term falls.
+    /// Builds a response header. The term is the newest known epoch, because clients abandon a server whose term
+    /// decreases.
     fn header(&self, at: LogPosition) -> Option<pb::ResponseHeader> {
-        self.note_told(at);
+        self.record_reported(at);
         let directory = self.node.directory.read();
         let namespace = directory.namespace(NAMESPACE);
         let shard = namespace.and_then(|namespace| namespace.shard(0));
@@ -117,9 +125,9 @@ impl EtcdServer {
         })
     }
 
-    fn note_told(&self, at: LogPosition) {
-        let mut told = self.told.lock();
-        *told = at.max(*told);
+    fn record_reported(&self, at: LogPosition) {
+        let mut newest = self.newest_reported.lock();
+        *newest = at.max(*newest);
     }
 
     fn cluster_id(&self) -> u64 {

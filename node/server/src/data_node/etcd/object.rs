@@ -1,11 +1,13 @@
-//! Objects and their changes as nodes send them, for etcd's clients.
+//! Converts Understudy's objects and their changes, in wire format, to the values that etcd clients see.
+//!
+//! An etcd key is an object with two components: the unnamed one holds the value, and `METADATA` holds etcd's metadata.
 
 use bytes::Bytes;
-use understudy_etcd::{Entry, FACTS, Side};
-use understudy_ports::wire;
+use understudy_etcd::{Entry, METADATA, ObjectState};
 use understudy_proto::v1;
+use understudy_wire as wire;
 
-/// What a component holds, if it is bytes.
+/// Returns a component's bytes, or `None` if it is a counter or absent.
 fn data(value: Option<&v1::Value>) -> Option<Bytes> {
     match value?.kind.as_ref()? {
         v1::value::Kind::Data(data) => Some(data.clone()),
@@ -13,24 +15,29 @@ fn data(value: Option<&v1::Value>) -> Option<Bytes> {
     }
 }
 
-pub fn side_of(object: &v1::Object) -> Option<Side> {
+/// Returns the object's stored value, metadata and revision, which together are called a `ObjectState` (one side of a change).
+pub fn side_of(object: &v1::Object) -> Option<ObjectState> {
     let component = |name: &[u8]| {
         let mut all = object.components.iter();
         data(all.find(|component| component.name == name)?.value.as_ref())
     };
-    Some(Side {
+    Some(ObjectState {
         value: component(b"")?,
-        facts: component(FACTS),
+        metadata: component(METADATA),
         modified: wire::to_log_position(object.pair).version.0 as i64,
     })
 }
 
-pub fn entry_of(side: Side) -> Option<Entry> {
-    Entry::of_parts(side.value, side.facts.as_ref(), side.modified)
+pub fn entry_of(side: ObjectState) -> Option<Entry> {
+    Entry::from_parts(side.value, side.metadata.as_ref(), side.modified)
 }
 
-/// The object before and after a record that wrote its plain value. `None`: it did not.
-pub fn sides(change: &v1::ObjectChange, revision: i64) -> Option<(Option<Side>, Option<Side>)> {
+/// Returns the object before and after a record, or `None` if the record did not set or delete the object's plain
+/// value.
+pub fn before_and_after(
+    change: &v1::ObjectChange,
+    revision: i64,
+) -> Option<(Option<ObjectState>, Option<ObjectState>)> {
     let find = |name: &[u8]| {
         let mut all = change.components.iter();
         all.find(|component| component.name == name)
@@ -39,22 +46,22 @@ pub fn sides(change: &v1::ObjectChange, revision: i64) -> Option<(Option<Side>, 
     if plain.added.is_some() || plain.appended_at.is_some() {
         return None;
     }
-    let facts = find(FACTS);
-    let before = data(plain.old.as_ref()).map(|value| Side {
+    let metadata = find(METADATA);
+    let before = data(plain.old.as_ref()).map(|value| ObjectState {
         value,
-        facts: facts.and_then(|facts| data(facts.old.as_ref())),
+        metadata: metadata.and_then(|metadata| data(metadata.old.as_ref())),
         modified: wire::to_log_position(change.before).version.0 as i64,
     });
-    let after = data(plain.new.as_ref()).map(|value| Side {
+    let after = data(plain.new.as_ref()).map(|value| ObjectState {
         value,
-        facts: facts.and_then(|facts| data(facts.new.as_ref())),
+        metadata: metadata.and_then(|metadata| data(metadata.new.as_ref())),
         modified: revision,
     });
     Some((before, after))
 }
 
-/// What a record did to objects. One that a failover cut off and that was not applied again did nothing.
-pub fn told_changes(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ObjectChange> {
+/// Returns a record's changes to objects. The record of an orphan that was not applied again has none.
+pub fn effective_changes(record: &v1::LogRecord) -> impl Iterator<Item = &v1::ObjectChange> {
     use v1::log_record::Kind;
     let did_nothing = matches!(record.kind(), Kind::Conflict | Kind::Discarded);
     let changes = record.changes.iter().filter(move |_| !did_nothing);

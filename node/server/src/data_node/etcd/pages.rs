@@ -1,12 +1,15 @@
-//! Ranges that are too large to be read at one moment, or of an older revision.
+//! Reads ranges that are too large for one atomic read, or that are at an older revision.
 //!
-//! The objects are read in pages, each as it is by then; what the log says came after the wanted revision is taken back. Clients that list
-//! much ask for a part at a time, all at the revision of the first one. So what was taken back for a revision is kept (`past`), and how
-//! many keys are left for the next part: each part costs what it has, and not the whole range.
+//! The objects are scanned in pages, and each page shows the state at the time of its scan. The changes after the
+//! requested revision are then undone, using the old values in the log.
+//!
+//! Clients list a large range in parts, all at the revision of the first part. The old values for that revision are
+//! therefore cached in a `Past`, together with the number of keys that remain. Each part then costs only its own size,
+//! and not that of the whole range.
 
 use super::head::Head;
 use super::object::side_of;
-use super::past::{Past, Rest};
+use super::past::{Past, Remainder};
 use super::status::{failed, status};
 use super::{EtcdServer, NAMESPACE};
 use bytes::Bytes;
@@ -15,55 +18,56 @@ use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 use understudy_etcd::messages::etcdserverpb::range_request::{SortOrder, SortTarget};
 use understudy_etcd::messages::etcdserverpb::{RangeRequest, RangeResponse};
-use understudy_etcd::{Keys, Side, refusal, select};
-use understudy_ports::access::Who;
+use understudy_etcd::{Keys, ObjectState, refusal, select};
 use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_proto::v1::follow_request::View;
+use understudy_runtime::access::Principal;
 
-/// Keys and values of a range that is read at once; beyond it the caller has to ask for a smaller range, or with a limit.
+/// The maximum size of the keys and values of one range. Beyond it the caller has to request a smaller range or set a
+/// limit.
 const RANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Objects that are read beside those of a limit, at first: as many may have come since the wanted revision. Beside a small limit
-/// they are fewer, so that the largest values can be read with one.
-const BESIDE: usize = 100;
+/// The number of extra objects in the first scan for a limited range, to allow for objects that were created after the
+/// requested revision. A small limit gets fewer, so that the largest values can still be read.
+const EXTRA_OBJECTS: usize = 100;
 
-/// The first objects of a range, each as it was at some moment since the reading began.
-struct Read {
-    found: BTreeMap<Bytes, Side>,
-    /// `None`: these are all. Else only keys before this one were read.
+/// The first objects of a range, each as it was at some moment during the scan.
+struct Scanned {
+    objects: BTreeMap<Bytes, ObjectState>,
+    /// `None` if the scan covered the whole range. Otherwise it covered only the keys before this one.
     end: Option<Bytes>,
 }
 
-fn too_much() -> Status {
+fn range_too_large() -> Status {
     let why = "the range has more than 64 MiB; ask for less of it at once, or with a limit";
     Status::resource_exhausted(why)
 }
 
-/// Whether the first keys of the range are the answer, so that the others need not be read.
-fn first_keys(asked: &RangeRequest) -> Option<usize> {
-    let has_bounds = asked.min_mod_revision != 0
-        || asked.max_mod_revision != 0
-        || asked.min_create_revision != 0
-        || asked.max_create_revision != 0;
-    let in_order = match asked.sort_order() {
+/// Returns the limit if the response consists of the range's first keys, so that the other objects need not be read.
+fn leading_keys_limit(req: &RangeRequest) -> Option<usize> {
+    let has_bounds = req.min_mod_revision != 0
+        || req.max_mod_revision != 0
+        || req.min_create_revision != 0
+        || req.max_create_revision != 0;
+    let in_order = match req.sort_order() {
         SortOrder::None => true,
-        SortOrder::Ascend => asked.sort_target() == SortTarget::Key,
+        SortOrder::Ascend => req.sort_target() == SortTarget::Key,
         SortOrder::Descend => false,
     };
-    let limit = usize::try_from(asked.limit).ok()?;
+    let limit = usize::try_from(req.limit).ok()?;
     (limit > 0 && in_order && !has_bounds).then_some(limit)
 }
 
 impl EtcdServer {
-    /// The range as it was at a revision, by default the newest one.
+    /// Reads the range at the requested revision, by default the newest.
     pub(super) async fn read_pages(
         &self,
-        who: &Who,
-        asked: &RangeRequest,
+        identity: &Principal,
+        req: &RangeRequest,
         head: Head,
     ) -> Result<RangeResponse, Status> {
-        let newest = head.at;
-        let revision = match asked.revision {
+        let newest = head.position;
+        let revision = match req.revision {
             revision if revision > newest.version.0 as i64 => {
                 return Err(status(refusal::FUTURE_REVISION));
             }
@@ -73,20 +77,23 @@ impl EtcdServer {
         if revision < head.compacted {
             return Err(status(refusal::COMPACTED));
         }
-        let keys = Keys::new(&asked.key, &asked.range_end);
-        self.pasts.forget();
-        let past = self.pasts.at(newest.epoch, revision);
+        let keys = Keys::new(&req.key, &req.range_end);
+        self.past_cache.evict();
+        let past = self.past_cache.get_or_create(newest.epoch, revision);
         let mut past = past.lock().await;
-        let answer = match first_keys(asked) {
-            _ if asked.count_only => RangeResponse {
-                count: self.count(who, &keys, &mut past).await? as i64,
+        let answer = match leading_keys_limit(req) {
+            _ if req.count_only => RangeResponse {
+                count: self.count(identity, &keys, &mut past).await? as i64,
                 ..RangeResponse::default()
             },
-            Some(limit) => self.read_first(who, asked, &keys, limit, &mut past).await?,
+            Some(limit) => {
+                self.read_first(identity, req, &keys, limit, &mut past)
+                    .await?
+            }
             None => {
-                let read = self.scan_first(who, &keys, usize::MAX).await?;
-                self.take_back(who, &mut past).await?;
-                select(past.entries(read.found, &keys, None), asked)
+                let scanned = self.scan_first(identity, &keys, usize::MAX).await?;
+                self.undo_log(identity, &mut past).await?;
+                select(past.entries(scanned.objects, &keys, None), req)
             }
         };
         Ok(RangeResponse {
@@ -95,112 +102,127 @@ impl EtcdServer {
         })
     }
 
-    /// No more than the answer needs, and how many keys there are.
+    /// Reads only as many objects as the limit needs, and counts the range's keys.
     async fn read_first(
         &self,
-        who: &Who,
-        asked: &RangeRequest,
+        identity: &Principal,
+        req: &RangeRequest,
         keys: &Keys,
         limit: usize,
         past: &mut Past,
     ) -> Result<RangeResponse, Status> {
-        let mut objects = limit.saturating_add(BESIDE.min(limit));
-        let found = loop {
-            let read = self.scan_first(who, keys, objects).await?;
-            self.take_back(who, past).await?;
-            let is_whole = read.end.is_none();
-            let entries = past.entries(read.found, keys, read.end.as_ref());
-            if is_whole || entries.len() > limit {
+        let mut scan_limit = limit.saturating_add(EXTRA_OBJECTS.min(limit));
+        let entries = loop {
+            let scanned = self.scan_first(identity, keys, scan_limit).await?;
+            self.undo_log(identity, past).await?;
+            let is_complete = scanned.end.is_none();
+            let entries = past.entries(scanned.objects, keys, scanned.end.as_ref());
+            if is_complete || entries.len() > limit {
                 break entries;
             }
-            objects = objects.saturating_mul(2);
+            scan_limit = scan_limit.saturating_mul(2);
         };
-        let count = self.count(who, keys, past).await?;
-        let mut answer = select(found, asked);
+        let count = self.count(identity, keys, past).await?;
+        let mut answer = select(entries, req);
         answer.count = count as i64;
         if let (Some(last), true) = (answer.kvs.last(), answer.more) {
-            let told = answer.kvs.len();
-            past.leave(Rest::after(&last.key, keys, count.saturating_sub(told)));
+            let returned = answer.kvs.len();
+            past.remember(Remainder::after(
+                &last.key,
+                keys,
+                count.saturating_sub(returned),
+            ));
         }
         Ok(answer)
     }
 
-    /// How many keys there were. One that a native client uses in a way that etcd's clients cannot is counted, too.
-    async fn count(&self, who: &Who, keys: &Keys, past: &mut Past) -> Result<usize, Status> {
-        if let Some(count) = past.rest(keys) {
+    /// Counts the range's keys at the revision. This includes keys that a native client uses in a way that etcd clients
+    /// cannot read.
+    async fn count(
+        &self,
+        identity: &Principal,
+        keys: &Keys,
+        past: &mut Past,
+    ) -> Result<usize, Status> {
+        if let Some(count) = past.remaining_count(keys) {
             return Ok(count);
         }
-        let mut found = BTreeSet::new();
+        let mut seen_keys = BTreeSet::new();
         let mut bytes = 0;
-        let mut page = Some(asked_for(keys, true));
-        while let Some(asked) = page {
-            let told = self.scan_page(who, &asked).await?;
-            for object in told.objects {
+        let mut page = Some(first_page(keys, true));
+        while let Some(req) = page {
+            let response = self.scan_page(identity, &req).await?;
+            for object in response.objects {
                 bytes += object.key.len();
-                found.insert(object.key);
+                seen_keys.insert(object.key);
             }
             if bytes > RANGE_BYTES_MAX {
-                return Err(too_much());
+                return Err(range_too_large());
             }
-            page = next_page(asked, told.page_token);
+            page = next_page(req, response.page_token);
         }
-        self.take_back(who, past).await?;
-        Ok(past.count(found, keys))
+        self.undo_log(identity, past).await?;
+        Ok(past.count(seen_keys, keys))
     }
 
-    /// All objects of the range, each as it was at some moment since this began.
+    /// Scans all objects of the range, each as it was at some moment during the scan.
     pub(super) async fn scan(
         &self,
-        who: &Who,
+        identity: &Principal,
         keys: &Keys,
-    ) -> Result<BTreeMap<Bytes, Side>, Status> {
-        Ok(self.scan_first(who, keys, usize::MAX).await?.found)
+    ) -> Result<BTreeMap<Bytes, ObjectState>, Status> {
+        Ok(self.scan_first(identity, keys, usize::MAX).await?.objects)
     }
 
-    /// At least so many of the range, or all.
-    async fn scan_first(&self, who: &Who, keys: &Keys, objects: usize) -> Result<Read, Status> {
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
-        let mut page = Some(asked_for(keys, false));
-        while let Some(mut asked) = page {
-            let left = objects.saturating_sub(found.len());
-            asked.limit = left.clamp(1, 10_000) as u32;
-            let told = self.scan_page(who, &asked).await?;
-            let last = told.objects.last().map(|object| object.key.clone());
-            for object in told.objects {
+    /// Scans at least `min_count` objects of the range, or all if there are fewer.
+    async fn scan_first(
+        &self,
+        identity: &Principal,
+        keys: &Keys,
+        min_count: usize,
+    ) -> Result<Scanned, Status> {
+        let (mut objects, mut bytes) = (BTreeMap::new(), 0);
+        let mut page = Some(first_page(keys, false));
+        while let Some(mut req) = page {
+            let left = min_count.saturating_sub(objects.len());
+            req.limit = left.clamp(1, 10_000) as u32;
+            let response = self.scan_page(identity, &req).await?;
+            let last = response.objects.last().map(|object| object.key.clone());
+            for object in response.objects {
                 let Some(side) = side_of(&object) else {
                     continue;
                 };
                 bytes += object.key.len() + side.value.len();
-                found.insert(object.key, side);
+                objects.insert(object.key, side);
             }
             if bytes > RANGE_BYTES_MAX {
-                return Err(too_much());
+                return Err(range_too_large());
             }
-            page = next_page(asked, told.page_token);
-            if let (true, Some(last), Some(_)) = (found.len() >= objects, last, &page) {
+            page = next_page(req, response.page_token);
+            if let (true, Some(last), Some(_)) = (objects.len() >= min_count, last, &page) {
                 let end = Some([&last[..], &[0]].concat().into());
-                return Ok(Read { found, end });
+                return Ok(Scanned { objects, end });
             }
         }
-        Ok(Read { found, end: None })
+        Ok(Scanned { objects, end: None })
     }
 
-    /// Reads what the log has by now.
-    async fn take_back(&self, who: &Who, past: &mut Past) -> Result<(), Status> {
-        let told = |status: Status| match Failure::from_status(&status) {
+    /// Reads the log up to its current end, and records in `past` how to undo each change.
+    async fn undo_log(&self, identity: &Principal, past: &mut Past) -> Result<(), Status> {
+        let to_etcd_status = |status: Status| match Failure::from_status(&status) {
             Some(failure) => failed(&failure),
             None => status,
         };
-        let asked = v1::FollowRequest {
-            from_version: past.unread(),
+        let req = v1::FollowRequest {
+            from_version: past.next_revision(),
             view: View::Changes.into(),
             ..v1::FollowRequest::default()
         };
-        let log = self.follow(who, asked).await;
-        let mut log = log.map_err(told)?;
+        let log = self.follow(identity, req).await;
+        let mut log = log.map_err(to_etcd_status)?;
         while let Some(message) = log.next().await {
-            let records = message.map_err(told)?.records;
-            records.iter().for_each(|record| past.take_back(record));
+            let records = message.map_err(to_etcd_status)?.records;
+            records.iter().for_each(|record| past.record_undo(record));
             if past.bytes() > RANGE_BYTES_MAX {
                 let why = "more than 64 MiB changed since that revision; ask for a newer one";
                 return Err(Status::resource_exhausted(why));
@@ -211,16 +233,16 @@ impl EtcdServer {
 
     async fn scan_page(
         &self,
-        who: &Who,
-        asked: &v1::ScanRequest,
+        identity: &Principal,
+        req: &v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Status> {
-        let page = self.retried(|| self.objects.scan_for(who, asked.clone()));
+        let page = self.retry_read(|| self.objects.scan_for(identity, req.clone()));
         page.await.map_err(|failure| failed(&failure))
     }
 }
 
-/// The first page. `None`, further on: there is no other.
-fn asked_for(keys: &Keys, keys_only: bool) -> v1::ScanRequest {
+/// Builds the request for the range's first page.
+fn first_page(keys: &Keys, keys_only: bool) -> v1::ScanRequest {
     let (start, end) = keys.bounds();
     v1::ScanRequest {
         namespace: NAMESPACE.to_string(),
@@ -232,9 +254,6 @@ fn asked_for(keys: &Keys, keys_only: bool) -> v1::ScanRequest {
     }
 }
 
-fn next_page(asked: v1::ScanRequest, page_token: Bytes) -> Option<v1::ScanRequest> {
-    (!page_token.is_empty()).then_some(v1::ScanRequest {
-        page_token,
-        ..asked
-    })
+fn next_page(req: v1::ScanRequest, page_token: Bytes) -> Option<v1::ScanRequest> {
+    (!page_token.is_empty()).then_some(v1::ScanRequest { page_token, ..req })
 }

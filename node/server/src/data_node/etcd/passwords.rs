@@ -1,5 +1,6 @@
-//! Hashes and compares the passwords of etcd's users. That takes a processor for a tenth of a second on purpose, so it is done on threads
-//! that serve nothing, and for few callers at once. This also bounds how fast anybody can guess, and how many tokens there are.
+//! Hashes and verifies the passwords of etcd users. A hash deliberately takes a tenth of a second of CPU, so it runs on
+//! blocking threads, and for few callers at once. This also limits the rate of password guesses and the number of
+//! tokens.
 
 use super::status::status;
 use bytes::Bytes;
@@ -12,18 +13,19 @@ use tonic::Status;
 use understudy_etcd::messages::Password;
 use understudy_etcd::refusal;
 
-/// As OWASP recommends for this hash. Each password has its own number, so this can rise.
+/// The iteration count that OWASP recommends for this hash. Each password stores its own count, so this one can be
+/// raised.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).expect("it is not zero");
-/// Whatever a native client wrote there.
+/// The cap on a stored iteration count, which a native client could have set to any value.
 const ITERATIONS_MAX: u32 = 10 * ITERATIONS.get();
 const PASSWORD_BYTES_MAX: usize = 1_024;
-/// For a turn; then the caller is told that there are too many.
-const WAITS: Duration = Duration::from_secs(5);
+/// The maximum wait for a permit. After it the caller gets "too many requests".
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-static TURNS: Semaphore = Semaphore::const_new(2);
+static PERMITS: Semaphore = Semaphore::const_new(2);
 
 pub async fn hash(password: String) -> Result<Password, Status> {
-    in_turn(password, |password| {
+    with_permit(password, |password| {
         let (salt, mut hash) = (rand::random::<[u8; 16]>(), [0; 32]);
         derive(PBKDF2_HMAC_SHA512, ITERATIONS, &salt, password, &mut hash);
         Password {
@@ -35,27 +37,28 @@ pub async fn hash(password: String) -> Result<Password, Status> {
     .await
 }
 
-/// Without one to compare with it takes as long, so that nobody learns which users there are.
-pub async fn is_right(password: String, kept: Option<Password>) -> Result<bool, Status> {
-    let Some(kept) = kept else {
+/// Verifies a password. The check takes equally long without a stored hash, so that timing does not reveal which users
+/// exist.
+pub async fn is_correct(password: String, stored: Option<Password>) -> Result<bool, Status> {
+    let Some(stored) = stored else {
         return hash(password).await.map(|_| false);
     };
-    let iterations = NonZeroU32::new(kept.iterations.min(ITERATIONS_MAX)).unwrap_or(ITERATIONS);
-    in_turn(password, move |password| {
-        kept.hash.len() == 32
+    let iterations = NonZeroU32::new(stored.iterations.min(ITERATIONS_MAX)).unwrap_or(ITERATIONS);
+    with_permit(password, move |password| {
+        stored.hash.len() == 32
             && verify(
                 PBKDF2_HMAC_SHA512,
                 iterations,
-                &kept.salt,
+                &stored.salt,
                 password,
-                &kept.hash,
+                &stored.hash,
             )
             .is_ok()
     })
     .await
 }
 
-async fn in_turn<T: Send + 'static>(
+async fn with_permit<T: Send + 'static>(
     password: String,
     work: impl FnOnce(&[u8]) -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -64,12 +67,12 @@ async fn in_turn<T: Send + 'static>(
             "a password has at most 1,024 bytes",
         ));
     }
-    let turn = timeout(WAITS, TURNS.acquire()).await;
-    let turn = turn.map_err(|_| status(refusal::TOO_MANY_REQUESTS))?;
-    let worked = tokio::task::spawn_blocking(move || {
-        // It counts until it is done, also when its caller went.
-        let _turn = turn;
+    let permit = timeout(PERMIT_TIMEOUT, PERMITS.acquire()).await;
+    let permit = permit.map_err(|_| status(refusal::TOO_MANY_REQUESTS))?;
+    let result = tokio::task::spawn_blocking(move || {
+        // The permit is held until the work is done, even if the caller has disconnected.
+        let _permit = permit;
         work(password.as_bytes())
     });
-    worked.await.map_err(|_| status(refusal::STOPPED))
+    result.await.map_err(|_| status(refusal::STOPPED))
 }

@@ -1,10 +1,11 @@
-//! What etcd's users may do, where this node puts the answer together: ranges in pages, watches, hashes.
+//! Permission checks for etcd users where this node assembles the response: paged ranges, watches and hashes.
 //!
-//! What the primary works out is checked there, in the same step. For the rest it is asked first, and only while users are switched on.
+//! The primary checks the permissions of a command while it evaluates the command. For the responses that this node
+//! assembles, the node first sends the primary a separate check, but only while etcd authentication is enabled.
 
 use super::EtcdServer;
-use super::ask::Unanswered;
-use super::asker::Asker;
+use super::caller::EtcdCaller;
+use super::execute::CommandError;
 use super::head::Head;
 use super::status::failed;
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use understudy_etcd::messages::answer::Kind as Answered;
 use understudy_etcd::messages::etcdserverpb::ResponseHeader;
 use understudy_etcd::messages::{AuthAnswer, AuthCommand, Check, auth_command, command};
 
-pub fn reading(key: &Bytes, range_end: &Bytes) -> Check {
+pub fn read_check(key: &Bytes, range_end: &Bytes) -> Check {
     Check {
         needs_root: false,
         key: key.clone(),
@@ -22,47 +23,49 @@ pub fn reading(key: &Bytes, range_end: &Bytes) -> Check {
 }
 
 impl EtcdServer {
-    pub(super) async fn ask_auth(
+    pub(super) async fn execute_auth(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         kind: auth_command::Kind,
-    ) -> Result<(AuthAnswer, Option<ResponseHeader>), Unanswered> {
-        let asked = command::Kind::Auth(AuthCommand { kind: Some(kind) });
-        match self.ask(asker, asked).await? {
+    ) -> Result<(AuthAnswer, Option<ResponseHeader>), CommandError> {
+        let req = command::Kind::Auth(AuthCommand { kind: Some(kind) });
+        match self.execute(caller, req).await? {
             (Answered::Auth(answer), at) => Ok((answer, self.header(at))),
-            _ => Err(Unanswered::Refused(Status::internal(
-                "an answer of another kind",
+            _ => Err(CommandError::Refused(Status::internal(
+                "unexpected response type from the primary",
             ))),
         }
     }
 
-    /// `head`: as the caller read it. So he has the grant to read, but perhaps not that to have the primary work something out.
-    pub(super) async fn permit(
+    /// Has the primary check the etcd user's permission. The caller has read `head`, which proves that it has
+    /// Understudy's read grant. It may lack the write grant that executing a command needs, so the check runs under the
+    /// node's identity.
+    pub(super) async fn check_permission(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         head: Head,
         check: Check,
-    ) -> Result<(), Unanswered> {
-        if head.has_users {
-            let asker = asker.through(self.node.access.itself());
-            self.ask_auth(&asker, auth_command::Kind::Check(check))
+    ) -> Result<(), CommandError> {
+        if head.auth_enabled {
+            let caller = caller.with_identity(self.node.access.own_principal());
+            self.execute_auth(&caller, auth_command::Kind::Check(check))
                 .await?;
         }
         Ok(())
     }
 
-    /// How the namespace stands, for a caller who may do that.
-    pub(super) async fn head_for(&self, asker: &Asker, check: Check) -> Result<Head, Status> {
-        let head = self.head(&asker.who).await;
+    /// Returns the namespace's state, if the caller passes `check`.
+    pub(super) async fn head_for(&self, caller: &EtcdCaller, check: Check) -> Result<Head, Status> {
+        let head = self.head(&caller.identity).await;
         let head = head.map_err(|failure| failed(&failure))?;
-        self.permit(asker, head, check).await?;
+        self.check_permission(caller, head, check).await?;
         Ok(head)
     }
 
-    pub(super) async fn check_root(&self, asker: &Asker) -> Result<Head, Status> {
+    pub(super) async fn check_root(&self, caller: &EtcdCaller) -> Result<Head, Status> {
         let needs_root = true;
         self.head_for(
-            asker,
+            caller,
             Check {
                 needs_root,
                 ..Check::default()

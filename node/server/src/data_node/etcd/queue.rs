@@ -1,10 +1,11 @@
-//! The queue behind locks and elections: each who waits has a key below the name, with his lease, and the oldest key is first.
+//! The queue behind locks and elections. Each waiter has a key under the queue's name, attached to its lease, and the
+//! oldest key is first.
 //!
-//! The keys are those that etcd's clients make when they do this by themselves, so both kinds wait in one queue. Each watches only the key
-//! before his own, so that a turn wakes one and not all.
+//! The keys are the same as those that etcd's client libraries create for their own locks, so both kinds of waiters
+//! share one queue. A waiter watches only the key before its own, so that a release wakes one waiter and not all.
 
 use super::EtcdServer;
-use super::asker::Asker;
+use super::caller::EtcdCaller;
 use bytes::Bytes;
 use futures::StreamExt;
 use std::time::Duration;
@@ -21,23 +22,24 @@ use understudy_etcd::messages::etcdserverpb::response_op::Response as OpResponse
 use understudy_etcd::messages::etcdserverpb::watch_create_request::FilterType;
 use understudy_etcd::refusal;
 
-/// Of the lease for a caller who names none, in seconds, as in etcd.
-const TTL: i64 = 60;
-/// Who waits looks at the queue so often though nothing happened.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// The time to live, in seconds, of the lease for a caller that names none, as in etcd.
+const DEFAULT_TTL: i64 = 60;
+/// The interval at which a waiter rechecks the queue even without an event.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Somebody's key in a queue.
+/// A waiter's key in a queue.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct QueueEntry {
     pub key: Bytes,
+    /// The key's create revision, which determines its place in the queue.
     pub created: i64,
     pub lease: i64,
 }
 
-/// A place that is first, and when that was seen.
-pub type Turn = (Place, Option<pb::ResponseHeader>);
+/// An entry that is first in its queue, and the header of the read that showed it.
+pub type Acquired = (QueueEntry, Option<pb::ResponseHeader>);
 
-/// All keys of a queue, and of these the first in that order of age.
+/// Builds the request for the queue's oldest key (`Ascend`) or newest key (`Descend`).
 pub fn end_of_queue(name: &[u8], order: SortOrder) -> pb::RangeRequest {
     pb::RangeRequest {
         key: [name, b"/"].concat().into(),
@@ -54,9 +56,9 @@ pub fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-impl Place {
-    /// A transaction that does this if the key is still the one that was made then.
-    fn if_there(&self, op: Op) -> pb::TxnRequest {
+impl QueueEntry {
+    /// Builds a transaction that runs `op` if the key still has this entry's create revision.
+    fn if_unchanged(&self, op: Op) -> pb::TxnRequest {
         let compare = pb::Compare {
             target: CompareTarget::Create.into(),
             key: self.key.clone(),
@@ -71,7 +73,7 @@ impl Place {
     }
 
     pub fn put(&self, value: Bytes) -> pb::TxnRequest {
-        self.if_there(Op::RequestPut(pb::PutRequest {
+        self.if_unchanged(Op::RequestPut(pb::PutRequest {
             key: self.key.clone(),
             value,
             lease: self.lease,
@@ -80,7 +82,7 @@ impl Place {
     }
 
     pub fn delete(&self) -> pb::TxnRequest {
-        self.if_there(Op::RequestDeleteRange(pb::DeleteRangeRequest {
+        self.if_unchanged(Op::RequestDeleteRange(pb::DeleteRangeRequest {
             key: self.key.clone(),
             ..pb::DeleteRangeRequest::default()
         }))
@@ -94,8 +96,8 @@ impl Place {
     }
 }
 
-/// These services of etcd give these refusals without their codes.
-pub fn as_of_queue(status: Status) -> Status {
+/// Drops the status code of two errors, as etcd's lock and election services do.
+pub fn to_queue_status(status: Status) -> Status {
     match [
         refusal::LEASE_NOT_FOUND.text,
         refusal::PERMISSION_DENIED.text,
@@ -112,120 +114,131 @@ fn expired() -> Status {
 }
 
 impl EtcdServer {
-    /// Waits until the lease is first in the queue. A caller who goes before that leaves the queue, so the waiting outlives his call.
-    pub(super) async fn queue(
+    /// Waits until the lease is first in the queue. The wait runs in its own task, so that a caller that disconnects is
+    /// removed from the queue.
+    pub(super) async fn wait_in_queue(
         &self,
-        asker: Asker,
+        caller: EtcdCaller,
         name: Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<Turn, Status> {
-        let (mut tell, told) = oneshot::channel();
+    ) -> Result<Acquired, Status> {
+        let (mut sender, receiver) = oneshot::channel();
         let server = self.clone();
         tokio::spawn(async move {
-            let (place, is_new) = match server.enter(&asker, &name, lease, value).await {
+            let (entry, is_new) = match server.enqueue(&caller, &name, lease, value).await {
                 Ok(entered) => entered,
-                Err(status) => return drop(tell.send(Err(status))),
+                Err(status) => return drop(sender.send(Err(status))),
             };
-            let turn = tokio::select! {
-                turn = server.until_first(&asker, &name, &place) => turn,
-                () = tell.closed() => Err(Status::cancelled("the caller went")),
+            let acquired = tokio::select! {
+                acquired = server.wait_until_first(&caller, &name, &entry) => acquired,
+                () = sender.closed() => Err(Status::cancelled("the caller disconnected")),
             };
             let leave = || async {
                 if is_new {
-                    // If this fails, the key goes with its lease.
-                    let _ = server.transaction(&asker, place.delete()).await;
+                    // If this fails, the key is deleted when its lease expires.
+                    let _ = server.transaction(&caller, entry.delete()).await;
                 }
             };
-            if turn.is_err() {
-                // Before he hears of it: if he asked again at once, he could get the turn with the key that is being deleted.
+            if acquired.is_err() {
+                // Leave before responding. Otherwise an immediate retry could acquire the lock with the key that is
+                // being deleted.
                 leave().await;
             }
-            if let Err(Ok(_)) = tell.send(turn) {
+            if let Err(Ok(_)) = sender.send(acquired) {
                 leave().await;
             }
         });
-        let turn = told.await;
-        let turn = turn.map_err(|_| Status::unavailable(refusal::STOPPED.text))?;
-        turn.map_err(as_of_queue)
+        let acquired = receiver.await;
+        let acquired = acquired.map_err(|_| Status::unavailable(refusal::STOPPED.text))?;
+        acquired.map_err(to_queue_status)
     }
 
-    /// Whoever is in the queue already keeps his place. True: he was not.
-    async fn enter(
+    /// Adds the lease to the queue. A lease that is already queued keeps its position. The flag in the result says
+    /// whether the entry is new.
+    async fn enqueue(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         name: &[u8],
         mut lease: i64,
         value: Bytes,
-    ) -> Result<(Place, bool), Status> {
+    ) -> Result<(QueueEntry, bool), Status> {
         if lease == 0 {
             lease = rand::random_range(1..=i64::MAX);
-            let asked = pb::LeaseGrantRequest {
+            let req = pb::LeaseGrantRequest {
                 id: lease,
-                ttl: TTL,
+                ttl: DEFAULT_TTL,
             };
-            self.ask(asker, Kind::Grant(asked)).await?;
+            self.execute(caller, Kind::Grant(req)).await?;
         }
         let sign = if lease < 0 { "-" } else { "" };
         let id = format!("/{sign}{:x}", lease.unsigned_abs());
-        let mut place = Place {
+        let mut entry = QueueEntry {
             key: [name, id.as_bytes()].concat().into(),
             created: 0,
             lease,
         };
-        let mut asked = place.put(value.clone());
-        let request = Some(Op::RequestRange(place.get()));
-        asked.failure.push(pb::RequestOp { request });
-        let answer = self.transaction(asker, asked).await?;
-        place.created = revision(&answer.header);
+        let mut req = entry.put(value.clone());
+        let request = Some(Op::RequestRange(entry.get()));
+        req.failure.push(pb::RequestOp { request });
+        let answer = self.transaction(caller, req).await?;
+        entry.created = revision(&answer.header);
         let first = answer.responses.into_iter().next();
-        let Some(OpResponse::ResponseRange(found)) = first.and_then(|first| first.response) else {
-            return Ok((place, true));
+        let Some(OpResponse::ResponseRange(existing)) = first.and_then(|first| first.response)
+        else {
+            return Ok((entry, true));
         };
-        let found = found.kvs.first().ok_or_else(expired)?;
-        place.created = found.create_revision;
-        if found.value != value {
-            self.transaction(asker, place.put(value)).await?;
+        let existing = existing.kvs.first().ok_or_else(expired)?;
+        entry.created = existing.create_revision;
+        if existing.value != value {
+            self.transaction(caller, entry.put(value)).await?;
         }
-        Ok((place, false))
+        Ok((entry, false))
     }
 
-    /// The own key is looked at after the others: a lease that ended while it waited gets no turn.
-    async fn until_first(&self, asker: &Asker, name: &[u8], place: &Place) -> Result<Turn, Status> {
-        let before = pb::RangeRequest {
-            max_create_revision: place.created - 1,
+    /// Waits until the entry is first. Its own key is read after the others, so that a lease that expired during the
+    /// wait acquires nothing.
+    async fn wait_until_first(
+        &self,
+        caller: &EtcdCaller,
+        name: &[u8],
+        entry: &QueueEntry,
+    ) -> Result<Acquired, Status> {
+        let predecessor = pb::RangeRequest {
+            max_create_revision: entry.created - 1,
             keys_only: true,
             ..end_of_queue(name, SortOrder::Descend)
         };
         loop {
-            let others = self.read_range(asker, before.clone()).await?;
-            let own = self.read_range(asker, place.get()).await?;
-            if own.kvs.first().map(|own| own.create_revision) != Some(place.created) {
+            let others = self.read_range(caller, predecessor.clone()).await?;
+            let own = self.read_range(caller, entry.get()).await?;
+            if own.kvs.first().map(|own| own.create_revision) != Some(entry.created) {
                 return Err(expired());
             }
             let Some(other) = others.kvs.first() else {
-                self.check_lease(asker, place.lease).await?;
-                return Ok((place.clone(), own.header));
+                self.check_lease(caller, entry.lease).await?;
+                return Ok((entry.clone(), own.header));
             };
-            let keys = [other.key.clone(), place.key.clone()];
-            let deleted = self.until_deleted(asker, keys, revision(&others.header));
-            timeout(LOOK_EVERY, deleted).await.unwrap_or(Ok(()))?;
+            let keys = [other.key.clone(), entry.key.clone()];
+            let deleted = self.wait_for_deletion(caller, keys, revision(&others.header));
+            timeout(RECHECK_INTERVAL, deleted).await.unwrap_or(Ok(()))?;
         }
     }
 
-    /// A lease with many keys is gone before the last of them.
-    async fn check_lease(&self, asker: &Asker, id: i64) -> Result<(), Status> {
-        let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-        match self.ask(asker, Kind::TimeToLive(asked)).await? {
+    /// Checks that the lease exists. The waiter's key alone does not prove that, because a lease with many keys is
+    /// removed before its last keys are.
+    async fn check_lease(&self, caller: &EtcdCaller, id: i64) -> Result<(), Status> {
+        let req = pb::LeaseTimeToLiveRequest { id, keys: false };
+        match self.execute(caller, Kind::TimeToLive(req)).await? {
             (Answered::TimeToLive(lease), _) if lease.ttl >= 0 => Ok(()),
             _ => Err(expired()),
         }
     }
 
-    /// Returns when one of them was deleted after that revision, or when that cannot be known any more.
-    async fn until_deleted(
+    /// Waits until one of the keys is deleted after the revision `after`, or until the watch is cancelled.
+    async fn wait_for_deletion(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         keys: [Bytes; 2],
         after: i64,
     ) -> Result<(), Status> {
@@ -235,8 +248,8 @@ impl EtcdServer {
             filters: vec![FilterType::Noput.into()],
             ..pb::WatchCreateRequest::default()
         });
-        let mut told = self.watch_these(asker, watches.into()).await?;
-        while let Some(answer) = told.next().await.transpose()? {
+        let mut responses = self.start_watches(caller, watches.into()).await?;
+        while let Some(answer) = responses.next().await.transpose()? {
             if answer.canceled || !answer.events.is_empty() {
                 break;
             }

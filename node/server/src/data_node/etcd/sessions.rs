@@ -1,15 +1,16 @@
-//! Request ids for calls of etcd's clients, which have none. So a call that this node has to make again runs once.
+//! Generates request ids for the calls of etcd clients, which have none, so that a call that this node retries runs
+//! only once.
 //!
-//! A session belongs to whoever opened it, so each name has its own.
+//! A session belongs to the identity that opened it, so each caller name has its own.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use understudy_ports::access::Who;
-use understudy_ports::clock;
 use understudy_proto::{ClientId, RequestId, Sequence};
+use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
 
-/// Names with a session; beyond it those that wait for nothing begin another one next time.
+/// The maximum number of sessions. At the limit idle sessions are dropped, and their callers get new ones.
 const SESSIONS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -18,9 +19,10 @@ pub struct Sessions(Mutex<HashMap<String, Session>>);
 #[derive(Debug)]
 struct Session {
     client: ClientId,
-    last: u64,
-    /// Calls that are not answered yet.
-    open: BTreeSet<u64>,
+    /// The last sequence number that was used.
+    last_sequence: u64,
+    /// The sequence numbers of calls without a response yet.
+    in_flight: BTreeSet<u64>,
 }
 
 /// A request id in use.
@@ -29,42 +31,46 @@ pub struct OpenCall {
     sessions: Arc<Sessions>,
     owner: String,
     pub id: RequestId,
-    /// Nobody asks again for the outcomes of requests up to here.
+    /// The sequence number up to which no request will be retried.
     pub answered_upto: u64,
 }
 
 impl Sessions {
-    pub fn open(self: &Arc<Sessions>, who: &Who) -> OpenCall {
-        let owner = who.owner().unwrap_or_default();
+    pub fn open(self: &Arc<Sessions>, identity: &Principal) -> OpenCall {
+        let owner = identity.owner().unwrap_or_default();
         let mut sessions = self.0.lock();
         if sessions.len() >= SESSIONS_MAX && !sessions.contains_key(owner) {
-            sessions.retain(|_, session| !session.open.is_empty());
+            sessions.retain(|_, session| !session.in_flight.is_empty());
         }
         let session = sessions
             .entry(owner.to_string())
             .or_insert_with(|| Session {
                 client: ClientId::from_parts(clock::unix_ms(), rand::random()),
-                last: 0,
-                open: BTreeSet::new(),
+                last_sequence: 0,
+                in_flight: BTreeSet::new(),
             });
-        session.last += 1;
-        session.open.insert(session.last);
-        let first = session.open.first().copied().unwrap_or(session.last);
+        session.last_sequence += 1;
+        session.in_flight.insert(session.last_sequence);
+        let oldest = session
+            .in_flight
+            .first()
+            .copied()
+            .unwrap_or(session.last_sequence);
         OpenCall {
             sessions: self.clone(),
             owner: owner.to_string(),
             id: RequestId {
                 client: session.client,
-                sequence: Sequence(session.last),
+                sequence: Sequence(session.last_sequence),
             },
-            answered_upto: first - 1,
+            answered_upto: oldest - 1,
         }
     }
 }
 
 impl OpenCall {
-    /// The servers do not take this client id any more: the next call has another one.
-    pub fn ended(&self) {
+    /// Discards the session, because the servers no longer accept its client id. The next call gets a new one.
+    pub fn discard_session(&self) {
         let mut sessions = self.sessions.0.lock();
         let session = sessions.get(&self.owner);
         if session.is_some_and(|session| session.client == self.id.client) {
@@ -79,7 +85,7 @@ impl Drop for OpenCall {
         if let Some(session) = sessions.get_mut(&self.owner)
             && session.client == self.id.client
         {
-            session.open.remove(&self.id.sequence.0);
+            session.in_flight.remove(&self.id.sequence.0);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Failures as etcd's clients know them: they compare codes and texts, and ask another server upon `Unavailable`.
+//! Maps failures to the statuses that etcd clients know. Those clients compare codes and texts, and try another server
+//! on `Unavailable`.
 
 use super::NAMESPACE;
 use tonic::{Code, Status};
@@ -6,24 +7,27 @@ use understudy_etcd::messages::Refusal;
 use understudy_etcd::refusal::{self, Refused};
 use understudy_proto::failure::{Applied, Failure, Reason};
 
+/// Converts one of etcd's predefined errors to a status.
 pub fn status(refused: Refused) -> Status {
     Status::new(Code::from_i32(refused.code), refused.text)
 }
 
+/// Converts a refusal that the primary returned to a status.
 pub fn refused(refusal: Refusal) -> Status {
     Status::new(Code::from_i32(refusal.code), refusal.text)
 }
 
-/// What Understudy does in another way, and how.
-pub fn not_here(what: &str) -> Status {
+/// Returns etcd's "not capable" error, with a hint at Understudy's alternative.
+pub fn not_supported(hint: &str) -> Status {
     let text = refusal::NOT_CAPABLE.text;
-    Status::unavailable(format!("{text}: {what}"))
+    Status::unavailable(format!("{text}: {hint}"))
 }
 
-/// What etcd has no word for is told in ours: one line that says what to do.
+/// Converts a failure to etcd's status. If etcd has no equivalent, the status has our own one-line message that says
+/// what to do.
 pub fn failed(failure: &Failure) -> Status {
     match failure.reason {
-        // An earlier attempt may have run. etcd's clients take every status but a timeout for a write that did not run.
+        // An earlier attempt may have run. etcd clients assume that a write did not run after any status but a timeout.
         _ if failure.applied == Applied::Unknown && failure.ends_retries() => {
             status(refusal::TIMEOUT)
         }
@@ -51,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_after_an_attempt_that_may_have_run_is_a_timeout() {
+    fn refusal_after_a_possibly_applied_attempt_becomes_a_timeout() {
         for reason in [Reason::PermissionDenied, Reason::NamespaceUnknown] {
             let text = |repeated| {
                 let failure = Failure::no(reason, "x").for_request(repeated);

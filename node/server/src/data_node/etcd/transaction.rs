@@ -1,8 +1,8 @@
-//! Transactions. The primary works them out, and knows only the newest state. What was at an older revision never changes, so such
-//! ranges are read before, and put into the answer afterwards.
+//! etcd transactions. The primary evaluates them, and knows only the newest state. Ranges at older revisions never
+//! change, so this node reads them beforehand and inserts them into the response.
 
 use super::EtcdServer;
-use super::asker::Asker;
+use super::caller::EtcdCaller;
 use prost::Message;
 use tonic::Status;
 use understudy_etcd::messages::answer::Kind as Answered;
@@ -14,61 +14,66 @@ use understudy_etcd::messages::etcdserverpb::{
 };
 use understudy_etcd::{check_transaction, refusal};
 
-/// Of all ranges at older revisions in one transaction.
+/// The maximum total size of the ranges at older revisions in one transaction.
 const OLDER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Where an operation stands: for each transaction on the way to it, whether in its `success`, and at which place.
+/// The location of an operation. For each enclosing transaction: whether the operation is in the `success` branch, and
+/// its index there.
 type Path = Vec<(bool, usize)>;
 
 impl EtcdServer {
     pub(super) async fn transaction(
         &self,
-        asker: &Asker,
-        mut asked: TxnRequest,
+        caller: &EtcdCaller,
+        mut req: TxnRequest,
     ) -> Result<TxnResponse, Status> {
-        let older = self.read_older(asker, &mut asked).await?;
-        let (Answered::Txn(mut answer), at) = self.ask(asker, Kind::Txn(asked)).await? else {
-            return Err(Status::internal("an answer of another kind"));
+        let older = self.read_older(caller, &mut req).await?;
+        let (Answered::Txn(mut answer), at) = self.execute(caller, Kind::Txn(req)).await? else {
+            return Err(Status::internal(
+                "unexpected response type from the primary",
+            ));
         };
-        for (path, found) in older {
-            if let Some(told) = range_at(&mut answer, &path) {
-                let header = told.header;
-                *told = RangeResponse { header, ..found };
+        for (path, response) in older {
+            if let Some(placeholder) = range_at(&mut answer, &path) {
+                let header = placeholder.header;
+                *placeholder = RangeResponse { header, ..response };
             }
         }
         answer.header = self.header(at);
         Ok(answer)
     }
 
-    /// Reads them in both branches, and leaves in their places what costs the primary next to nothing.
+    /// Reads the ranges at older revisions in both branches, and replaces each with a range that is cheap for the
+    /// primary.
     async fn read_older(
         &self,
-        asker: &Asker,
-        asked: &mut TxnRequest,
+        caller: &EtcdCaller,
+        req: &mut TxnRequest,
     ) -> Result<Vec<(Path, RangeResponse)>, Status> {
-        // The primary says why, and nothing is read for it.
-        if older_ranges(asked, &[]).is_empty() || check_transaction(asked).is_err() {
+        // Nothing is read for an invalid transaction. The primary reports the error.
+        if older_ranges(req, &[]).is_empty() || check_transaction(req).is_err() {
             return Ok(Vec::new());
         }
         let (mut older, mut bytes) = (Vec::new(), 0);
-        for (path, range) in older_ranges(asked, &[]) {
-            match self.read_range(asker, range.clone()).await {
-                Ok(found) => {
-                    bytes += found.encoded_len();
-                    older.push((path, found));
+        for (path, range) in older_ranges(req, &[]) {
+            match self.read_range(caller, range.clone()).await {
+                Ok(response) => {
+                    bytes += response.encoded_len();
+                    older.push((path, response));
                     *range = RangeRequest {
                         key: range.key.clone(),
                         count_only: true,
                         ..RangeRequest::default()
                     };
                 }
-                // Refused only if its branch is chosen, also if the revision has come by then.
+                // The primary must refuse this range only if its branch is chosen, even if the revision exists by then.
                 Err(status) if status.message() == refusal::FUTURE_REVISION.text => {
                     range.revision = i64::MAX;
                 }
-                // The same where a client gave it up, which the primary knows. It does not know how far the log reaches.
+                // The primary likewise refuses a revision that a client compacted. It does not know how far back the
+                // log reaches, so a trimmed log is an error here.
                 Err(status) if status.message() == refusal::COMPACTED.text => {
-                    let head = self.head(&asker.who).await;
+                    let head = self.head(&caller.identity).await;
                     if !head.is_ok_and(|head| range.revision < head.compacted) {
                         return Err(status);
                     }
@@ -85,33 +90,33 @@ impl EtcdServer {
 }
 
 fn older_ranges<'a>(
-    asked: &'a mut TxnRequest,
-    before: &[(bool, usize)],
+    req: &'a mut TxnRequest,
+    parent: &[(bool, usize)],
 ) -> Vec<(Path, &'a mut RangeRequest)> {
-    let mut found = Vec::new();
-    for (is_success, ops) in [(true, &mut asked.success), (false, &mut asked.failure)] {
-        for (place, op) in ops.iter_mut().enumerate() {
-            let path = || [before, &[(is_success, place)]].concat();
+    let mut ranges = Vec::new();
+    for (is_success, ops) in [(true, &mut req.success), (false, &mut req.failure)] {
+        for (index, op) in ops.iter_mut().enumerate() {
+            let path = || [parent, &[(is_success, index)]].concat();
             match &mut op.request {
-                Some(Op::RequestRange(range)) if range.revision > 0 => found.push((path(), range)),
-                Some(Op::RequestTxn(inner)) => found.extend(older_ranges(inner, &path())),
+                Some(Op::RequestRange(range)) if range.revision > 0 => ranges.push((path(), range)),
+                Some(Op::RequestTxn(inner)) => ranges.extend(older_ranges(inner, &path())),
                 _ => {}
             }
         }
     }
-    found
+    ranges
 }
 
-/// `None`: its branch was not chosen.
+/// Returns the range response at `path`, or `None` if its branch was not chosen.
 fn range_at<'a>(
     answer: &'a mut TxnResponse,
     path: &[(bool, usize)],
 ) -> Option<&'a mut RangeResponse> {
-    let ((is_success, place), rest) = path.split_first()?;
+    let ((is_success, index), rest) = path.split_first()?;
     if answer.succeeded != *is_success {
         return None;
     }
-    match answer.responses.get_mut(*place)?.response.as_mut()? {
+    match answer.responses.get_mut(*index)?.response.as_mut()? {
         OpResponse::ResponseRange(range) => Some(range),
         OpResponse::ResponseTxn(inner) => range_at(inner, rest),
         _ => None,

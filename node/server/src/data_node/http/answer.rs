@@ -1,5 +1,5 @@
-//! What a call came to: an HTTP status, and a document as the commands print it with `-o json`. An error has the reason that gRPC's
-//! ErrorInfo has.
+//! HTTP responses: a status, and the JSON document that the commands print with `-o json`. An error has the same reason
+//! code as gRPC's ErrorInfo.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -9,22 +9,22 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use tonic::Status;
 use understudy_client::{Explained, Found, Object, Outcome, RequestId, Written};
-use understudy_ports::json;
-use understudy_ports::share::BOUND;
 use understudy_proto::failure::{Code, Failure, Reason};
 use understudy_proto::v1;
-use understudy_protocol::shard::forwarding::needs_another_id;
+use understudy_protocol::shard::forwarding::needs_new_id;
+use understudy_runtime::share::BOUND;
+use understudy_wire::json;
 
-/// A call that failed.
+/// The error response of a call.
 #[derive(Debug)]
-pub struct Refused {
+pub struct ApiError {
     status: StatusCode,
     failure: Failure,
-    /// Under which a write may be sent again.
+    /// The request id under which a write may be retried.
     request_id: Option<String>,
 }
 
-/// docs/http.md has the same table.
+/// Maps a failure to an HTTP status. docs/http.md has the same table.
 fn status_of(failure: &Failure) -> StatusCode {
     match failure.reason.code() {
         _ if failure.reason == Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
@@ -42,44 +42,45 @@ fn status_of(failure: &Failure) -> StatusCode {
     }
 }
 
-impl Refused {
-    /// What HTTP has a status of its own for.
-    pub fn with_status(status: StatusCode, failure: Failure) -> Refused {
-        Refused {
+impl ApiError {
+    /// Creates an error with an explicit HTTP status.
+    pub fn with_status(status: StatusCode, failure: Failure) -> ApiError {
+        ApiError {
             status,
             failure,
             request_id: None,
         }
     }
 
-    pub fn method() -> Refused {
-        let why = "this path has other methods; /openapi.json lists them";
+    pub fn method_not_allowed() -> ApiError {
+        let why = "this path does not allow this method; /openapi.json lists its methods";
         let failure = Failure::no(Reason::Unimplemented, why);
-        Refused::with_status(StatusCode::METHOD_NOT_ALLOWED, failure)
+        ApiError::with_status(StatusCode::METHOD_NOT_ALLOWED, failure)
     }
 
-    pub fn of_request(self, id: RequestId) -> Refused {
-        Refused {
+    pub fn with_request_id(self, id: RequestId) -> ApiError {
+        ApiError {
             request_id: Some(id.to_string()),
             ..self
         }
     }
 
-    /// Adjusts `applied` to what the gateway knows about earlier attempts. `is_callers_id`: the caller chose the request id.
-    pub fn for_request(self, is_callers_id: bool) -> Refused {
+    /// Adjusts the failure's `applied` field, which says whether the request ran. If the caller chose the request id
+    /// (`is_callers_id`), an earlier attempt that this node never saw may have run.
+    pub fn for_request(self, is_callers_id: bool) -> ApiError {
         let failure = match is_callers_id {
             true => self.failure.for_callers_id(),
             false => self.failure.for_request(false),
         };
-        Refused { failure, ..self }
+        ApiError { failure, ..self }
     }
 
-    /// Another client id may do better.
-    pub fn is_about_client(&self) -> bool {
-        needs_another_id(&self.failure)
+    /// Returns whether the request may succeed under another client id.
+    pub fn needs_new_client_id(&self) -> bool {
+        needs_new_id(&self.failure)
     }
 
-    /// The cluster's time, where it was told.
+    /// Returns the cluster's time, if the error includes it.
     pub fn table_time_ms(&self) -> Option<u64> {
         self.failure.metadata.get("table_time_ms")?.parse().ok()
     }
@@ -93,30 +94,30 @@ impl Refused {
     }
 }
 
-impl From<Failure> for Refused {
-    fn from(failure: Failure) -> Refused {
-        Refused::with_status(status_of(&failure), failure)
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> ApiError {
+        ApiError::with_status(status_of(&failure), failure)
     }
 }
 
-impl From<Status> for Refused {
-    fn from(status: Status) -> Refused {
+impl From<Status> for ApiError {
+    fn from(status: Status) -> ApiError {
         let failure = Failure::from_status(&status);
         let failure = failure.unwrap_or_else(|| {
-            // Not a word of ours: nothing is known.
+            // The status is not one of our failures, so the outcome is unknown.
             Failure::unknown(Reason::Internal, status.message())
         });
-        Refused::from(failure)
+        ApiError::from(failure)
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.status, Json(self.document())).into_response()
     }
 }
 
-pub fn found(key: &[u8], answer: &Found) -> (StatusCode, Json<Value>) {
+pub fn read_response(key: &[u8], answer: &Found) -> (StatusCode, Json<Value>) {
     let object = answer.objects.first().and_then(Option::as_ref);
     let status = match object {
         Some(_) => StatusCode::OK,
@@ -125,8 +126,8 @@ pub fn found(key: &[u8], answer: &Found) -> (StatusCode, Json<Value>) {
     (status, Json(json::found_json(key, object, answer)))
 }
 
-/// A condition that did not hold is an outcome, and repeated as such.
-pub fn written(written: &Written) -> (StatusCode, Json<Value>) {
+/// Builds the response to a write. A failed condition is an outcome too, and a retry returns the same outcome.
+pub fn write_response(written: &Written) -> (StatusCode, Json<Value>) {
     let status = match written.outcome {
         _ if written.declined.is_some() => StatusCode::PRECONDITION_FAILED,
         Outcome::Applied(_) => StatusCode::OK,
@@ -136,20 +137,20 @@ pub fn written(written: &Written) -> (StatusCode, Json<Value>) {
     (status, Json(json::written_json(written)))
 }
 
-/// `page_token`: where the next page begins; null: that was the last one.
-pub fn page(page: v1::ScanResponse, keys_only: bool) -> (StatusCode, Json<Value>) {
-    let shown = |object: v1::Object| match keys_only {
+/// Builds the response to a scan. `page_token` is the start of the next page, or null on the last page.
+pub fn scan_response(page: v1::ScanResponse, keys_only: bool) -> (StatusCode, Json<Value>) {
+    let to_json = |object: v1::Object| match keys_only {
         true => json!({ "key": json::to_json(&object.key) }),
         false => json::object_json(&Object::from(object)),
     };
-    let objects: Vec<Value> = page.objects.into_iter().map(shown).collect();
+    let objects: Vec<Value> = page.objects.into_iter().map(to_json).collect();
     let next = Some(page.page_token).filter(|token| !token.is_empty());
     let next = next.map(|token| URL_SAFE_NO_PAD.encode(token));
     let document = json!({ "objects": objects, "page_token": next });
     (StatusCode::OK, Json(document))
 }
 
-pub fn explained(
+pub fn outcome_response(
     id: RequestId,
     explained: &Explained,
     look_only: bool,
@@ -158,7 +159,7 @@ pub fn explained(
     let status = match (explained.traces.found.is_empty(), never_runs) {
         (false, _) => StatusCode::OK,
         (true, true) => StatusCode::NOT_FOUND,
-        // It may yet run, or come back.
+        // The request may still run, or return as an orphan after a failover.
         (true, false) => StatusCode::ACCEPTED,
     };
     (status, Json(json::explained_json(id, explained)))

@@ -1,6 +1,7 @@
-//! Who calls, as the gRPC services know it: the same connection, certificate and headers.
+//! The caller of an HTTP request, as the gRPC services see it: the same connection, certificate and headers. Also
+//! refuses cross-site and DNS rebinding requests from browsers.
 
-use super::answer::Refused;
+use super::answer::ApiError;
 use axum::extract::FromRequestParts;
 use axum::http::header::{ACCEPT_LANGUAGE, HOST};
 use axum::http::request::Parts;
@@ -8,9 +9,9 @@ use axum::http::{Extensions, HeaderMap};
 use std::net::Ipv4Addr;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
-use understudy_ports::access::Who;
-use understudy_ports::tls;
 use understudy_proto::failure::Failure;
+use understudy_runtime::access::Principal;
+use understudy_runtime::tls;
 
 #[derive(Clone, Debug)]
 pub struct Caller {
@@ -19,22 +20,25 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Whose the sessions are that it opens. Empty: nobody's.
+    /// Returns the owner of the sessions that this caller opens, or an empty string for an anonymous caller.
     pub fn owner(&self) -> String {
-        let who = self.extensions.get::<Who>();
-        who.and_then(Who::owner).unwrap_or_default().to_string()
+        let identity = self.extensions.get::<Principal>();
+        identity
+            .and_then(Principal::owner)
+            .unwrap_or_default()
+            .to_string()
     }
 
-    /// The call of a service.
-    pub fn asks<T>(self, message: T) -> Request<T> {
+    /// Wraps a message in a gRPC request from this caller.
+    pub fn request<T>(self, message: T) -> Request<T> {
         Request::from_parts(self.metadata, self.extensions, message)
     }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
-    type Rejection = Refused;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, Refused> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, ApiError> {
         if !parts.method.is_safe() {
             check_site(&parts.headers)?;
         }
@@ -56,37 +60,38 @@ fn is_plain_and_local(connection: &tls::Caller) -> bool {
     local && !connection.is_encrypted()
 }
 
-/// A page in a browser may send a POST without a body to any host, with the certificate of whoever reads it. Browsers tell where it
-/// comes from, at least to this machine and over TLS.
+/// Refuses cross-site requests. A web page can send a POST without a body to any host, with the client certificate of
+/// its visitor. Browsers report the request's origin, at least to localhost and over TLS.
 fn check_site(headers: &HeaderMap) -> Result<(), Failure> {
     let site = headers.get("sec-fetch-site");
     match site.is_some_and(|site| site == "cross-site") {
         true => Err(Failure::field(
             "Sec-Fetch-Site",
-            "pages of other sites change nothing here",
+            "writes from pages of other sites are refused",
         )),
         false => Ok(()),
     }
 }
 
-/// A page in a browser may ask the host that it came from. Whoever made it can have that name lead to this machine afterwards, and
-/// so read and write what only this machine's programs reach. Browsers then still send the name.
+/// Refuses DNS rebinding. A web page may call the host that it came from. Its author can later point that name at this
+/// machine, and so read and write data that only local programs should reach. The browser then still sends the name in
+/// `Host`.
 ///
-/// Programs may use any name, such as that of this machine, or of a proxy on it. Browsers are known by their languages: a page can
-/// change that header, but not leave it out.
+/// Programs may use any name, such as that of this machine or of a local proxy. A browser is recognised by
+/// `Accept-Language`: a page can change that header, but not omit it.
 fn check_host(headers: &HeaderMap) -> Result<(), Failure> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    match headers.contains_key(ACCEPT_LANGUAGE) && host.is_some_and(is_of_elsewhere) {
+    match headers.contains_key(ACCEPT_LANGUAGE) && host.is_some_and(is_public_name) {
         true => Err(Failure::field(
             "Host",
-            "browsers on this machine ask the node as localhost or by an address; the header Host has another name",
+            "a browser on this machine has to reach the node as localhost or by an IP address; the header Host has another name",
         )),
         false => Ok(()),
     }
 }
 
-/// Names without a dot, and localhost, are nobody's on the Internet.
-fn is_of_elsewhere(host: &str) -> bool {
+/// Returns whether the host could be a name on the Internet. IP addresses, names without a dot, and localhost are not.
+fn is_public_name(host: &str) -> bool {
     let name = host.split_once(':').map_or(host, |(name, _)| name);
     let is_address = host.starts_with('[') || name.parse::<Ipv4Addr>().is_ok();
     name.contains('.') && !is_address && !name.ends_with(".localhost")
@@ -97,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_refused_and_programs_are_not() {
+    fn web_pages_are_refused_and_programs_are_not() {
         let headers = |pairs: &[(&'static str, &str)]| {
             let pairs = pairs.iter();
             let pairs = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
@@ -112,9 +117,9 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_the_internet_does_not_reach_a_node_on_its_readers_machine() {
+    fn only_internet_names_count_as_public() {
         for host in ["evil.example:7420", "1.2.3.4.evil.example"] {
-            assert!(is_of_elsewhere(host), "{host}");
+            assert!(is_public_name(host), "{host}");
         }
         for host in [
             "localhost:7420",
@@ -124,7 +129,7 @@ mod tests {
             "a.localhost",
             "node-1:7420",
         ] {
-            assert!(!is_of_elsewhere(host), "{host}");
+            assert!(!is_public_name(host), "{host}");
         }
     }
 }

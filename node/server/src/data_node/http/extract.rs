@@ -1,6 +1,6 @@
-//! The parts of a request as axum finds them. What is wrong with one is told as every error is.
+//! Extractors that wrap axum's, and report an invalid request in this API's error format.
 
-use super::answer::Refused;
+use super::answer::ApiError;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
@@ -12,11 +12,12 @@ use serde::de::DeserializeOwned;
 use std::error::Error;
 use std::time::Duration;
 use tonic::Status;
-use understudy_ports::progress::Progress;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{HTTP_WAIT_MS_MAX, PUBLIC_MESSAGE_BYTES_MAX};
+use understudy_runtime::progress::Progress;
 
-/// A body has to bring this much in every [`HTTP_WAIT_MS_MAX`]. A slow link does, and a client that only holds a request open does not.
+/// The minimum progress of a body in every [`HTTP_WAIT_MS_MAX`]. A slow link achieves it, and a client that only holds
+/// a request open does not.
 const BODY_PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 
 /// The values in the path.
@@ -24,9 +25,9 @@ const BODY_PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 pub struct Path<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
-    type Rejection = Refused;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Path<T>, Refused> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Path<T>, ApiError> {
         match extract::Path::from_request_parts(parts, state).await {
             Ok(extract::Path(values)) => Ok(Path(values)),
             Err(why) => Err(Failure::field("path", why.body_text()).into()),
@@ -34,14 +35,14 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The parameters after the question mark. One that does not exist is refused.
+/// The query parameters. An unknown parameter is refused.
 #[derive(Debug)]
 pub struct Params<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
-    type Rejection = Refused;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Params<T>, Refused> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Params<T>, ApiError> {
         match Query::try_from_uri(&parts.uri) {
             Ok(Query(values)) => Ok(Params(values)),
             Err(why) => Err(Failure::field("query", why.body_text()).into()),
@@ -49,22 +50,23 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// Lists, objects and commas of a body. The smallest values take a hundred times as much memory as text, so 5 MiB of them would take
-/// half a gigabyte. A thousand operations have less than 10,000.
-const MARKS_MAX: usize = 64 * 1024;
+/// The maximum number of lists, objects and commas in a body. The smallest values take a hundred times as much memory
+/// parsed as in text, so 5 MiB of them would take half a gigabyte. A thousand operations need fewer than 10,000.
+const VALUES_MAX: usize = 64 * 1024;
 
-/// A JSON body no larger than a message. It has to say that it is JSON: pages in browsers may then not send it to other hosts.
+/// A JSON body no larger than a gRPC message. The content type has to be JSON, which browsers do not let a page send to
+/// other hosts.
 #[derive(Debug)]
 pub struct Body<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequest<S> for Body<T> {
-    type Rejection = Refused;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Body<T>, Refused> {
+    async fn from_request(request: Request, state: &S) -> Result<Body<T>, ApiError> {
         let length = request.headers().get(CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
         if let Some(length) = length.filter(|length| *length > PUBLIC_MESSAGE_BYTES_MAX) {
-            // Who asks before he sends it need not send it.
+            // Refuse before reading, so that a client that waits for `100 Continue` need not send the body.
             return Err(too_large(length).into());
         }
         let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
@@ -74,52 +76,52 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequest<S> for Body<T> {
         let reading = Bytes::from_request(Request::from_parts(parts.clone(), body), state);
         let reading = progress.unless_stalled(limit, BODY_PROGRESS_BYTES_MIN, reading);
         let Ok(text) = reading.await else {
-            return Err(Refused::with_status(
+            return Err(ApiError::with_status(
                 StatusCode::REQUEST_TIMEOUT,
-                Failure::field("body", "the body did not come in time"),
+                Failure::field("body", "the body did not arrive in time"),
             ));
         };
-        let text = text.map_err(|why| refused(&why.into()))?;
-        if marks(&text) > MARKS_MAX {
-            let why = format!("the body has more than {MARKS_MAX} values");
+        let text = text.map_err(|why| from_rejection(&why.into()))?;
+        if count_values(&text) > VALUES_MAX {
+            let why = format!("the body has more than {VALUES_MAX} values");
             let failure = Failure::no(Reason::TooLarge, why).with("field", "body");
-            return Err(failure.with("limit", MARKS_MAX.to_string()).into());
+            return Err(failure.with("limit", VALUES_MAX.to_string()).into());
         }
         let request = Request::from_parts(parts, text.into());
         let Json(body) = Json::from_request(request, state)
             .await
-            .map_err(|why| refused(&why))?;
+            .map_err(|why| from_rejection(&why))?;
         Ok(Body(body))
     }
 }
 
-/// What stands before or between values, outside of texts.
-fn marks(json: &[u8]) -> usize {
-    let (mut marks, mut in_text, mut escaped) = (0, false, false);
+/// Estimates the number of values, by counting opening brackets, opening braces and commas outside of strings.
+fn count_values(json: &[u8]) -> usize {
+    let (mut count, mut in_string, mut escaped) = (0, false, false);
     for byte in json {
         match byte {
             _ if escaped => escaped = false,
-            b'\\' => escaped = in_text,
-            b'"' => in_text = !in_text,
-            b'{' | b'[' | b',' if !in_text => marks += 1,
+            b'\\' => escaped = in_string,
+            b'"' => in_string = !in_string,
+            b'{' | b'[' | b',' if !in_string => count += 1,
             _ => {}
         }
     }
-    marks
+    count
 }
 
-fn refused(why: &JsonRejection) -> Refused {
+fn from_rejection(why: &JsonRejection) -> ApiError {
     if why.status() == StatusCode::PAYLOAD_TOO_LARGE {
         return too_large(PUBLIC_MESSAGE_BYTES_MAX + 1).into();
     }
-    told_within(why).unwrap_or_else(|| {
+    own_error_in(why).unwrap_or_else(|| {
         let failure = Failure::field("body", why.body_text());
-        Refused::with_status(why.status(), failure)
+        ApiError::with_status(why.status(), failure)
     })
 }
 
-/// What this process itself said of the body while it came, such as that its client sends too much.
-fn told_within(error: &(dyn Error + 'static)) -> Option<Refused> {
+/// Finds an error that this process raised while the body was arriving, such as that the client sends too much.
+fn own_error_in(error: &(dyn Error + 'static)) -> Option<ApiError> {
     let mut next = Some(error);
     while let Some(cause) = next {
         if let Some(status) = cause.downcast_ref::<Status>() {
@@ -139,8 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_counted_outside_of_texts() {
-        let count = |json: &str| marks(json.as_bytes());
+    fn values_are_counted_outside_of_strings() {
+        let count = |json: &str| count_values(json.as_bytes());
         assert_eq!(count(r#"{"ops": [{"key": "a"}, {"key": "b"}]}"#), 5);
         assert_eq!(count(r#"{"value": "[{,\"[{,\\"}"#), 1);
         assert_eq!(count(r#"[[],[]]"#), 4);

@@ -1,27 +1,27 @@
-//! Request ids for writes whose callers name none: this node then writes as one client for each name that calls, as any program does. A
-//! session is nobody else's than whose it was at first.
+//! Generates request ids for HTTP writes that have none. The node acts as one ordinary client for each caller name,
+//! because a session belongs to the caller that opened it.
 //!
-//! Callers see these ids, and one may count on from there as if the client were his. The write of somebody else that then got the same
-//! number would be taken for a repetition. So numbers are left out, at random.
+//! Callers see these ids, and one of them might continue the sequence as if the client id were its own. Another write
+//! that then got the same number would be mistaken for a retry. So sequence numbers advance in random steps.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use understudy_ports::clock;
 use understudy_proto::{ClientId, RequestId, Sequence};
+use understudy_runtime::clock;
 
-/// Beyond so many names everybody gets a new client.
+/// The maximum number of caller names. At the limit, all callers get new client ids.
 const NAMES_MAX: usize = 4_096;
-/// Numbers between two ids. There are enough for 2^44 writes.
-const LEFT_OUT_MAX: u32 = 1 << 20;
+/// The maximum step between two sequence numbers, which leaves enough numbers for 2^44 writes.
+const STEP_MAX: u32 = 1 << 20;
 
 #[derive(Debug, Default)]
 pub struct Ids {
-    /// The last one that was given, by the name of whom it was given to.
+    /// The last request id of each caller name.
     last: Mutex<HashMap<Box<str>, RequestId>>,
 }
 
 impl Ids {
-    /// `owner`: who calls, empty where nobody knows.
+    /// Returns the next request id for the caller `owner`, which is empty for an anonymous caller.
     pub fn take(&self, owner: &str) -> RequestId {
         let mut names = self.last.lock();
         if names.len() >= NAMES_MAX && !names.contains_key(owner) {
@@ -29,22 +29,23 @@ impl Ids {
         }
         let last = names
             .entry(owner.into())
-            .or_insert_with(|| none_of_new_client(clock::unix_ms()));
-        last.sequence.0 += 1 + u64::from(rand::random::<u32>() % LEFT_OUT_MAX);
+            .or_insert_with(|| new_client(clock::unix_ms()));
+        last.sequence.0 += 1 + u64::from(rand::random::<u32>() % STEP_MAX);
         *last
     }
 
-    /// The cluster ended this client, or does not take it. Whoever hears that second finds another already.
+    /// Replaces a client id that the cluster has ended or refuses. Does nothing if a concurrent request has replaced it
+    /// already.
     pub fn replace(&self, owner: &str, refused: ClientId, table_time_ms: Option<u64>) {
         let mut names = self.last.lock();
         let last = names.get_mut(owner);
         if let Some(last) = last.filter(|last| last.client == refused) {
-            *last = none_of_new_client(table_time_ms.unwrap_or_else(clock::unix_ms));
+            *last = new_client(table_time_ms.unwrap_or_else(clock::unix_ms));
         }
     }
 }
 
-fn none_of_new_client(time_ms: u64) -> RequestId {
+fn new_client(time_ms: u64) -> RequestId {
     RequestId {
         client: ClientId::from_parts(time_ms, rand::random()),
         sequence: Sequence(0),

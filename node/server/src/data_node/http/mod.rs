@@ -1,22 +1,18 @@
-//! The store over HTTP, with JSON, on the port that serves gRPC: a call becomes the message that the gRPC service takes, and goes to
-//! that service. docs/http.md is the contract, and `openapi.json` the same for programs.
+//! The HTTP/JSON API, on the same port as gRPC. Each call is converted to a gRPC message and passed to the gRPC
+//! service. docs/http.md is the contract, and `openapi.json` is its machine-readable form.
 //!
-//! It decides nothing. Limits, forwarding, request ids and errors are those of the services.
+//! This layer decides nothing. Limits, forwarding, request ids and errors are those of the services.
 
 mod answer;
-mod asked;
 mod caller;
 mod extract;
 mod ids;
+mod params;
 mod watch;
 
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
-use answer::Refused;
-use asked::{
-    ReadParams, RequestParams, ScanParams, TransactionBody, TransactionParams, WatchParams,
-    WriteParams,
-};
+use answer::ApiError;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::map_response;
@@ -26,6 +22,10 @@ use axum::{Json, Router};
 pub use caller::Caller;
 use extract::{Body, Params, Path};
 use ids::Ids;
+use params::{
+    ReadParams, RequestParams, ScanParams, TransactionBody, TransactionParams, WatchParams,
+    WriteParams,
+};
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::v1::request_log_server::RequestLog;
 
-/// The services that answer.
+/// The gRPC services behind the HTTP API.
 #[derive(Clone, Debug)]
 pub struct Services {
     objects: ObjectsServer,
@@ -58,21 +58,21 @@ impl Services {
             router = router.route(path, methods);
         }
         router
-            .method_not_allowed_fallback(|| async { Refused::method() })
+            .method_not_allowed_fallback(|| async { ApiError::method_not_allowed() })
             .layer(DefaultBodyLimit::max(PUBLIC_MESSAGE_BYTES_MAX))
-            .layer(map_response(for_now))
+            .layer(map_response(forbid_caching))
             .with_state(self)
     }
 }
 
-/// Some proxies would else keep answers for a day, and give them to others.
-async fn for_now(mut answer: Response) -> Response {
-    let never = HeaderValue::from_static("no-store");
-    answer.headers_mut().insert(header::CACHE_CONTROL, never);
+/// Forbids caching. Some proxies would otherwise keep responses for a day, and serve them to other clients.
+async fn forbid_caching(mut answer: Response) -> Response {
+    let no_store = HeaderValue::from_static("no-store");
+    answer.headers_mut().insert(header::CACHE_CONTROL, no_store);
     answer
 }
 
-/// A key may have slashes, written as they are.
+/// Returns all routes. A key may contain unescaped slashes.
 fn routes() -> [(&'static str, MethodRouter<Services>); 6] {
     [
         ("/openapi.json", get(openapi)),
@@ -85,7 +85,7 @@ fn routes() -> [(&'static str, MethodRouter<Services>); 6] {
         ("/v1/{namespace}/watch", get(watch)),
         (
             "/v1/{namespace}/requests/{request_id}",
-            get(look_for_request).post(settle_request),
+            get(look_up_request).post(settle_request),
         ),
     ]
 }
@@ -96,8 +96,8 @@ async fn openapi() -> Response {
     ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }
 
-/// What a call comes to: a status and a document.
-type Answer = Result<(StatusCode, Json<Value>), Refused>;
+/// The result of a call: an HTTP status and a JSON document.
+type Answer = Result<(StatusCode, Json<Value>), ApiError>;
 
 async fn read(
     State(services): State<Services>,
@@ -106,10 +106,10 @@ async fn read(
     Params(params): Params<ReadParams>,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
-    let asked = params.message(namespace, key.clone())?;
-    let answer = services.objects.read(caller.asks(asked)).await?;
+    let req = params.message(namespace, key.clone())?;
+    let answer = services.objects.read(caller.request(req)).await?;
     let answer = Found::from_wire(answer.into_inner());
-    Ok(answer::found(&key, &answer))
+    Ok(answer::read_response(&key, &answer))
 }
 
 async fn scan(
@@ -119,9 +119,9 @@ async fn scan(
     Params(params): Params<ScanParams>,
 ) -> Answer {
     let keys_only = params.keys_only;
-    let asked = params.message(namespace)?;
-    let page = services.objects.scan(caller.asks(asked)).await?;
-    Ok(answer::page(page.into_inner(), keys_only))
+    let req = params.message(namespace)?;
+    let page = services.objects.scan(caller.request(req)).await?;
+    Ok(answer::scan_response(page.into_inner(), keys_only))
 }
 
 async fn put(
@@ -132,9 +132,9 @@ async fn put(
     Body(object): Body<Map<String, Value>>,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
-    let ops = asked::put(&key, object)?;
-    let (id, asked) = params.message(namespace, key, ops)?;
-    services.write(caller, id, asked).await
+    let ops = params::put(&key, object)?;
+    let (id, req) = params.message(namespace, key, ops)?;
+    services.write(caller, id, req).await
 }
 
 async fn delete(
@@ -144,9 +144,9 @@ async fn delete(
     Params(params): Params<WriteParams>,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
-    let ops = asked::delete(&key);
-    let (id, asked) = params.message(namespace, key, ops)?;
-    services.write(caller, id, asked).await
+    let ops = params::delete(&key);
+    let (id, req) = params.message(namespace, key, ops)?;
+    services.write(caller, id, req).await
 }
 
 async fn transaction(
@@ -156,47 +156,47 @@ async fn transaction(
     Params(params): Params<TransactionParams>,
     Body(lines): Body<TransactionBody>,
 ) -> Answer {
-    let (id, asked) = params.message(namespace, lines)?;
-    services.write(caller, id, asked).await
+    let (id, req) = params.message(namespace, lines)?;
+    services.write(caller, id, req).await
 }
 
 impl Services {
-    /// `id`: that of the caller. Without one this node draws it.
+    /// Executes a write under the caller's request id, or under one that this node generates.
     async fn write(
         &self,
         caller: Caller,
         id: Option<RequestId>,
-        asked: v1::ExecuteRequest,
+        req: v1::ExecuteRequest,
     ) -> Answer {
         if let Some(id) = id {
-            let answer = self.attempt(caller, id, asked).await;
+            let answer = self.attempt(caller, id, req).await;
             return answer.map_err(|refused| refused.for_request(true));
         }
         let owner = caller.owner();
         let id = self.ids.take(&owner);
-        let answer = match self.attempt(caller.clone(), id, asked.clone()).await {
-            // Nothing was sent under this id before, so nothing ran. Where the request was passed on twice, the second refusal has another
-            // reason.
-            Err(refused) if refused.is_about_client() => {
+        let answer = match self.attempt(caller.clone(), id, req.clone()).await {
+            // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
+            // sent the request twice, the refusal would have another reason.
+            Err(refused) if refused.needs_new_client_id() => {
                 self.ids.replace(&owner, id.client, refused.table_time_ms());
-                self.attempt(caller, self.ids.take(&owner), asked).await
+                self.attempt(caller, self.ids.take(&owner), req).await
             }
             answer => answer,
         };
         answer.map_err(|refused| refused.for_request(false))
     }
 
-    async fn attempt(&self, caller: Caller, id: RequestId, asked: v1::ExecuteRequest) -> Answer {
-        let asked = v1::ExecuteRequest {
-            request_id: Some(understudy_ports::wire::request_id(id)),
-            ..asked
+    async fn attempt(&self, caller: Caller, id: RequestId, req: v1::ExecuteRequest) -> Answer {
+        let req = v1::ExecuteRequest {
+            request_id: Some(understudy_wire::request_id(id)),
+            ..req
         };
-        let answer = self.objects.execute(caller.asks(asked)).await;
+        let answer = self.objects.execute(caller.request(req)).await;
         let written = answer
-            .map_err(Refused::from)
+            .map_err(ApiError::from)
             .and_then(|answer| Ok(Written::from_wire(answer.into_inner(), id)?));
-        let written = written.map_err(|refused| refused.of_request(id))?;
-        Ok(answer::written(&written))
+        let written = written.map_err(|refused| refused.with_request_id(id))?;
+        Ok(answer::write_response(&written))
     }
 
     async fn outcome(
@@ -206,10 +206,10 @@ impl Services {
         params: &RequestParams,
         look_only: bool,
     ) -> Answer {
-        let id = asked::request_id(&id)?;
-        let mut request = caller.asks(v1::GetOutcomeRequest {
+        let id = params::request_id(&id)?;
+        let mut request = caller.request(v1::GetOutcomeRequest {
             namespace,
-            request_id: Some(understudy_ports::wire::request_id(id)),
+            request_id: Some(understudy_wire::request_id(id)),
             shard: params.shard,
             look_only,
             ..v1::GetOutcomeRequest::default()
@@ -219,12 +219,12 @@ impl Services {
         }
         let answer = self.request_log.get_outcome(request).await?;
         let explained = Explained::from(answer.into_inner());
-        Ok(answer::explained(id, &explained, look_only))
+        Ok(answer::outcome_response(id, &explained, look_only))
     }
 }
 
-/// Changes nothing, as a GET has to: the request may still run.
-async fn look_for_request(
+/// Looks up a request's outcome without side effects, as a GET must. The request may still run.
+async fn look_up_request(
     State(services): State<Services>,
     caller: Caller,
     Path(path): Path<(String, String)>,
@@ -233,7 +233,7 @@ async fn look_for_request(
     services.outcome(caller, path, &params, true).await
 }
 
-/// What nobody has never runs from now on.
+/// Looks up a request's outcome, and fences the id: a request that no server has seen never runs from now on.
 async fn settle_request(
     State(services): State<Services>,
     caller: Caller,
@@ -248,18 +248,18 @@ async fn watch(
     caller: Caller,
     Path(namespace): Path<String>,
     Params(params): Params<WatchParams>,
-) -> Result<Response, Refused> {
+) -> Result<Response, ApiError> {
     let progress = params.progress;
-    let asked = params.message(namespace)?;
-    let told = services.objects.watch(caller.asks(asked)).await?;
-    Ok(watch::events(told.into_inner(), progress))
+    let req = params.message(namespace)?;
+    let stream = services.objects.watch(caller.request(req)).await?;
+    Ok(watch::events(stream.into_inner(), progress))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
-    use understudy_ports::access::calls::{Needs, needs};
+    use understudy_runtime::access::calls::{Needs, needs};
 
     #[test]
     fn the_openapi_file_has_the_paths_that_are_served() {
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_served_here_is_asked_for_by_its_service() {
+    fn access_to_every_data_path_is_checked_by_its_service() {
         let openapi: Value = serde_json::from_str(OPENAPI).unwrap();
         for path in openapi["paths"].as_object().unwrap().keys() {
             let expected = match path.as_str() {

@@ -1,8 +1,8 @@
-//! A watch as server-sent events: each has the JSON that `understudy watch -o json` prints.
+//! A watch as server-sent events. Each event has the JSON that `understudy watch -o json` prints.
 //!
-//! Who does not read ends his watch, also where his connection answers pings.
+//! The watch ends if the client stops reading, even if its connection still responds to pings.
 
-use super::answer::Refused;
+use super::answer::ApiError;
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
@@ -14,64 +14,64 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use understudy_client::Event;
-use understudy_ports::json::event_json;
 use understudy_proto::limits::HTTP_WAIT_MS_MAX;
 use understudy_proto::v1;
+use understudy_wire::json::event_json;
 
-/// Events that are written and not taken yet.
-const EVENTS_WAITING: usize = 16;
+/// The number of events that are buffered for the client.
+const EVENT_BUFFER: usize = 16;
 
 type Out = mpsc::Sender<Result<sse::Event, Infallible>>;
 
-/// `progress`: also tells how far each shard was looked through, while nothing changes.
+/// Streams the watch's events. With `progress`, the stream also reports each shard's position while nothing changes.
 pub fn events(
     watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Send + Unpin + 'static,
     progress: bool,
 ) -> Response {
-    let (out, events) = mpsc::channel(EVENTS_WAITING);
+    let (out, events) = mpsc::channel(EVENT_BUFFER);
     let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
-    tokio::spawn(tell(watch, progress, limit, out));
+    tokio::spawn(forward(watch, progress, limit, out));
     let events = Sse::new(ReceiverStream::new(events));
     events.keep_alive(KeepAlive::new()).into_response()
 }
 
-async fn tell(
+async fn forward(
     mut watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Unpin,
     progress: bool,
     limit: Duration,
     out: Out,
 ) {
     loop {
-        let told = tokio::select! {
-            told = watch.next() => told,
+        let next = tokio::select! {
+            next = watch.next() => next,
             () = out.closed() => return,
         };
-        let (document, goes_on) = match told {
-            Some(Ok(message)) => (shown(message, progress), true),
+        let (document, has_more) = match next {
+            Some(Ok(message)) => (to_document(message, progress), true),
             Some(Err(status)) => (Some(error(status)), false),
             None => return,
         };
         if let Some(document) = document {
             let event = sse::Event::default().data(document.to_string());
-            let taken = timeout(limit, out.send(Ok(event))).await;
-            if !matches!(taken, Ok(Ok(()))) {
+            let sent = timeout(limit, out.send(Ok(event))).await;
+            if !matches!(sent, Ok(Ok(()))) {
                 return;
             }
         }
-        if !goes_on {
+        if !has_more {
             return;
         }
     }
 }
 
-fn shown(message: v1::WatchResponse, progress: bool) -> Option<Value> {
+fn to_document(message: v1::WatchResponse, progress: bool) -> Option<Value> {
     let event = Event::from_wire(message)?;
-    let wanted = progress || !matches!(event, Event::Progress(_));
-    wanted.then(|| event_json(&event))
+    let is_included = progress || !matches!(event, Event::Progress(_));
+    is_included.then(|| event_json(&event))
 }
 
 fn error(status: Status) -> Value {
-    let mut document = Refused::from(status).document();
+    let mut document = ApiError::from(status).document();
     document["event"] = json!("error");
     document
 }
@@ -88,24 +88,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_that_nobody_reads_ends() {
-        let (out, mut events) = mpsc::channel(EVENTS_WAITING);
+    async fn watch_ends_if_the_client_does_not_read() {
+        let (out, mut events) = mpsc::channel(EVENT_BUFFER);
         let endless = futures::stream::repeat_with(gap);
-        tell(endless, false, Duration::from_millis(20), out).await;
+        forward(endless, false, Duration::from_millis(20), out).await;
         let mut left = 0;
         while events.recv().await.is_some() {
             left += 1;
         }
-        assert_eq!(left, EVENTS_WAITING);
+        assert_eq!(left, EVENT_BUFFER);
     }
 
     #[tokio::test]
     async fn an_error_is_the_last_event() {
-        let (out, mut events) = mpsc::channel(EVENTS_WAITING);
+        let (out, mut events) = mpsc::channel(EVENT_BUFFER);
         let failure = Failure::no(Reason::Stopping, "this node is stopping");
-        let told = [gap(), Err(failure.into()), gap()];
-        tell(
-            futures::stream::iter(told),
+        let messages = [gap(), Err(failure.into()), gap()];
+        forward(
+            futures::stream::iter(messages),
             false,
             Duration::from_secs(60),
             out,

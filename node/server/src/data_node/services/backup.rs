@@ -1,4 +1,5 @@
-//! The `Backup` service of a data node: its copies for backups, each as it is at one moment, and the way back (`restore.rs`).
+//! The `Backup` service of a data node: streams a consistent snapshot of a replica for a backup, and accepts restores
+//! (`restore.rs`).
 
 use super::restore;
 use crate::data_node::node::Node;
@@ -8,7 +9,6 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::wire::saved::{log_end, shard_part};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{BACKUP_STREAMS_MAX, COPY_CHUNK_BYTES_MAX};
@@ -17,29 +17,30 @@ use understudy_proto::v1::{
     PrepareRestoreRequest, ReadOrphansRequest, ReadShardRequest, RestoreResponse,
     RestoreShardRequest, ShardPart,
 };
-use understudy_protocol::saved::{OfShard, SavedPart};
+use understudy_protocol::saved::{SavedPart, SavedShardPart};
 use understudy_protocol::shard::ReadLevel;
+use understudy_wire::saved::{log_end, shard_part};
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
 pub struct BackupServer {
     node: Arc<Node>,
-    /// For each stream a thread reads, and the store keeps what is written over.
-    places: Arc<Semaphore>,
+    /// Limits concurrent streams, because each one occupies a thread and makes the store keep overwritten data.
+    permits: Arc<Semaphore>,
 }
 
 impl BackupServer {
     pub fn new(node: Arc<Node>) -> BackupServer {
         BackupServer {
             node,
-            places: Arc::new(Semaphore::new(BACKUP_STREAMS_MAX)),
+            permits: Arc::new(Semaphore::new(BACKUP_STREAMS_MAX)),
         }
     }
 
-    /// Held as long as somebody reads.
-    fn place(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        self.places.clone().try_acquire_owned().map_err(|_| {
-            let why = format!("{BACKUP_STREAMS_MAX} backups read from this node; ask again later");
+    /// Returns a permit, which is held for as long as the stream is read.
+    fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        self.permits.clone().try_acquire_owned().map_err(|_| {
+            let why = format!("{BACKUP_STREAMS_MAX} backups read from this node; retry later");
             Failure::no(Reason::Overloaded, why)
         })
     }
@@ -56,48 +57,46 @@ impl Backup for BackupServer {
         &self,
         request: Request<ReadShardRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let asked = request.into_inner();
-        let namespace = self.node.new_namespace(&asked.namespace).await?;
-        let shard = namespace.shard(asked.shard).ok_or_else(|| {
+        let req = request.into_inner();
+        let namespace = self.node.resolve_namespace(&req.namespace).await?;
+        let shard = namespace.shard(req.shard).ok_or_else(|| {
             let shards = namespace.shards;
             let why = format!("the namespace has {shards} shards, numbered from 0");
             Failure::field("shard", why)
         })?;
-        let since = asked
-            .since
-            .map(|since| log_end(since, asked.since_checksum));
-        let place = self.place()?;
+        let since = req.since.map(|since| log_end(since, req.since_checksum));
+        let permit = self.acquire_permit()?;
         let view = self.node.host.view(shard, ReadLevel::Primary).await;
         let view = view.map_err(|failure| self.node.with_primary(shard, failure))?;
-        let least = view.report.durable;
-        let read = self.node.stream_store(move |database, take| {
-            let _place = place;
-            // The copy may have been deleted since, or another primary cut something off: then the stream breaks off, and is asked
-            // for again.
-            let mut take = |(shard, part)| has_at_least(&part, least) && take((shard, part));
-            database.save_copy(shard, since, COPY_CHUNK_BYTES_MAX, &mut take)
+        let min_end = view.report.durable;
+        let receiver = self.node.stream_store(move |database, emit| {
+            let _permit = permit;
+            // The replica may have been deleted since, or truncated under another primary. The stream then ends early,
+            // and the client retries.
+            let mut emit = |(shard, part)| has_at_least(&part, min_end) && emit((shard, part));
+            database.save_copy(shard, since, COPY_CHUNK_BYTES_MAX, &mut emit)
         });
-        Ok(parts(read))
+        Ok(parts(receiver))
     }
 
     async fn read_orphans(
         &self,
         _: Request<ReadOrphansRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let place = self.place()?;
-        let read = self.node.stream_store(move |database, take| {
-            let _place = place;
-            database.save_orphans(COPY_CHUNK_BYTES_MAX, take)
+        let permit = self.acquire_permit()?;
+        let receiver = self.node.stream_store(move |database, emit| {
+            let _permit = permit;
+            database.save_orphans(COPY_CHUNK_BYTES_MAX, emit)
         });
-        Ok(parts(read))
+        Ok(parts(receiver))
     }
 
     async fn prepare_restore(
         &self,
         request: Request<PrepareRestoreRequest>,
     ) -> Result<Response<RestoreResponse>, Status> {
-        let asked = request.into_inner().restore;
-        Ok(Response::new(restore::prepare(&self.node, asked).await?))
+        let req = request.into_inner().restore;
+        Ok(Response::new(restore::prepare(&self.node, req).await?))
     }
 
     async fn restore_shard(
@@ -109,15 +108,17 @@ impl Backup for BackupServer {
     }
 }
 
-fn has_at_least(part: &SavedPart, least: LogPosition) -> bool {
+fn has_at_least(part: &SavedPart, min_end: LogPosition) -> bool {
     match part {
-        SavedPart::Head(head) => head.end.position >= least,
+        SavedPart::Head(head) => head.end.position >= min_end,
         _ => true,
     }
 }
 
-fn parts(read: tokio::sync::mpsc::Receiver<Result<OfShard, Failure>>) -> Response<Parts> {
-    let parts = ReceiverStream::new(read);
+fn parts(
+    receiver: tokio::sync::mpsc::Receiver<Result<SavedShardPart, Failure>>,
+) -> Response<Parts> {
+    let parts = ReceiverStream::new(receiver);
     let parts = parts.map(|part| part.map(shard_part).map_err(Status::from));
     Response::new(Box::pin(parts))
 }

@@ -1,8 +1,9 @@
-//! The `Inventory` service of a data node, and the call of it: what a store holds, for new managers after the old were lost.
+//! The `Inventory` service of a data node, and its client. An inventory lists the contents of a store, from which new
+//! managers rebuild their tables after the old managers were lost.
 //!
-//! While no manager takes the registration it is all that the node serves.
+//! Until a manager accepts the node's registration, the node serves only this service.
 
-use crate::data_node::inventory::Holder;
+use crate::data_node::inventory::InventorySource;
 use crate::data_node::node::{Node, stopping, store_failure};
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
@@ -13,9 +14,6 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
-use understudy_ports::identity::{Channel, MemberId, OwnId, ServerId};
-use understudy_ports::listening::{self, Listener};
-use understudy_ports::stop::{Stop, Stopper, stopper};
 use understudy_proto::ClusterId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::inventory_client::InventoryClient;
@@ -25,24 +23,27 @@ use understudy_proto::v1::inventory_server::{
 use understudy_proto::v1::{InventoryPart, InventoryRequest};
 use understudy_protocol::control::message;
 use understudy_protocol::tables::recovery::Inventory;
+use understudy_runtime::identity::{Channel, MemberId, OwnId, ServerId};
+use understudy_runtime::listening::{self, Listener};
+use understudy_runtime::stop::{Stop, Stopper, stopper};
 
 const PART_BYTES: usize = 1024 * 1024;
-/// A registration that is taken at once needs no such server.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// For connections that are open when the node's own services take the port over.
-const END_LIMIT: Duration = Duration::from_millis(500);
+/// The delay before the temporary server starts. A registration that succeeds at once needs no such server.
+const START_DELAY: Duration = Duration::from_millis(500);
+/// The time that open connections get to finish when the node's regular services take over the port.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub struct InventoryServer {
-    holder: Holder,
-    /// `None`: the process has opened no copy yet.
+    source: InventorySource,
+    /// `None` while the process has not opened any replica.
     node: Option<Arc<Node>>,
 }
 
 impl InventoryServer {
     pub(crate) fn new(node: Arc<Node>) -> InventoryServer {
         InventoryServer {
-            holder: node.holder.clone(),
+            source: node.inventory_source.clone(),
             node: Some(node),
         }
     }
@@ -55,21 +56,22 @@ impl InventoryService for InventoryServer {
     type TakeStream = Parts;
 
     async fn take(&self, request: Request<InventoryRequest>) -> Result<Response<Parts>, Status> {
-        let asked = ClusterId::from_slice(&request.into_inner().cluster_id);
-        let asked = asked.ok_or_else(|| Failure::field("cluster_id", "cluster_id has 16 bytes"))?;
-        if self.holder.cluster.is_some_and(|here| here != asked) {
-            let why = "this node is of another cluster";
+        let cluster = ClusterId::from_slice(&request.into_inner().cluster_id);
+        let cluster =
+            cluster.ok_or_else(|| Failure::field("cluster_id", "cluster_id has 16 bytes"))?;
+        if self.source.cluster.is_some_and(|own| own != cluster) {
+            let why = "this node belongs to another cluster";
             return Err(Failure::no(Reason::NotAllowed, why).into());
         }
-        let holder = self.holder.clone();
-        let reading = tokio::task::spawn_blocking(move || holder.inventory());
-        let read = reading.await.map_err(|_| stopping())?;
-        let mut read = read.map_err(|error| store_failure(&error))?;
+        let source = self.source.clone();
+        let reading = tokio::task::spawn_blocking(move || source.inventory());
+        let inventory = reading.await.map_err(|_| stopping())?;
+        let mut inventory = inventory.map_err(|error| store_failure(&error))?;
         if let Some(node) = &self.node {
             let reports: BTreeMap<_, _> = node.host.reports().await.into_iter().collect();
-            read.leave_out_deleted(|shard| Some(reports.get(&shard)?.position));
+            inventory.mask_deleted(|shard| Some(reports.get(&shard)?.position));
         }
-        let mut rest = Bytes::from(message::encode(&read));
+        let mut rest = Bytes::from(message::encode(&inventory));
         let mut parts = Vec::new();
         while !rest.is_empty() {
             let part = rest.split_to(rest.len().min(PART_BYTES));
@@ -79,34 +81,34 @@ impl InventoryService for InventoryServer {
     }
 }
 
-/// Serves the inventory on the internal port until the node's own services take it over.
+/// Serves the inventory on the internal port until the node's regular services take over the port.
 #[derive(Debug)]
-pub(crate) struct UntilRegistered {
+pub(crate) struct TemporaryServer {
     stopper: Stopper,
     serving: JoinHandle<()>,
 }
 
-impl UntilRegistered {
+impl TemporaryServer {
     pub(crate) fn start(
         port: &Listener,
         connections_max: usize,
-        holder: Holder,
-    ) -> UntilRegistered {
+        source: InventorySource,
+    ) -> TemporaryServer {
         let (stopper, stop) = stopper();
-        // The same socket under another descriptor: connections that come later are the node's.
+        // This duplicates the socket's descriptor, so the socket stays open for the regular services afterwards.
         let shared = port.try_clone();
         let serving = tokio::spawn(async move {
             match shared {
-                Ok(port) => serve(port, connections_max, holder, stop).await,
-                Err(error) => tracing::warn!(%error, "the inventory is not served"),
+                Ok(port) => serve(port, connections_max, source, stop).await,
+                Err(error) => tracing::warn!(%error, "inventory service failed to start"),
             }
         });
-        UntilRegistered { stopper, serving }
+        TemporaryServer { stopper, serving }
     }
 
     pub(crate) async fn end(mut self) {
         self.stopper.stop();
-        if tokio::time::timeout(END_LIMIT, &mut self.serving)
+        if tokio::time::timeout(STOP_TIMEOUT, &mut self.serving)
             .await
             .is_err()
         {
@@ -115,30 +117,30 @@ impl UntilRegistered {
     }
 }
 
-async fn serve(port: Listener, connections_max: usize, holder: Holder, stop: Stop) {
+async fn serve(port: Listener, connections_max: usize, source: InventorySource, stop: Stop) {
     tokio::select! {
-        () = tokio::time::sleep(PATIENCE) => {}
+        () = tokio::time::sleep(START_DELAY) => {}
         () = stop.wait() => return,
     }
     let own = ServerId {
-        cluster: holder.cluster,
-        member: holder.node.map(MemberId::Node),
+        cluster: source.cluster,
+        member: source.node.map(MemberId::Node),
     };
-    let port = port.identified(OwnId::new(move || own));
-    let routes = Routes::new(Served::new(InventoryServer { holder, node: None }));
+    let port = port.with_own_id(OwnId::new(move || own));
+    let routes = Routes::new(Served::new(InventoryServer { source, node: None }));
     let served = listening::serve(listening::server(), routes, port, connections_max, stop);
     if let Err(error) = served.await {
-        tracing::warn!(%error, "the inventory is not served any more");
+        tracing::warn!(%error, "inventory service failed");
     }
 }
 
-/// Asks the node at the other end. An error tells a person why there is no answer.
-pub async fn ask(
+/// Fetches the inventory of the node behind `channel`. The error is a message for the operator.
+pub async fn fetch(
     channel: Channel,
     cluster: ClusterId,
     limit: Duration,
 ) -> Result<Inventory, String> {
-    let asked = async {
+    let download = async {
         let request = InventoryRequest {
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
         };
@@ -152,21 +154,21 @@ pub async fn ask(
         }
         Ok::<_, Status>(bytes)
     };
-    let bytes = match tokio::time::timeout(limit, asked).await {
+    let bytes = match tokio::time::timeout(limit, download).await {
         Ok(Ok(bytes)) => bytes,
-        Ok(Err(status)) => return Err(in_words(&status)),
+        Ok(Err(status)) => return Err(describe_error(&status)),
         Err(_) => return Err("it does not answer in time".to_string()),
     };
     message::decode(&bytes).map_err(|why| format!("its answer cannot be read: {why}"))
 }
 
-fn in_words(status: &Status) -> String {
+fn describe_error(status: &Status) -> String {
     match (status.code(), Failure::from_status(status)) {
         (Code::Unimplemented, _) => {
-            "it is no data node, or of a version that cannot tell: stop it and start it with this one"
+            "it is not a data node, or too old to report its inventory: restart it with this version"
                 .to_string()
         }
         (_, Some(failure)) => failure.message,
-        (_, None) => format!("it is not reached: {}", status.message()),
+        (_, None) => format!("it is unreachable: {}", status.message()),
     }
 }

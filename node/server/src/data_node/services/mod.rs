@@ -1,4 +1,5 @@
-//! A data node's gRPC services: each decodes, checks bounds, hands over to the shards, and encodes the answer.
+//! A data node's gRPC services. Each one decodes a request, checks its limits, passes it to the shards and encodes the
+//! response.
 
 pub mod backup;
 pub mod distribution;

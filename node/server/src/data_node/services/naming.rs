@@ -1,4 +1,5 @@
-//! `Naming` on a data node: routes from the tables that the node follows. The rest of the service is the managers'.
+//! The `Naming` service of a data node, which serves routes from the node's cached tables. Only managers serve the
+//! other methods.
 
 use crate::data_node::node::Node;
 use std::pin::Pin;
@@ -7,15 +8,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use understudy_ports::access::who;
-use understudy_ports::wire::tables::addresses;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::KNOWN_NODES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::naming_server::Naming;
+use understudy_runtime::access::principal_of;
+use understudy_wire::tables::addresses;
 
-/// How often a watch of routes looks at the tables.
-const LOOK: Duration = Duration::from_millis(50);
+/// The interval at which a route watch polls the tables.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -31,18 +32,18 @@ impl RoutesServer {
     }
 }
 
-fn route(node: &Node, asked: &v1::RouteRequest) -> Result<v1::RouteResponse, Failure> {
-    if asked.namespace.is_empty() {
-        // Only whom to ask later.
+fn route(node: &Node, request: &v1::RouteRequest) -> Result<v1::RouteResponse, Failure> {
+    if request.namespace.is_empty() {
+        // Without a namespace, the response only lists servers for later requests.
         let directory = node.directory.read();
         return Ok(v1::RouteResponse {
             revision: directory.revision.0,
             managers: directory.managers(),
-            nodes: addresses(directory.nodes().take(KNOWN_NODES_MAX), &asked.site),
+            nodes: addresses(directory.nodes().take(KNOWN_NODES_MAX), &request.site),
             ..v1::RouteResponse::default()
         });
     }
-    let namespace = node.namespace(&asked.namespace)?;
+    let namespace = node.namespace(&request.namespace)?;
     let directory = node.directory.read();
     let mut response = v1::RouteResponse {
         namespace_id: namespace.id.0,
@@ -64,11 +65,11 @@ fn route(node: &Node, asked: &v1::RouteRequest) -> Result<v1::RouteResponse, Fai
             secondaries: entry.secondaries.iter().map(|copy| copy.node.0).collect(),
         });
     }
-    response.nodes = addresses(directory.nodes(), &asked.site);
+    response.nodes = addresses(directory.nodes(), &request.site);
     Ok(response)
 }
 
-fn elsewhere<T>() -> Result<Response<T>, Status> {
+fn managers_only<T>() -> Result<Response<T>, Status> {
     let message = "data nodes answer routes only; ask a manager";
     Err(Failure::no(Reason::Unimplemented, message).into())
 }
@@ -79,10 +80,10 @@ impl Naming for RoutesServer {
         &self,
         request: Request<v1::RouteRequest>,
     ) -> Result<Response<v1::RouteResponse>, Status> {
-        who(&request)?.check(request.get_ref())?;
-        let asked = request.into_inner();
-        self.node.look_for_namespace(&asked.namespace).await;
-        Ok(Response::new(route(&self.node, &asked)?))
+        principal_of(&request)?.check(request.get_ref())?;
+        let request = request.into_inner();
+        self.node.wait_for_namespace(&request.namespace).await;
+        Ok(Response::new(route(&self.node, &request)?))
     }
 
     type WatchRoutesStream = Out<v1::RouteResponse>;
@@ -91,21 +92,21 @@ impl Naming for RoutesServer {
         &self,
         request: Request<v1::RouteRequest>,
     ) -> Result<Response<Self::WatchRoutesStream>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check_while_open(asked.clone())?;
-        self.node.new_namespace(&asked.namespace).await?;
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check_while_open(request.clone())?;
+        self.node.resolve_namespace(&request.namespace).await?;
         let (out, stream) = mpsc::channel(2);
         let node = self.node.clone();
         tokio::spawn(async move {
-            let mut known = asked.revision;
-            let mut shown: Option<v1::RouteResponse> = None;
+            let mut revision_seen = request.revision;
+            let mut last_sent: Option<v1::RouteResponse> = None;
             while !out.is_closed() {
                 let revision = node.directory.read().revision.0;
-                if revision > known {
-                    known = revision;
-                    let answer = route(&node, &asked);
-                    let same = match (&answer, &shown) {
+                if revision > revision_seen {
+                    revision_seen = revision;
+                    let answer = route(&node, &request);
+                    let same = match (&answer, &last_sent) {
                         (Ok(new), Some(old)) => {
                             (&new.shards, &new.nodes, &new.managers)
                                 == (&old.shards, &old.nodes, &old.managers)
@@ -113,14 +114,14 @@ impl Naming for RoutesServer {
                         _ => false,
                     };
                     if !same {
-                        shown = answer.as_ref().ok().cloned();
+                        last_sent = answer.as_ref().ok().cloned();
                         let failed = answer.is_err();
                         if out.send(answer.map_err(Status::from)).await.is_err() || failed {
                             return;
                         }
                     }
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -130,28 +131,28 @@ impl Naming for RoutesServer {
         &self,
         _: Request<v1::LookupRequest>,
     ) -> Result<Response<v1::LookupResponse>, Status> {
-        elsewhere()
+        managers_only()
     }
 
     async fn bind(
         &self,
         _: Request<v1::BindRequest>,
     ) -> Result<Response<v1::BindResponse>, Status> {
-        elsewhere()
+        managers_only()
     }
 
     async fn unbind(
         &self,
         _: Request<v1::UnbindRequest>,
     ) -> Result<Response<v1::UnbindResponse>, Status> {
-        elsewhere()
+        managers_only()
     }
 
     async fn list_bindings(
         &self,
         _: Request<v1::ListBindingsRequest>,
     ) -> Result<Response<v1::ListBindingsResponse>, Status> {
-        elsewhere()
+        managers_only()
     }
 
     type WatchStream = Out<v1::NamingWatchResponse>;
@@ -160,6 +161,6 @@ impl Naming for RoutesServer {
         &self,
         _: Request<v1::NamingWatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        elsewhere()
+        managers_only()
     }
 }

@@ -1,7 +1,8 @@
-//! The internal services of a data node: messages from other copies, and seals from the managers' leader.
+//! The internal services of a data node. They receive messages from other replicas, and calls from the managers'
+//! leader, such as seals and hand-overs of the primary role.
 //!
-//! A call of another cluster or for another node is refused; a message that does not decode ends its stream, and the
-//! sender begins a new one.
+//! A call for another cluster or node is refused. A message that fails to decode ends its stream, and the sender opens
+//! a new one.
 
 use crate::data_node::arrivals::StreamMeter;
 use crate::data_node::node::{Node, store_failure};
@@ -9,9 +10,6 @@ use crate::peers::Joiner;
 use futures::stream::{BoxStream, try_unfold};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::clock;
-use understudy_ports::wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
-use understudy_ports::wire::peer;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::peer_server::Peer;
 use understudy_proto::v1::replica_server::Replica;
@@ -20,7 +18,7 @@ use understudy_proto::v1::{ControlRequest, ControlResponse, DeliverEnd, PeerBatc
 use understudy_proto::{ClusterId, CopyId, NodeId, StoreId};
 use understudy_protocol::control::Arrival;
 use understudy_protocol::control::describe::{
-    DescribeAnswer, DescribeRequest, DescribedCopy, LogEnd, beyond,
+    DescribeAnswer, DescribeRequest, DescribedCopy, LogEnd, list_beyond,
 };
 use understudy_protocol::control::leaving::Stage;
 use understudy_protocol::control::message::{
@@ -28,8 +26,11 @@ use understudy_protocol::control::message::{
 };
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::store::Stored;
+use understudy_runtime::clock;
+use understudy_wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
+use understudy_wire::peer;
 
-/// The service that other nodes deliver to.
+/// The service that receives replication messages from other nodes.
 #[derive(Debug)]
 pub struct ReplicationServer {
     node: Arc<Node>,
@@ -39,8 +40,10 @@ pub struct ReplicationServer {
 struct Incoming {
     node: Arc<Node>,
     batches: Streaming<PeerBatch>,
+    /// Reassembles messages that the sender split into parts.
     joiner: Joiner,
     from: Option<NodeId>,
+    /// Records the arrival of the sender's traffic.
     meter: Option<Arc<StreamMeter>>,
 }
 
@@ -67,12 +70,13 @@ impl Incoming {
         }
     }
 
-    /// Takes batches until one asks for a receipt. `None`: the stream has ended.
+    /// Processes batches until one requests a receipt, which tells the sender how far its batches were received.
+    /// Returns `None` when the stream has ended.
     async fn next_receipt(&mut self) -> Result<Option<PeerReceipt>, Status> {
         while let Some(batch) = self.batches.message().await? {
             self.from = Some(NodeId(batch.from_node));
             let number = batch.receipt;
-            self.take(batch)?;
+            self.on_batch(batch)?;
             if number != 0 {
                 return Ok(Some(PeerReceipt { number }));
             }
@@ -80,7 +84,7 @@ impl Incoming {
         Ok(None)
     }
 
-    fn take(&mut self, batch: PeerBatch) -> Result<(), Status> {
+    fn on_batch(&mut self, batch: PeerBatch) -> Result<(), Status> {
         let malformed = |why: &str| Status::from(Failure::field("messages", why));
         check_cluster(&self.node, &batch.cluster_id)?;
         if batch.to_node != self.node.me.node.0 {
@@ -94,19 +98,19 @@ impl Incoming {
             node: NodeId(batch.from_node),
             store,
         };
-        // It may have heard of the level before this node.
-        let level = FeatureLevel::told(batch.feature_level);
+        // The sender may have learned of a new feature level before this node did.
+        let level = FeatureLevel::from_wire(batch.feature_level);
         self.node.database.raise_feature_level(level);
-        let stage = Stage::told(batch.stop_stage);
-        self.node.others_that_stop.heard(from.node, stage);
+        let stage = Stage::from_wire(batch.stop_stage);
+        self.node.stopping_peers.on_stage(from.node, stage);
         let mut messages = Vec::with_capacity(batch.messages.len());
-        let mut taken = Ok(());
-        for sent in batch.messages {
-            let whole = self.joiner.join(sent);
-            match whole.and_then(|whole| whole.map(|it| peer::decode(from, it)).transpose()) {
+        let mut result = Ok(());
+        for part in batch.messages {
+            let joined = self.joiner.join(part);
+            match joined.and_then(|joined| joined.map(|it| peer::decode(from, it)).transpose()) {
                 Ok(message) => messages.extend(message),
                 Err(why) => {
-                    taken = Err(malformed(why.0));
+                    result = Err(malformed(why.0));
                     break;
                 }
             }
@@ -118,9 +122,10 @@ impl Incoming {
             };
             meter.on_batch(from.node, arrival);
         }
-        // Those before it are as good as if they had come alone: the batch holds the pulses of all shards.
+        // Messages before a malformed one are still delivered, because the batch carries the replication heartbeats of
+        // all shards.
         self.node.host.deliver(from.node, messages);
-        taken
+        result
     }
 }
 
@@ -156,7 +161,7 @@ impl Peer for ReplicationServer {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Some(from) = self.from {
-            self.node.others_that_stop.fell_silent(from);
+            self.node.stopping_peers.on_disconnect(from);
         }
     }
 }
@@ -176,14 +181,14 @@ impl Replica for ReplicaServer {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         check_managers(&self.node, &request)?;
-        let asked: SealRequest = decode(&request)?;
-        check_process(&self.node, asked.to)?;
-        let sealing = asked.seals.into_iter().map(|seal| async move {
-            let (claim, grace) = (seal.claim(), seal.grace(asked.longest));
+        let payload: SealRequest = decode(&request)?;
+        check_process(&self.node, payload.to)?;
+        let seal_calls = payload.seals.into_iter().map(|seal| async move {
+            let (claim, grace) = (seal.claim(), seal.grace(payload.longest));
             let sealed = self.node.host.seal(claim, grace).await;
             (claim, SealOutcome::of(sealed))
         });
-        let seals = futures::future::join_all(sealing).await;
+        let seals = futures::future::join_all(seal_calls).await;
         respond(message::encode(&SealAnswer {
             from: self.node.me,
             seals,
@@ -197,15 +202,15 @@ impl Replica for ReplicaServer {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         check_managers(&self.node, &request)?;
-        let asked: HandOverRequest = decode(&request)?;
-        check_process(&self.node, asked.to)?;
-        let give_up_at = clock::now() + asked.limit;
-        let handing = asked.hand_overs.into_iter().map(|wanted| async move {
-            let sealed = self.node.host.hand_over(wanted, give_up_at).await?;
-            Some((wanted, HandOverOutcome::of(sealed)))
+        let payload: HandOverRequest = decode(&request)?;
+        check_process(&self.node, payload.to)?;
+        let deadline = clock::now() + payload.limit;
+        let calls = payload.hand_overs.into_iter().map(|hand_over| async move {
+            let sealed = self.node.host.hand_over(hand_over, deadline).await?;
+            Some((hand_over, HandOverOutcome::of(sealed)))
         });
-        let answered = futures::future::join_all(handing).await;
-        let hand_overs = answered.into_iter().flatten().collect();
+        let outcomes = futures::future::join_all(calls).await;
+        let hand_overs = outcomes.into_iter().flatten().collect();
         respond(message::encode(&HandOverAnswer {
             from: self.node.me,
             hand_overs,
@@ -218,11 +223,11 @@ impl Replica for ReplicaServer {
     ) -> Result<Response<ControlResponse>, Status> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
-        let asked: DescribeRequest = decode(&request)?;
-        check_process(&self.node, asked.to)?;
+        let payload: DescribeRequest = decode(&request)?;
+        check_process(&self.node, payload.to)?;
         respond(message::encode(&DescribeAnswer {
             from: self.node.me,
-            copy: describe(&self.node, asked).await?,
+            copy: describe(&self.node, payload).await?,
         }))
     }
 
@@ -232,39 +237,46 @@ impl Replica for ReplicaServer {
     ) -> Result<Response<ControlResponse>, Status> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
-        let theirs = request.managers.unwrap_or_default();
+        let caller_version = request.managers.unwrap_or_default();
         Ok(Response::new(ControlResponse {
             managers: self
                 .node
                 .managers
                 .known()
-                .newer_than(self.node.cluster, theirs),
+                .newer_than(self.node.cluster, caller_version),
             tables: from_seen_tables(self.node.managers.seen()),
             ..ControlResponse::default()
         }))
     }
 }
 
-/// `None`: there is no copy that can be read.
-async fn describe(node: &Node, asked: DescribeRequest) -> Result<Option<DescribedCopy>, Status> {
-    let Ok(view) = node.host.view_contents(asked.shard).await else {
+/// Describes the local replica's log. Returns `None` if there is no readable replica.
+async fn describe(node: &Node, request: DescribeRequest) -> Result<Option<DescribedCopy>, Status> {
+    let Ok(view) = node.host.view_contents(request.shard).await else {
         return Ok(None);
     };
     let (log, report) = (view.log, view.report);
-    let mine = LogEnd {
+    let log_end = LogEnd {
         last: report.durable,
         epoch_starts: log.epoch_starts,
     };
-    let own = mine.clone();
-    let read = node
+    let local_end = log_end.clone();
+    let result = node
         .read_store(move |database| {
             let stored: &dyn Stored = database;
-            beyond(stored, asked.shard, log.generation, log.base, &own, &asked)
+            list_beyond(
+                stored,
+                request.shard,
+                log.generation,
+                log.base,
+                &local_end,
+                &request,
+            )
         })
         .await?;
-    let beyond = read.map_err(|error| store_failure(&error))?;
+    let beyond = result.map_err(|error| store_failure(&error))?;
     Ok(Some(DescribedCopy {
-        log: mine,
+        log: log_end,
         promise: report.promise,
         complete: report.complete,
         orphans: report.orphans,
@@ -275,22 +287,23 @@ async fn describe(node: &Node, asked: DescribeRequest) -> Result<Option<Describe
 fn check_cluster(node: &Node, bytes: &[u8]) -> Result<(), Status> {
     match ClusterId::from_slice(bytes) {
         Some(cluster) if cluster == node.cluster => Ok(()),
-        Some(_) => Err(Failure::no(Reason::NotAllowed, "the call is of another cluster").into()),
+        Some(_) => Err(Failure::no(Reason::NotAllowed, "the call is from another cluster").into()),
         None => Err(Failure::field("cluster_id", "cluster_id has 16 bytes").into()),
     }
 }
 
-/// Managers of before a recovery lead nobody any more. One that does not say which tables it has is believed.
+/// Refuses calls from managers that a recovery has replaced. A call that does not state its tables' version is
+/// accepted.
 fn check_managers(node: &Node, request: &ControlRequest) -> Result<(), Status> {
-    let Some(theirs) = request.tables.map(to_seen_tables) else {
+    let Some(caller_tables) = request.tables.map(to_seen_tables) else {
         return Ok(());
     };
-    let seen = node.managers.seen().newest;
-    if theirs.newest.recovery >= seen.recovery {
+    let newest = node.managers.seen().newest;
+    if caller_tables.newest.recovery >= newest.recovery {
         return Ok(());
     }
-    let why = "the managers of this cluster were recovered, and the call is of one from before";
-    Err(with_seen_tables(Failure::no(Reason::NotAllowed, why), seen).into())
+    let why = "the managers of this cluster were recovered, and the call is from a manager that predates the recovery";
+    Err(with_seen_tables(Failure::no(Reason::NotAllowed, why), newest).into())
 }
 
 fn check_process(node: &Node, to: understudy_proto::ProcessId) -> Result<(), Status> {
@@ -299,7 +312,7 @@ fn check_process(node: &Node, to: understudy_proto::ProcessId) -> Result<(), Sta
     }
     Err(Failure::no(
         Reason::NotAllowed,
-        format!("the call is for {to}, here is {}", node.me),
+        format!("the call is for {to}, but this process is {}", node.me),
     )
     .into())
 }

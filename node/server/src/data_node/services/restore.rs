@@ -1,7 +1,7 @@
-//! What a restore does on a data node: it puts copies into the store before the managers' tables name them.
+//! The data node's part of a restore, which writes replicas into the store before the managers' tables assign them.
 //!
-//! Nobody is served from them until then. The shard's thread writes them, and refuses once a row names the shard here, so a restore
-//! that somebody forgot cannot write into what is in use.
+//! The replicas serve no requests until they are assigned. The shard's thread writes them, and refuses once the shard
+//! is assigned to this node. A forgotten restore therefore cannot overwrite data that is in use.
 
 use crate::data_node::node::{Node, store_failure};
 use bytes::Bytes;
@@ -9,108 +9,113 @@ use std::future::pending;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
-use understudy_ports::clock;
-use understudy_ports::wire::saved::to_saved_part;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{RestoreResponse, RestoreShardRequest};
 use understudy_proto::{LogPosition, Revision, ShardId};
 use understudy_protocol::codec::Malformed;
-use understudy_protocol::saved::{OfShard, Restoring, SavedPart, forget, restore_orphans};
+use understudy_protocol::saved::{
+    Restoring, SavedPart, SavedShardPart, delete_changes, restore_orphans,
+};
 use understudy_protocol::store::{StoreChange, StoreError, Stored};
+use understudy_runtime::clock;
+use understudy_wire::saved::to_saved_part;
 
-/// Orphans that are listed at once.
+/// The number of bytes of orphans per disk read.
 const ORPHANS_BYTES: usize = 1024 * 1024;
-/// Many times what the tables take from the managers to a node.
+/// The time limit for receiving newer tables, which is many times their usual delay.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Makes room for the restore, and ends those that began before. Asked again for the same one, it changes nothing: a call may come
-/// late, when shards are here.
+/// Clears the store for a restore, and supersedes earlier restores. A repeated call for the same restore changes
+/// nothing, because it may arrive late, after shards were restored.
 pub(super) async fn prepare(node: &Node, restore: u64) -> Result<RestoreResponse, Failure> {
     let mut newest = node.restore.write().await;
     if *newest == restore {
-        return Ok(here(node));
+        return Ok(base_response(node));
     }
     if *newest > restore {
-        return Err(overtaken());
+        return Err(superseded());
     }
     catch_up(node, Revision(restore)).await?;
     if node.directory.read().namespaces().next().is_some() {
         let why = "the cluster has namespaces, and a restore removes what a node has";
         return Err(Failure::no(Reason::NotAllowed, why));
     }
-    let held = node.read_store(|database| {
+    let stored = node.read_store(|database| {
         let shards = database.shards()?.into_iter();
-        let held = shards.map(|shard| Ok((shard, orphans(database, shard)?)));
-        held.collect::<Result<Vec<(ShardId, Vec<LogPosition>)>, StoreError>>()
+        let stored = shards.map(|shard| Ok((shard, orphans(database, shard)?)));
+        stored.collect::<Result<Vec<(ShardId, Vec<LogPosition>)>, StoreError>>()
     });
-    let held = held.await?.map_err(|error| store_failure(&error))?;
-    for (shard, orphans) in held {
-        node.host.restore(shard, forget(orphans)).await?;
+    let stored = stored.await?.map_err(|error| store_failure(&error))?;
+    for (shard, orphans) in stored {
+        node.host.restore(shard, delete_changes(orphans)).await?;
     }
     *newest = restore;
-    Ok(here(node))
+    Ok(base_response(node))
 }
 
-/// The restore is named by the revision at which it began. With those tables this node knows the feature level, too, and with all
-/// that their leader has now, whether a namespace is there.
+/// Waits until this node has the tables of `revision`, which identifies the restore and fixes the feature level. Also
+/// waits for the leader's current revision, which shows whether a namespace exists.
 async fn catch_up(node: &Node, revision: Revision) -> Result<(), Failure> {
     let caught_up = async {
         let Some(newest) = node.leader_revision.after(clock::now()).await else {
-            // The node stops.
+            // The node is stopping.
             return pending().await;
         };
         let revision = revision.max(newest);
         while node.directory.read().revision < revision {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    let behind = |_| {
-        let why = "this node does not have the tables of the restore yet; ask again";
+    let timed_out = |_| {
+        let why = "this node does not have the tables of the restore yet; retry";
         Failure::no(Reason::Starting, why)
     };
-    timeout(CATCH_UP_LIMIT, caught_up).await.map_err(behind)
+    timeout(CATCH_UP_LIMIT, caught_up).await.map_err(timed_out)
 }
 
 fn orphans(stored: &dyn Stored, shard: ShardId) -> Result<Vec<LogPosition>, StoreError> {
-    let mut found = Vec::new();
+    let mut positions = Vec::new();
     loop {
-        let page = stored.orphans(shard, found.last().copied(), ORPHANS_BYTES)?;
-        found.extend(page.items.iter().map(|orphan| orphan.record.pair));
+        let page = stored.orphans(shard, positions.last().copied(), ORPHANS_BYTES)?;
+        positions.extend(page.items.iter().map(|orphan| orphan.record.position));
         if page.done {
-            return Ok(found);
+            return Ok(positions);
         }
     }
 }
 
-/// Takes the parts of one shard, up to their end.
+/// Receives and stores the parts of one shard, up to the end marker.
 pub(super) async fn restore(
     node: &Node,
     mut parts: Streaming<RestoreShardRequest>,
 ) -> Result<RestoreResponse, Status> {
     let malformed = |why: Malformed| Failure::field("part", why.0);
     let (mut restoring, mut until_ms) = (None, None);
-    while let Some(sent) = parts.message().await? {
+    while let Some(message) = parts.message().await? {
         let newest = node.restore.read().await;
-        if *newest != sent.restore || sent.restore == 0 {
-            return Err(overtaken().into());
+        if *newest != message.restore || message.restore == 0 {
+            return Err(superseded().into());
         }
-        let part = sent.part.ok_or(Malformed("missing")).map_err(malformed)?;
+        let part = message
+            .part
+            .ok_or(Malformed("missing"))
+            .map_err(malformed)?;
         let (shard, part) = to_saved_part(part).map_err(malformed)?;
         if let SavedPart::Head(head) = &part {
             check_level(node, head.feature_level.0)?;
         }
-        until_ms = until_ms.or(Some(sent.until_ms).filter(|until_ms| *until_ms > 0));
+        until_ms = until_ms.or(Some(message.until_ms).filter(|until_ms| *until_ms > 0));
         let is_end = part == SavedPart::End;
         let log_bytes = node.log_bytes;
-        let changes = changes(&mut restoring, (shard, part), log_bytes, until_ms);
+        let changes = changes_for(&mut restoring, (shard, part), log_bytes, until_ms);
         let changes = changes.map_err(malformed)?;
         if !changes.is_empty() {
             node.host.restore(shard, changes).await?;
         }
-        while let Some(lacking) = restoring.take_if(|restoring| restoring.lacks()) {
-            let (held, changes) = hold(node, lacking).await?;
-            restoring = Some(held);
+        while let Some(unapplied) = restoring.take_if(|restoring| restoring.has_unapplied()) {
+            let (advanced, changes) = apply_log_step(node, unapplied).await?;
+            restoring = Some(advanced);
             if !changes.is_empty() {
                 node.host.restore(shard, changes).await?;
             }
@@ -119,29 +124,29 @@ pub(super) async fn restore(
             let restored = restoring.as_ref();
             return Ok(RestoreResponse {
                 objects: restored.map_or(0, Restoring::objects),
-                reaches_ms: restored.and_then(Restoring::reaches_ms).unwrap_or(0),
-                ..here(node)
+                reaches_ms: restored.and_then(Restoring::complete_until_ms).unwrap_or(0),
+                ..base_response(node)
             });
         }
     }
-    Err(Failure::field("part", "the parts broke off before their end").into())
+    Err(Failure::field("part", "the stream ended before the last part").into())
 }
 
-/// The objects take in what only the log has, as far as one step goes.
-async fn hold(
+/// A backup's log may have records that its objects do not reflect yet. Applies the next few of these records.
+async fn apply_log_step(
     node: &Node,
     mut restoring: Restoring,
 ) -> Result<(Restoring, Vec<StoreChange>), Failure> {
-    let held = node.read_store(move |database| {
-        let changes = restoring.hold(database)?;
+    let step = node.read_store(move |database| {
+        let changes = restoring.apply_records(database)?;
         Ok((restoring, changes))
     });
-    held.await?.map_err(|error| store_failure(&error))
+    step.await?.map_err(|error| store_failure(&error))
 }
 
-fn changes(
+fn changes_for(
     restoring: &mut Option<Restoring>,
-    (shard, part): OfShard,
+    (shard, part): SavedShardPart,
     log_bytes: u64,
     until_ms: Option<u64>,
 ) -> Result<Vec<StoreChange>, Malformed> {
@@ -151,14 +156,14 @@ fn changes(
             *restoring = Some(begun);
             Ok(changes)
         }
-        (part, Some(restoring)) if restoring.shard() == shard => restoring.take(part),
+        (part, Some(restoring)) if restoring.shard() == shard => restoring.add_part(part),
         (SavedPart::Orphans(orphans), None) => restore_orphans(orphans, until_ms),
         (SavedPart::End, None) => Ok(Vec::new()),
-        _ => Err(Malformed("a part that does not follow on the one before")),
+        _ => Err(Malformed("a part is out of order")),
     }
 }
 
-fn overtaken() -> Failure {
+fn superseded() -> Failure {
     Failure::no(
         Reason::NotAllowed,
         "the restore was not prepared on this process, or another one began since",
@@ -166,18 +171,18 @@ fn overtaken() -> Failure {
 }
 
 fn check_level(node: &Node, level: u32) -> Result<(), Failure> {
-    // The store has it with the next write, if not before.
-    let here = node.directory.read().settings().feature_level;
-    match level <= here.0 {
+    // The tables' level is sufficient, because the store adopts it with the next write at the latest.
+    let local = node.directory.read().settings().feature_level;
+    match level <= local.0 {
         true => Ok(()),
         false => Err(Failure::no(
             Reason::NotAllowed,
-            format!("the shard needs feature level {level}, and this node has {here}"),
+            format!("the shard needs feature level {level}, and this node has {local}"),
         )),
     }
 }
 
-fn here(node: &Node) -> RestoreResponse {
+fn base_response(node: &Node) -> RestoreResponse {
     RestoreResponse {
         node: node.me.node.0,
         store_id: Bytes::copy_from_slice(&node.me.store.to_bytes()),

@@ -1,4 +1,5 @@
-//! The `Usage` service of a data node: what a namespace is asked for here, what that takes, and how far other nodes are.
+//! The `Usage` service of a data node. It reports a namespace's load on this node, the resources used, and the
+//! round-trip times to other nodes.
 
 use crate::data_node::node::Node;
 use bytes::Bytes;
@@ -8,9 +9,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
-use understudy_ports::clock;
-use understudy_ports::identity::ServerId;
-use understudy_ports::machine::Machine;
 use understudy_proto::limits::ROUND_TRIP_NODES_MAX;
 use understudy_proto::v1::replica_client::ReplicaClient;
 use understudy_proto::v1::usage_server::Usage;
@@ -19,11 +17,14 @@ use understudy_proto::v1::{
 };
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::tables::NodeState;
+use understudy_runtime::clock;
+use understudy_runtime::identity::ServerId;
+use understudy_runtime::machine::Machine;
 
-/// Calls to each other node; the first one may have to connect, and a busy node answers late.
-const CALLS: usize = 5;
-/// For all calls to one node.
-const LIMIT: Duration = Duration::from_secs(3);
+/// The number of probe calls per node. The first call may have to connect, and a busy node responds late.
+const PROBES: usize = 5;
+/// The time limit for all probes of one node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -43,9 +44,9 @@ impl Usage for UsageServer {
         &self,
         request: Request<GetUsageRequest>,
     ) -> Result<Response<GetUsageResponse>, Status> {
-        let (node, asked) = (&self.node, request.into_inner());
-        let namespace = node.new_namespace(&asked.namespace).await?;
-        let round_trips = match asked.round_trips {
+        let (node, request) = (&self.node, request.into_inner());
+        let namespace = node.resolve_namespace(&request.namespace).await?;
+        let round_trips = match request.round_trips {
             true => round_trips(node).await,
             false => Vec::new(),
         };
@@ -82,7 +83,7 @@ impl Usage for UsageServer {
     }
 }
 
-/// To the other nodes that are up, all at once. One that does not answer is left out.
+/// Measures the round trips to the other nodes that are up, concurrently. Nodes that do not respond are omitted.
 async fn round_trips(node: &Node) -> Vec<RoundTrip> {
     let others: Vec<NodeId> = {
         let directory = node.directory.read();
@@ -92,29 +93,31 @@ async fn round_trips(node: &Node) -> Vec<RoundTrip> {
         let others = up.map(|other| other.id).filter(|id| *id != node.me.node);
         others.take(ROUND_TRIP_NODES_MAX).collect()
     };
-    let asking = others.into_iter().map(|other| async move {
-        let shortest = timeout(LIMIT, shortest(node, other)).await.ok()??;
+    let probes = others.into_iter().map(|other| async move {
+        let shortest = timeout(PROBE_TIMEOUT, min_round_trip(node, other))
+            .await
+            .ok()??;
         Some(RoundTrip {
             node: other.0,
             shortest_us: shortest.as_micros() as u64,
         })
     });
-    join_all(asking).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Of some calls that do next to nothing there. Nodes of the first release know them too.
-async fn shortest(node: &Node, other: NodeId) -> Option<Duration> {
+/// Returns the shortest time of several calls. The call is nearly free for the server, and exists in every release.
+async fn min_round_trip(node: &Node, other: NodeId) -> Option<Duration> {
     let address = node.directory.read().internal_address(other)?;
     let expected = ServerId::node(node.cluster, other);
     let mut stub = ReplicaClient::new(node.channels.get(&address, expected).ok()?);
-    let question = ControlRequest {
+    let probe = ControlRequest {
         cluster_id: Bytes::copy_from_slice(&node.cluster.to_bytes()),
         ..ControlRequest::default()
     };
     let mut shortest = None;
-    for _ in 0..CALLS {
+    for _ in 0..PROBES {
         let began = Instant::now();
-        stub.managers(question.clone()).await.ok()?;
+        stub.managers(probe.clone()).await.ok()?;
         let took = began.elapsed();
         shortest = Some(shortest.map_or(took, |known: Duration| known.min(took)));
     }

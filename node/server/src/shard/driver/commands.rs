@@ -1,51 +1,51 @@
-//! What arrives in the mailbox of a data thread becomes a step of one of its copies.
+//! Turns the commands in a data thread's mailbox into steps of its replicas.
 
-use super::restore::FIRST_RESTORED;
+use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply};
 use crate::shard::command::{ClientWrite, Command, ReadMode};
 use crate::shard::counts::ReadKind;
 use crate::shard::environment::{condition, lock};
 use tokio::sync::oneshot;
-use understudy_ports::clock;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message as control;
 use understudy_protocol::shard::effect::{self, Input, SealedCopy, SubscriberCall};
 use understudy_protocol::shard::message::Message;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::clock;
 use understudy_store::storage::{Report as StoreReport, State};
 
 impl Driver {
     pub(super) fn handle(&mut self, command: Command) {
         match command {
-            Command::Assign { shard, row } => self.assign(shard, row),
+            Command::Assign { shard, assignment } => self.assign(shard, assignment),
             Command::Write {
                 shard,
                 mut write,
                 mut responder,
             } => {
-                self.traced.begin(responder.taken_up());
-                let waiting = PendingReply::Write(responder, write.site.take(), self.now);
-                self.write(shard, write, waiting);
-                self.traced.begin(None);
+                self.traced.set_current(responder.on_dequeued());
+                let pending = PendingReply::Write(responder, write.site.take(), self.now);
+                self.write(shard, write, pending);
+                self.traced.set_current(None);
             }
             Command::Read {
                 shard,
                 keys,
-                wanted,
+                mode,
                 responder,
             } => {
-                let asked = ReadKind::from(&wanted);
-                match wanted {
+                let kind = ReadKind::from(&mode);
+                match mode {
                     ReadMode::Now(level) => {
                         let answer = self.read(shard, &keys, level);
-                        self.environment.counts.reads.note(asked, &answer);
+                        self.environment.counts.reads.record(kind, &answer);
                         responder.send(answer);
                     }
                     ReadMode::Fresh(freshness, deadline) => {
-                        let waiting = PendingReply::Read(responder, asked);
-                        self.fresh_read(shard, keys, freshness, deadline, waiting);
+                        let pending = PendingReply::Read(responder, kind);
+                        self.fresh_read(shard, keys, freshness, deadline, pending);
                     }
                 }
             }
@@ -53,17 +53,17 @@ impl Driver {
                 shard,
                 from,
                 message,
-            } => self.message(shard, from, message),
+            } => self.on_message(shard, from, message),
             Command::Seal {
-                wanted,
+                claim,
                 grace,
                 reply,
-            } => self.seal(wanted, grace, reply),
+            } => self.seal(claim, grace, reply),
             Command::HandOver {
-                wanted,
-                give_up_at,
+                hand_over,
+                deadline,
                 reply,
-            } => self.hand_over(&wanted, give_up_at, reply),
+            } => self.hand_over(&hand_over, deadline, reply),
             Command::Delete { shard, revision } => {
                 self.step(shard, Input::Delete { revision });
             }
@@ -75,13 +75,13 @@ impl Driver {
             Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
             Command::Follow { shard, reply } => drop(reply.send(self.follow(shard))),
             Command::Reports { reply } => {
-                let reports = self.copies.iter();
+                let reports = self.replicas.iter();
                 let reports = reports.map(|(shard, replica)| (shard, replica.report()));
                 drop(reply.send(reports.collect()));
             }
             Command::AheadOfCopies { reply } => {
                 let now = clock::now();
-                let copies = self.copies.iter();
+                let copies = self.replicas.iter();
                 let ahead = copies.filter(|(_, replica)| replica.is_ahead_of_copies(now));
                 let _ = reply.send(ahead.count());
             }
@@ -92,7 +92,7 @@ impl Driver {
                 deadline,
                 reply,
             } => {
-                let caller = self.caller(PendingReply::Scrub(reply));
+                let caller = self.register_caller(PendingReply::Scrub(reply));
                 let input = Input::Scrub(effect::ScrubPage {
                     caller,
                     after,
@@ -100,15 +100,19 @@ impl Driver {
                     deadline,
                 });
                 if !self.step(shard, input) {
-                    self.waiting.remove(&caller.0);
+                    self.pending.remove(&caller.0);
                 }
             }
-            Command::Subscriber { shard, asks, reply } => {
-                if let Some(failure) = self.unknown(shard) {
+            Command::Subscriber {
+                shard,
+                request,
+                reply,
+            } => {
+                if let Some(failure) = self.no_replica_failure(shard) {
                     return drop(reply.send(Err(failure)));
                 }
-                let caller = self.caller(PendingReply::Subscriber(reply));
-                let call = SubscriberCall { caller, asks };
+                let caller = self.register_caller(PendingReply::Subscriber(reply));
+                let call = SubscriberCall { caller, request };
                 self.step(shard, Input::Subscriber(call));
             }
             Command::Distribution { shard, reply } => {
@@ -123,85 +127,85 @@ impl Driver {
                 changes,
                 reply,
             } => self.restore(shard, changes, reply),
-            Command::Stored(report) => self.stored(report),
+            Command::StoreReport(report) => self.on_store_report(report),
             Command::Stop => {}
         }
     }
 
-    fn message(&mut self, shard: ShardId, from: NodeId, message: Message) {
+    fn on_message(&mut self, shard: ShardId, from: NodeId, message: Message) {
         if let Message::Records(records) = &message
-            && self.copies.get(shard).is_some()
+            && self.replicas.get(shard).is_some()
         {
             match records.may_wait {
-                true => self.hurried.remove(&shard),
-                false => self.hurried.insert(shard),
+                true => self.urgent_acks.remove(&shard),
+                false => self.urgent_acks.insert(shard),
             };
         }
-        self.traced.heard(shard, from, &message);
+        self.traced.on_received(shard, from, &message);
         self.step(shard, Input::Message { from, message });
     }
 
-    fn assign(&mut self, shard: ShardId, row: Assignment) {
-        if row.is_of_nobody() {
-            self.hurried.remove(&shard);
+    fn assign(&mut self, shard: ShardId, assignment: Assignment) {
+        if assignment.is_deleted() {
+            self.urgent_acks.remove(&shard);
         }
-        if self.copies.lacks(shard, &row)
+        if self.replicas.must_open(shard, &assignment)
             && let Err(error) = self.open(shard)
         {
-            (self.environment.broken)(shard, &error);
+            (self.environment.on_broken)(shard, &error);
             return;
         }
-        self.step(shard, Input::Assignment(row));
+        self.step(shard, Input::Assignment(assignment));
     }
 
     fn seal(
         &mut self,
-        wanted: control::Claim,
-        grace: Option<Length>,
+        claim: control::Claim,
+        grace: Option<CoreDuration>,
         reply: oneshot::Sender<SealedCopy>,
     ) {
-        let caller = self.caller(PendingReply::Seal(reply));
+        let caller = self.register_caller(PendingReply::Seal(reply));
         let input = Input::Seal(effect::Seal {
             caller,
-            epoch: wanted.epoch,
+            epoch: claim.epoch,
             hand_over: None,
             grace,
         });
-        if !self.step(wanted.shard, input) {
-            self.waiting.remove(&caller.0);
+        if !self.step(claim.shard, input) {
+            self.pending.remove(&caller.0);
         }
     }
 
     fn hand_over(
         &mut self,
-        wanted: &control::HandOver,
-        give_up_at: Instant,
+        hand_over: &control::HandOver,
+        deadline: Instant,
         reply: oneshot::Sender<SealedCopy>,
     ) {
-        let caller = self.caller(PendingReply::Seal(reply));
-        match self.copies.hand_over(wanted, caller, give_up_at) {
-            Some(input) => drop(self.step(wanted.shard, input)),
-            None => drop(self.waiting.remove(&caller.0)),
+        let caller = self.register_caller(PendingReply::Seal(reply));
+        match self.replicas.hand_over(hand_over, caller, deadline) {
+            Some(input) => drop(self.step(hand_over.shard, input)),
+            None => drop(self.pending.remove(&caller.0)),
         }
     }
 
-    fn write(&mut self, shard: ShardId, write: ClientWrite, waiting: PendingReply) {
-        let refused = match &self.store {
+    fn write(&mut self, shard: ShardId, write: ClientWrite, pending: PendingReply) {
+        let refusal = match &self.store_state {
             State::Failed(failure) => Some(Failure::no(failure.reason, failure.message.clone())),
-            // What a full disk takes, the copy decides.
-            State::Writing | State::Full if self.submitter.has_room() => None,
+            // The replica decides which writes a full disk still accepts.
+            State::Writing | State::Full if self.submitter.has_capacity() => None,
             State::Writing | State::Full => Some(Failure::no(
                 Reason::Overloaded,
-                "too much waits for the disk; ask again",
+                "too many writes are queued for the disk; retry",
             )),
         };
-        if let Some(failure) = refused.or_else(|| self.unknown(shard)) {
-            if let PendingReply::Write(responder, ..) = waiting {
+        if let Some(failure) = refusal.or_else(|| self.no_replica_failure(shard)) {
+            if let PendingReply::Write(responder, ..) = pending {
                 responder.send(Err(failure));
             }
             return;
         }
-        let caller = self.caller(waiting);
+        let caller = self.register_caller(pending);
         self.step(
             shard,
             Input::Write(effect::Write {
@@ -214,14 +218,19 @@ impl Driver {
         );
     }
 
-    fn stored(&mut self, report: StoreReport) {
+    fn on_store_report(&mut self, report: StoreReport) {
         match report {
             StoreReport::Persisted(upto) => {
-                for (shard, number) in upto {
-                    self.traced.synced(shard, number);
-                    match number < FIRST_RESTORED {
-                        true => drop(self.step(shard, Input::Persisted { number })),
-                        false => self.restored(shard, number),
+                for (shard, batch_number) in upto {
+                    self.traced.on_synced(shard, batch_number);
+                    match batch_number < RESTORE_BASE {
+                        true => drop(self.step(
+                            shard,
+                            Input::Persisted {
+                                number: batch_number,
+                            },
+                        )),
+                        false => self.on_restore_persisted(shard, batch_number),
                     }
                 }
             }
@@ -234,21 +243,21 @@ impl Driver {
                     State::Full => control.set_store_condition(control::Condition::StoreUnwell),
                     State::Failed(failure) => {
                         if control.fail_store() {
-                            tracing::error!(%failure, "the store takes no writes any more: until its restart this node is no primary, and only answers reads");
+                            tracing::error!(%failure, "the store has failed and accepts no more writes; until it is restarted, this node cannot be primary and only serves reads");
                         }
                     }
                 }
                 drop(control);
-                self.environment.urgent.notify_one();
-                self.store = state;
-                if let Some(failure) = self.refuses_restored(false) {
-                    // What was submitted may yet be written; whoever begins anew has it removed before.
+                self.environment.wake_heartbeat.notify_one();
+                self.store_state = state;
+                if let Some(failure) = self.restore_refusal(false) {
+                    // Submitted batches may still be written. A restarted restore removes them first.
                     for reply in std::mem::take(&mut self.restoring).into_values() {
                         drop(reply.send(Err(failure.clone())));
                     }
                 }
             }
-            StoreReport::Room => {}
+            StoreReport::Capacity => {}
         }
     }
 }

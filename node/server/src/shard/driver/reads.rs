@@ -1,4 +1,4 @@
-//! Answers from a copy as it stands: values, its log, and what became of a request.
+//! Read-only queries of a replica: objects, the state of its log, and the outcome of a request.
 
 use super::{Driver, PendingReply};
 use crate::shard::command::{DedupLookup, ShardView};
@@ -27,22 +27,22 @@ impl Driver {
         Ok(answer)
     }
 
-    /// A read that may wait in its replica.
+    /// Starts a read that may wait in its replica until the replica is fresh enough.
     pub(super) fn fresh_read(
         &mut self,
         shard: ShardId,
         keys: Vec<Bytes>,
         freshness: Freshness,
         deadline: Instant,
-        waiting: PendingReply,
+        pending: PendingReply,
     ) {
-        if let Some(failure) = self.unknown(shard) {
-            if let PendingReply::Read(responder, _) = waiting {
+        if let Some(failure) = self.no_replica_failure(shard) {
+            if let PendingReply::Read(responder, _) = pending {
                 responder.send(Err(failure));
             }
             return;
         }
-        let caller = self.caller(waiting);
+        let caller = self.register_caller(pending);
         let input = Input::Read(effect::Read {
             caller,
             keys,
@@ -52,25 +52,25 @@ impl Driver {
         self.step(shard, input);
     }
 
-    pub(super) fn read_answered(
+    pub(super) fn on_read_result(
         &mut self,
         shard: ShardId,
         caller: Caller,
         answer: Result<ReadAnswer, Failure>,
         as_primary: bool,
     ) {
-        let Some(PendingReply::Read(responder, asked)) = self.waiting.remove(&caller.0) else {
+        let Some(PendingReply::Read(responder, kind)) = self.pending.remove(&caller.0) else {
             return;
         };
         // The lease is checked again after the values were read.
-        let checked = match (&answer, self.copies.get(shard)) {
+        let checked = match (&answer, self.replicas.get(shard)) {
             (Ok(_), Some(replica)) if as_primary => {
                 self.with_context(|context| replica.check_primary(context))
             }
             _ => Ok(()),
         };
         let answer = checked.and(answer);
-        self.environment.counts.reads.note(asked, &answer);
+        self.environment.counts.reads.record(kind, &answer);
         responder.send(answer);
     }
 
@@ -93,14 +93,14 @@ impl Driver {
 
     pub(super) fn dedup(&self, shard: ShardId, id: RequestId) -> Result<DedupLookup, Failure> {
         let replica = self.replica(shard)?;
-        let known = self.with_context(|context| {
+        let lookup = self.with_context(|context| {
             Ok(match replica.durable_dedup(context, id)? {
                 Some(entry) => DedupLookup::Entry(Box::new(entry)),
-                None if replica.is_forgotten(context, id)? => DedupLookup::Forgotten,
+                None if replica.may_have_expired(context, id)? => DedupLookup::Forgotten,
                 None => DedupLookup::Nothing,
             })
         });
-        known.map_err(|error| {
+        lookup.map_err(|error| {
             let reason = match error {
                 StoreError::Io(_) => Reason::StorageFailed,
                 StoreError::Corrupt(_) => Reason::StorageCorrupt,
@@ -112,10 +112,10 @@ impl Driver {
     pub(super) fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         let view = self.replica(shard)?.log_view();
         let sender = self
-            .followers
+            .log_watchers
             .entry(shard)
             .or_insert_with(|| watch::Sender::new(view.clone()));
-        sender.send_if_modified(|known| std::mem::replace(known, view.clone()) != view);
+        sender.send_if_modified(|current| std::mem::replace(current, view.clone()) != view);
         Ok(sender.subscribe())
     }
 }

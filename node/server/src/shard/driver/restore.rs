@@ -1,4 +1,5 @@
-//! Batches of a shard that is restored. They go to the writer past the replica, which is closed for them.
+//! Writes the batches of a shard that is being restored from a backup. The batches bypass the replica, which is closed
+//! first.
 
 use super::Driver;
 use tokio::sync::oneshot;
@@ -7,8 +8,9 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_protocol::store::{Batch, StoreChange};
 use understudy_store::storage::State;
 
-/// Batches of restored shards have numbers that no replica reaches, whose batches may follow them.
-pub(super) const FIRST_RESTORED: u64 = 1 << 63;
+/// The lowest number of a restore batch. A replica's own batch numbers never reach this range, so the number shows
+/// which kind of batch became durable.
+pub(super) const RESTORE_BASE: u64 = 1 << 63;
 
 impl Driver {
     pub(super) fn restore(
@@ -24,29 +26,30 @@ impl Driver {
                 StoreChange::DropCopy | StoreChange::DropOrphan { .. }
             )
         });
-        let refused = self.refuses_restored(only_removes).or_else(|| {
-            let closed = self.copies.close(shard, &mut self.out.notices);
+        let refusal = self.restore_refusal(only_removes).or_else(|| {
+            let closed = self.replicas.close(shard, &mut self.out.notices);
             (!closed).then(in_use)
         });
-        if let Some(failure) = refused {
+        if let Some(failure) = refusal {
             drop(reply.send(Err(failure)));
             return;
         }
-        self.give_notices();
-        self.last_restored += 1;
-        let number = FIRST_RESTORED + self.last_restored;
+        self.flush_notices();
+        self.restore_count += 1;
+        let number = RESTORE_BASE + self.restore_count;
         self.restoring.insert((shard, number), reply);
         self.batches.push(Batch {
             shard,
             number,
             changes,
         });
-        self.awaited = true;
+        self.sync_awaited = true;
     }
 
-    /// Why the store takes nothing of a restored shard now. What only removes makes room on a full disk.
-    pub(super) fn refuses_restored(&self, only_removes: bool) -> Option<Failure> {
-        match &self.store {
+    /// Returns the reason why the store accepts no restore batch now, if any. Batches that only remove data are
+    /// accepted on a full disk, because they free space.
+    pub(super) fn restore_refusal(&self, only_removes: bool) -> Option<Failure> {
+        match &self.store_state {
             State::Failed(failure) => Some(Failure::no(failure.reason, failure.message.clone())),
             State::Full if !only_removes => {
                 Some(Failure::no(Reason::StorageFull, "the node's disk is full"))
@@ -55,11 +58,12 @@ impl Driver {
         }
     }
 
-    pub(super) fn restored(&mut self, shard: ShardId, upto: u64) {
-        let durable = (shard, FIRST_RESTORED)..=(shard, upto);
-        let durable: Vec<_> = self.restoring.range(durable).map(|(at, _)| *at).collect();
-        for at in durable {
-            if let Some(reply) = self.restoring.remove(&at) {
+    /// Replies to the callers whose restore batches, up to number `upto`, are durable.
+    pub(super) fn on_restore_persisted(&mut self, shard: ShardId, upto: u64) {
+        let durable = (shard, RESTORE_BASE)..=(shard, upto);
+        let durable: Vec<_> = self.restoring.range(durable).map(|(key, _)| *key).collect();
+        for key in durable {
+            if let Some(reply) = self.restoring.remove(&key) {
                 drop(reply.send(Ok(())));
             }
         }

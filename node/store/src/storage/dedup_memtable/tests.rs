@@ -1,29 +1,30 @@
-//! Requests, expiries, repairs, trims and kills in random order: memory and family together always tell what the records told.
+//! Runs requests, expiries, repairs, trims and kills in random order. The memtable and the family together must always
+//! match the log.
 
-use super::tail::ENTRY_HEAD_BYTES;
+use super::tail::ENTRY_OVERHEAD;
 use super::*;
 use understudy_protocol::record::expiry::ClientExpiry;
 use understudy_protocol::testing::History;
 
 const SHARD: ShardId = ShardId(3);
-const OF: GenerationOf = (SHARD, 0);
+const OF: ShardGeneration = (SHARD, 0);
 const SMALL: Limits = Limits {
     records: 12,
-    entry_bytes: 10 * ENTRY_HEAD_BYTES,
+    entry_bytes: 10 * ENTRY_OVERHEAD,
     log_bytes: 4 * 1024,
 };
 
-/// A store of one copy: what is durable of it, and what its process has in memory.
+/// A model of a store with one replica: its durable state and its in-memory state.
 struct Model {
     history: History,
-    /// What is there, whoever has it.
-    truth: BTreeMap<RequestId, DedupEntry>,
+    /// The expected entries.
+    expected: BTreeMap<RequestId, DedupEntry>,
     family: BTreeMap<RequestId, DedupEntry>,
     mark: Option<Version>,
     base: Version,
     dedup_memtable: DedupMemtable,
-    /// What the tests are there to see.
-    passes: usize,
+    /// Counts the moves of the mark, to check the test's coverage.
+    mark_moves: usize,
 }
 
 fn dedup_memtable() -> DedupMemtable {
@@ -33,10 +34,10 @@ fn dedup_memtable() -> DedupMemtable {
     }))
 }
 
-/// The next number below a bound: the same ones for each seed.
-struct Dice(u64);
+/// A small deterministic random number generator.
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self
             .0
@@ -47,14 +48,17 @@ impl Dice {
 }
 
 impl Model {
-    fn changes(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
-        match dice.below(20) {
-            0..12 => self.record(dice),
-            // As a secondary takes them.
-            12..17 => (0..4).flat_map(|_| self.record(dice)).collect(),
+    fn changes(&mut self, rng: &mut Lcg) -> Vec<StoreChange> {
+        match rng.below(20) {
+            0..12 => self.record(rng),
+            // Several records in one batch, as on a secondary.
+            12..17 => (0..4).flat_map(|_| self.record(rng)).collect(),
             17 => {
-                // A repair: an entry that no record of its batch tells.
-                let some = self.truth.iter().nth(dice.below(self.truth.len().max(1)));
+                // A repair: an entry without a record in its batch.
+                let some = self
+                    .expected
+                    .iter()
+                    .nth(rng.below(self.expected.len().max(1)));
                 let put = |(id, entry): (&RequestId, &DedupEntry)| StoreChange::PutDedup {
                     generation: 0,
                     id: *id,
@@ -64,7 +68,7 @@ impl Model {
             }
             _ => {
                 let length = self.history.position().version.0 - self.base.0;
-                self.base = Version(self.base.0 + dice.below(length as usize + 1) as u64);
+                self.base = Version(self.base.0 + rng.below(length as usize + 1) as u64);
                 vec![StoreChange::TrimLog {
                     generation: 0,
                     upto: self.base,
@@ -73,25 +77,25 @@ impl Model {
         }
     }
 
-    fn record(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
-        let changes = match dice.below(17) {
+    fn record(&mut self, rng: &mut Lcg) -> Vec<StoreChange> {
+        let changes = match rng.below(17) {
             0..12 => self.history.put("key", "value"),
-            _ => self.expire(dice),
+            _ => self.expire(rng),
         };
         for change in &changes {
             if let StoreChange::PutDedup { id, entry, .. } = change {
-                put(&mut self.truth, *id, entry.clone());
+                put(&mut self.expected, *id, entry.clone());
             }
         }
         changes
     }
 
-    fn expire(&mut self, dice: &mut Dice) -> Vec<StoreChange> {
+    fn expire(&mut self, rng: &mut Lcg) -> Vec<StoreChange> {
         let requests = self
-            .truth
+            .expected
             .iter()
             .filter(|(id, _)| id.sequence > Sequence(0));
-        let oldest: Vec<_> = requests.take(dice.below(6)).collect();
+        let oldest: Vec<_> = requests.take(rng.below(6)).collect();
         let Some((last, _)) = oldest.last() else {
             return self.history.put("key", "other");
         };
@@ -109,16 +113,16 @@ impl Model {
         self.history.expire(vec![expiry])
     }
 
-    /// Several batches with one write, as the writer does it.
-    fn round(&mut self, number: u64, dice: &mut Dice) {
-        let batches: Vec<Batch> = (0..1 + dice.below(4))
+    /// Commits several batches with one write, as the writer does.
+    fn round(&mut self, number: u64, rng: &mut Lcg) {
+        let batches: Vec<Batch> = (0..1 + rng.below(4))
             .map(|_| Batch {
                 shard: SHARD,
                 number,
-                changes: self.changes(dice),
+                changes: self.changes(rng),
             })
             .collect();
-        let dedup_flush = self.dedup_memtable.dedup_flush(batches.iter(), true);
+        let dedup_flush = self.dedup_memtable.plan_flush(batches.iter(), true);
         for (id, entry) in dedup_flush.flushed.iter().flat_map(|(_, entries)| entries) {
             put(&mut self.family, *id, entry.clone());
         }
@@ -131,13 +135,13 @@ impl Model {
             }
         }
         for (_, mark) in &dedup_flush.marks {
-            self.passes += usize::from(self.mark.is_some() && mark.is_some());
+            self.mark_moves += usize::from(self.mark.is_some() && mark.is_some());
             self.mark = *mark;
         }
-        self.dedup_memtable.done(dedup_flush, batches.iter());
+        self.dedup_memtable.on_durable(dedup_flush, batches.iter());
         assert!(
             self.mark.is_none_or(|mark| self.base <= mark),
-            "the log tells what is not flushed"
+            "the log must keep the records of unflushed entries"
         );
     }
 
@@ -146,20 +150,22 @@ impl Model {
         let records = &self.history.records;
         if let Some(mark) = self.mark {
             let page = |from: Version| {
-                let after = records.iter().filter(|record| record.pair.version >= from);
+                let after = records
+                    .iter()
+                    .filter(|record| record.position.version >= from);
                 Ok(after.take(7).cloned().collect())
             };
-            self.dedup_memtable.read_again(OF, mark, page);
+            self.dedup_memtable.replay(OF, mark, page);
         }
     }
 
     fn compare(&self) {
-        let mut told = self.family.clone();
+        let mut actual = self.family.clone();
         for (id, entry) in self.dedup_memtable.after(OF, None, None, usize::MAX) {
             assert_eq!(self.dedup_memtable.get(OF, id), Some(entry.clone()));
-            put(&mut told, id, entry);
+            put(&mut actual, id, entry);
         }
-        assert_eq!(told, self.truth);
+        assert_eq!(actual, self.expected);
         assert_eq!(
             self.dedup_memtable.len(),
             self.dedup_memtable.after(OF, None, None, usize::MAX).len()
@@ -176,39 +182,39 @@ fn put(entries: &mut BTreeMap<RequestId, DedupEntry>, id: RequestId, entry: Opti
 
 #[test]
 fn nothing_is_lost_between_log_memory_and_family() {
-    let (mut passes, mut flushed) = (0, 0);
+    let (mut moves, mut flushed) = (0, 0);
     for seed in 0..200 {
-        let mut dice = Dice(seed);
+        let mut rng = Lcg(seed);
         let mut history = History::new(SHARD);
         history.start_epoch();
         let mut model = Model {
             history,
-            truth: BTreeMap::new(),
+            expected: BTreeMap::new(),
             family: BTreeMap::new(),
             mark: None,
             base: Version(0),
             dedup_memtable: dedup_memtable(),
-            passes: 0,
+            mark_moves: 0,
         };
         for number in 1..150 {
-            model.round(number, &mut dice);
+            model.round(number, &mut rng);
             model.compare();
-            if dice.below(25) == 0 {
+            if rng.below(25) == 0 {
                 model.kill();
                 model.compare();
             }
         }
-        passes += model.passes;
+        moves += model.mark_moves;
         flushed += model.family.len();
     }
     assert!(
-        passes > 100 && flushed > 100,
-        "{passes} passes, {flushed} entries flushed"
+        moves > 100 && flushed > 100,
+        "{moves} mark moves, {flushed} entries flushed"
     );
 }
 
 #[test]
-fn what_a_client_marked_soon_is_never_written() {
+fn entries_that_expire_soon_are_never_written() {
     let dedup_memtable = DedupMemtable::default();
     let mut history = History::new(SHARD);
     history.start_epoch();
@@ -235,14 +241,14 @@ fn what_a_client_marked_soon_is_never_written() {
             number,
             changes,
         };
-        let dedup_flush = dedup_memtable.dedup_flush(std::iter::once(&batch), true);
+        let dedup_flush = dedup_memtable.plan_flush(std::iter::once(&batch), true);
         let written: usize = dedup_flush
             .flushed
             .iter()
             .map(|(_, entries)| entries.len())
             .sum();
         assert!(written <= 1, "only the client's floor is flushed");
-        dedup_memtable.done(dedup_flush, std::iter::once(&batch));
+        dedup_memtable.on_durable(dedup_flush, std::iter::once(&batch));
         history.records.clear();
     }
 }

@@ -1,15 +1,19 @@
-//! Hands what is deferred to RocksDB, sorted and without its log, on a thread of its own. The writer does it itself where
-//! that thread lags, after a large round, and on a disk with little room.
+//! The drainer thread, which moves *deferred* changes (durable in the journal, and buffered in memory) into RocksDB,
+//! sorted and without RocksDB's WAL. The buffer has two *layers*: the young one takes new rounds (group commits) while
+//! the old one is drained. The writer drains by itself if this thread lags, after a large round, and when disk space is
+//! low.
 //!
-//! While RocksDB refuses that, the journal takes no rounds either: on a full disk they wait, and any other failure ends the writer.
+//! While RocksDB rejects a drain, the journal accepts no rounds either. On a full disk the rounds wait, and any other
+//! failure stops the writer.
 //!
-//! There is one exception. RocksDB flushes a full memtable without checking the free space, and rejects all writes if that fails. Failovers
-//! must still work on a disk that has less than its reserve, so there the journal accepts one more layer's worth of rounds. These rounds
-//! are as safe as any others: they are synced, readers find them in the young layer, and the journal keeps them until they are flushed.
+//! There is one exception. RocksDB flushes a full memtable without checking the free space, and rejects all writes if
+//! that fails. Failovers must still work on a disk whose free space is below the configured reserve, so there the
+//! journal accepts one more layer's worth of rounds. These rounds are as safe as any others: they are synced, readers
+//! find them in the young layer, and the journal keeps them until they are flushed.
 
 use super::Sorted;
 use super::layer::Layer;
-use crate::journal::Mark;
+use crate::journal::Checkpoint;
 use crate::panics::Panics;
 use crate::storage::durability::failure;
 use crate::storage::keys::{self, Family, KeyRange};
@@ -21,25 +25,25 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use understudy_proto::failure::Reason;
-use understudy_protocol::store::Room;
+use understudy_protocol::store::DiskSpace;
 
-/// How often the thread looks whether RocksDB takes writes, and how often once it has refused.
-const LOOK: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// RocksDB gets so much at once, which stays in the processor's cache.
+/// The interval at which the thread checks that RocksDB accepts writes. After a rejection it uses `RETRY_INTERVAL`.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The size of one write to RocksDB, small enough to stay in the CPU cache.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// Takes a piece of a layer, and with the last one its mark.
-type Write<'a> = &'a mut dyn FnMut(WriteBatch, Option<Mark>) -> Result<(), WriteFailure>;
+/// Writes one chunk of a layer. The last chunk comes with the layer's checkpoint.
+type Write<'a> = &'a mut dyn FnMut(WriteBatch, Option<Checkpoint>) -> Result<(), WriteFailure>;
 
 #[derive(Debug, Default)]
 pub(super) struct Drain {
-    /// Held by whoever writes to RocksDB.
+    /// Held by the thread that writes to RocksDB.
     writing: Mutex<()>,
-    /// What RocksDB said to the last write for a layer that is still here.
+    /// The error of the last write to RocksDB for a layer that is still pending.
     pub refusal: Mutex<Option<Refusal>>,
-    wanted: Mutex<Wanted>,
-    asked: Condvar,
+    pending: Mutex<Work>,
+    wakeup: Condvar,
 }
 
 #[derive(Clone, Debug)]
@@ -49,36 +53,36 @@ pub(super) struct Refusal {
     pub young_bytes: usize,
 }
 
-/// Of the thread.
+/// The work that was requested from the drainer thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct Work {
     pub drain: bool,
-    /// After it has drained.
+    /// Flush RocksDB after the drain.
     flush: bool,
     stop: bool,
 }
 
 impl Drain {
-    pub fn ask(&self, ask: impl FnOnce(&mut Wanted)) {
-        ask(&mut self.wanted.lock());
-        self.asked.notify_one();
+    pub fn request(&self, request: impl FnOnce(&mut Work)) {
+        request(&mut self.pending.lock());
+        self.wakeup.notify_one();
     }
 
-    fn wait(&self, patience: Duration) -> Wanted {
-        let mut wanted = self.wanted.lock();
-        if *wanted == Wanted::default() {
-            self.asked.wait_for(&mut wanted, patience);
+    fn wait(&self, timeout: Duration) -> Work {
+        let mut work = self.pending.lock();
+        if *work == Work::default() {
+            self.wakeup.wait_for(&mut work, timeout);
         }
-        std::mem::take(&mut wanted)
+        std::mem::take(&mut work)
     }
 
-    fn refusal(&self) -> Result<(), WriteFailure> {
+    fn check_refusal(&self) -> Result<(), WriteFailure> {
         let refusal = self.refusal.lock().clone();
         refusal.map_or(Ok(()), |refusal| Err(refusal.failure))
     }
 }
 
-/// The thread. Dropping it drains what is left, so that the next start has little to take in.
+/// The handle of the drainer thread. Dropping it drains the rest, so that the next start has little to replay.
 #[derive(Debug)]
 pub(in crate::storage) struct Drainer {
     database: Arc<Database>,
@@ -87,14 +91,14 @@ pub(in crate::storage) struct Drainer {
 
 impl Drainer {
     pub fn start(database: Arc<Database>, panics: &Panics) -> Drainer {
-        let (of_thread, watched) = (database.clone(), panics.watch());
+        let (thread_db, guard) = (database.clone(), panics.watch());
         let thread = std::thread::Builder::new()
             .name("drainer".into())
             .spawn(move || {
-                let _watched = watched;
-                run(&of_thread);
+                let _guard = guard;
+                run(&thread_db);
             })
-            .expect("a process that cannot start a thread cannot work");
+            .expect("cannot start the drainer thread");
         Drainer {
             database,
             thread: Some(thread),
@@ -105,9 +109,9 @@ impl Drainer {
 impl Drop for Drainer {
     fn drop(&mut self) {
         let drain = &self.database.deferred.drain;
-        drain.ask(|wanted| wanted.stop = true);
+        drain.request(|work| work.stop = true);
         if let Some(thread) = self.thread.take() {
-            // A panic there was already told by its own message.
+            // A panic in the thread has already printed its message.
             let _ = thread.join();
         }
     }
@@ -117,116 +121,123 @@ fn run(database: &Database) {
     let drain = &database.deferred.drain;
     let mut flush = false;
     loop {
-        let is_refused = drain.refusal().is_err();
-        let wanted = drain.wait(if is_refused { LOOK_AGAIN } else { LOOK });
-        flush |= wanted.flush;
-        let drains = is_refused || wanted != Wanted::default();
-        // The next round is told of a refusal.
-        let drained = database.write_deferred(drains).is_ok() && drains;
-        if wanted.stop {
+        let is_refused = drain.check_refusal().is_err();
+        let work = drain.wait(if is_refused {
+            RETRY_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        });
+        flush |= work.flush;
+        let must_drain = is_refused || work != Work::default();
+        // The next round sees a failure through `refusal`.
+        let drained = database.write_deferred(must_drain).is_ok() && must_drain;
+        if work.stop {
             return;
         }
         if drained && std::mem::take(&mut flush) {
-            database.begin_flush_of_rocksdb();
+            database.begin_rocksdb_flush();
         }
     }
 }
 
 impl Database {
-    /// When it returns, RocksDB has all that was durable when it was called.
+    /// Writes everything that is durable at the time of the call to RocksDB.
     pub(in crate::storage) fn drain(&self) -> Result<(), WriteFailure> {
         self.write_deferred(true)
     }
 
-    /// Begins to move what is in memory into tables, so that the logs of it can go.
+    /// Starts to flush all in-memory data to SST files, so that its journal or WAL space can be reused.
     pub(in crate::storage) fn begin_flush(&self) {
         match self.deferred.is_empty() {
-            true => self.begin_flush_of_rocksdb(),
-            false => self.deferred.drain.ask(|wanted| wanted.flush = true),
+            true => self.begin_rocksdb_flush(),
+            false => self.deferred.drain.request(|work| work.flush = true),
         }
     }
 
-    fn begin_flush_of_rocksdb(&self) {
+    fn begin_rocksdb_flush(&self) {
         if let Err(error) = self.flush(false) {
-            tracing::warn!(%error, "the store's memory cannot be flushed now");
+            tracing::warn!(%error, "store: cannot start a flush of the memtables");
         }
     }
 
-    /// Whether the next round has to wait for a drain. What is deferred will take room, which only counts once RocksDB has it.
+    /// Whether the next round must wait for a drain. Deferred data will need disk space, which is only accounted for
+    /// once RocksDB has the data.
     pub(in crate::storage) fn must_drain(&self) -> bool {
-        self.deferred.is_overfull() || self.gauge.left() != Room::Enough
+        self.deferred.is_overfull() || self.gauge.space() != DiskSpace::Enough
     }
 
-    /// Before a round goes into the journal. An error: it may not.
-    pub(in crate::storage) fn make_way(&self) -> Result<(), WriteFailure> {
-        let mut result = self.deferred.drain.refusal();
+    /// Drains if necessary before a round is written to the journal. An error means that the round must not be written.
+    pub(in crate::storage) fn admit_round(&self) -> Result<(), WriteFailure> {
+        let mut result = self.deferred.drain.check_refusal();
         if result.is_ok() && self.must_drain() {
             result = self.drain();
         }
-        result.or_else(|failure| self.tolerate_full_disk(failure))
+        result.or_else(|failure| self.allow_if_disk_full(failure))
     }
 
     /// Returns `Ok` if the journal may continue although RocksDB rejects writes with this failure.
-    fn tolerate_full_disk(&self, failure: WriteFailure) -> Result<(), WriteFailure> {
+    fn allow_if_disk_full(&self, failure: WriteFailure) -> Result<(), WriteFailure> {
         let refusal = self.deferred.drain.refusal.lock().clone();
         let added = |refusal: Refusal| {
             let now = self.deferred.young_bytes();
             now.saturating_sub(refusal.young_bytes)
         };
         let is_tolerated = failure.reason == Reason::StorageFull
-            && matches!(self.gauge.left(), Room::Short { .. })
+            && matches!(self.gauge.space(), DiskSpace::Short { .. })
             && refusal.map_or(0, added) < self.deferred.bytes_max;
         if is_tolerated { Ok(()) } else { Err(failure) }
     }
 
-    /// Whether RocksDB takes writes. It does not wait for a drain, which will tell the same.
+    /// Checks that RocksDB accepts writes. Does not wait for a running drain, which will detect a failure itself.
     pub(in crate::storage) fn probe_rocksdb(&self) -> Result<(), WriteFailure> {
         match self.deferred.drain.writing.try_lock() {
-            Some(_writing) => self.write_probe().or_else(|it| self.tolerate_full_disk(it)),
+            Some(_writing) => self.write_probe().or_else(|it| self.allow_if_disk_full(it)),
             None => Ok(()),
         }
     }
 
     fn write_probe(&self) -> Result<(), WriteFailure> {
-        self.write_piece(WriteBatch::default(), None)
+        self.write_chunk(WriteBatch::default(), None)
     }
 
-    pub(super) fn write_piece(
+    pub(super) fn write_chunk(
         &self,
-        piece: WriteBatch,
-        mark: Option<Mark>,
+        chunk: WriteBatch,
+        checkpoint: Option<Checkpoint>,
     ) -> Result<(), WriteFailure> {
-        let taken = self.write_to_memory(piece, mark);
-        taken.map_err(|error| failure(&error))
+        let result = self.write_to_memory(chunk, checkpoint);
+        result.map_err(|error| failure(&error))
     }
 
-    /// Not `drains`: only a probe is written.
-    fn write_deferred(&self, drains: bool) -> Result<(), WriteFailure> {
+    /// Drains the layers, or only writes a probe if `must_drain` is false. Records the result in `refusal`.
+    fn write_deferred(&self, must_drain: bool) -> Result<(), WriteFailure> {
         let drain = &self.deferred.drain;
         let _writing = drain.writing.lock();
-        // As it is in a store without a journal, where RocksDB must get nothing that is not in its log.
+        // Always true in a store without a journal, where no write may bypass RocksDB's WAL.
         if self.deferred.is_empty() {
             return Ok(());
         }
-        // First, so that no large batch is made in vain.
-        let mut taken = self.write_probe();
-        if drains {
-            taken = taken.and_then(|()| self.write_layers());
+        // Probe first, so that no large batch is built in vain.
+        let mut result = self.write_probe();
+        if must_drain {
+            result = result.and_then(|()| self.write_layers());
         }
         let young_bytes = self.deferred.young_bytes();
         let mut refusal = drain.refusal.lock();
         let young_bytes = refusal.as_ref().map_or(young_bytes, |it| it.young_bytes);
-        *refusal = taken.clone().err().map(|failure| Refusal {
+        *refusal = result.clone().err().map(|failure| Refusal {
             failure,
             young_bytes,
         });
-        taken
+        result
     }
 
     fn write_layers(&self) -> Result<(), WriteFailure> {
         while let Some((old, was_young)) = self.deferred.next_to_drain() {
-            self.write_layer(&old, &mut |piece, mark| self.write_piece(piece, mark))?;
-            self.deferred.is_drained();
+            self.write_layer(&old, &mut |chunk, checkpoint| {
+                self.write_chunk(chunk, checkpoint)
+            })?;
+            self.deferred.on_drained();
             if was_young {
                 break;
             }
@@ -241,15 +252,16 @@ impl Database {
         for (family, sorted) in &tables {
             self.write_table(*family, sorted, &mut out, write)?;
         }
-        write(out, layer.mark)?;
-        // Only now: what is noted is compacted once, and without its deletion that gives no room.
+        write(out, layer.checkpoint)?;
+        // Only now record the deleted ranges for the thread that reclaims space. That thread compacts each range once,
+        // which frees nothing unless RocksDB already has the deletion.
         for (family, sorted) in &tables {
-            self.note_dead(*family, sorted);
+            self.record_dead(*family, sorted);
         }
         Ok(())
     }
 
-    /// Leaves the rest in `out`.
+    /// Writes a table in chunks, and leaves the last partial chunk in `out`.
     fn write_table(
         &self,
         family: Family,
@@ -273,19 +285,20 @@ impl Database {
         Ok(())
     }
 
-    fn note_dead(&self, family: Family, sorted: &Sorted) {
+    /// Records the table's deletions as dead ranges, which are compacted when disk space is low.
+    fn record_dead(&self, family: Family, sorted: &Sorted) {
         for range in sorted.deleted() {
-            self.dead.note(family, range.clone());
+            self.dead.add(family, range.clone());
         }
         for (key, _) in sorted.entries().filter(|(_, value)| value.is_none()) {
-            self.note_deleted(family, key);
+            self.record_deleted(family, key);
         }
     }
 
-    pub(in crate::storage) fn note_deleted(&self, family: Family, key: &[u8]) {
+    pub(in crate::storage) fn record_deleted(&self, family: Family, key: &[u8]) {
         if family == Family::Objects {
             let (from, to) = (key.to_vec(), keys::after(key));
-            self.dead.note(family, KeyRange { from, to });
+            self.dead.add(family, KeyRange { from, to });
         }
     }
 }

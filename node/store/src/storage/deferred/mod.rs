@@ -1,16 +1,23 @@
-//! What is durable in the journal and not yet in RocksDB: readers find it here, until `drain` hands it over in bulk.
+//! An in-memory buffer for changes that are durable in the journal but not yet in RocksDB. Reads see them here until
+//! `drain` writes them in bulk.
 //!
-//! That takes RocksDB out of a write's way. Keys get there in their order, and an object that is written again meanwhile only once.
+//! This keeps RocksDB off the write path. Keys reach RocksDB sorted, and an object that is overwritten in the meantime
+//! is written only once.
 //!
-//! # Why a read sees all that is durable, and a crash loses nothing
+//! The buffer has two *layers*, young and old. Each layer has one in-memory *table* of changes per shard and column
+//! family.
 //!
-//! 1. A round is appended to the *young* layer as a whole, after its sync and before its report.
-//! 2. To be drained, the young layer becomes the *old* one. That goes into RocksDB piece by piece, and is forgotten only then. The last
-//!    piece has the journal's mark after the layer's last round. So RocksDB has all before its mark, and after it only parts of rounds
-//!    that are in the journal. A start writes those rounds again, which leaves every key as the last of them did.
-//! 3. A read asks young, old and RocksDB in that order. What has left a layer is in the next place by then.
-//! 4. RocksDB never gets anything newer than the old layer. So both layers over a snapshot are the store at one moment, if no other layer
-//!    became the old one between taking the two ([`Deferred::tables_with`]).
+//! # Why reads see all durable data, and a crash loses nothing
+//!
+//! 1. A round (group commit) is appended to the *young* layer atomically, after its sync and before it is reported.
+//! 2. A drain turns the young layer into the *old* one. The old layer is written to RocksDB in chunks, and dropped only
+//!    afterwards. The last chunk carries the journal checkpoint after the layer's last round. So RocksDB has everything
+//!    before its checkpoint, and after it only parts of rounds that are in the journal. A start replays those rounds,
+//!    which gives every key its latest value.
+//! 3. A read checks the young layer, the old layer and RocksDB, in that order. Data that has left one of them is
+//!    already in the next.
+//! 4. RocksDB never gets anything newer than the old layer. So both layers on top of a snapshot form a consistent view,
+//!    unless the layers rotated between taking the layers and the snapshot ([`Deferred::tables_with`]).
 
 mod drain;
 mod layer;
@@ -21,7 +28,7 @@ pub(super) use table::{Entries, Sorted};
 
 use super::changes::Changes;
 use super::keys::Family;
-use crate::journal::Mark;
+use crate::journal::Checkpoint;
 use bytes::Bytes;
 use drain::Drain;
 use layer::Layer;
@@ -32,7 +39,7 @@ use understudy_proto::ShardId;
 #[derive(Debug)]
 pub(super) struct Deferred {
     layers: RwLock<Layers>,
-    /// At this size the young layer is drained. At twice as much writes wait for that.
+    /// The size at which the young layer is drained. At twice this size, writes wait for the drain.
     bytes_max: usize,
     drain: Drain,
 }
@@ -41,18 +48,18 @@ pub(super) struct Deferred {
 struct Layers {
     young: Layer,
     old: Option<Arc<Layer>>,
-    /// How many layers have become the old one.
-    turns: u64,
+    /// The number of times that the young layer became the old one.
+    rotations: u64,
 }
 
 impl Layers {
-    /// The newest first.
-    fn both(&self) -> impl Iterator<Item = &Layer> {
+    /// Returns the layers, newest first.
+    fn newest_first(&self) -> impl Iterator<Item = &Layer> {
         [&self.young].into_iter().chain(self.old.as_deref())
     }
 }
 
-/// What is deferred of a shard in a family, the newest first.
+/// The deferred changes of one shard in one family, newest layer first.
 pub(super) type Tables = Vec<Arc<Sorted>>;
 
 impl Deferred {
@@ -64,37 +71,38 @@ impl Deferred {
         }
     }
 
-    /// A round is durable, and that is the journal's mark after it. True: it is as large as a layer, and for the caller to drain.
-    pub fn append(&self, changes: Changes, mark: Mark) -> bool {
+    /// Adds a durable round, with the journal checkpoint after it. Returns true if the round alone is as large as a
+    /// layer, so that the caller should drain.
+    pub fn append(&self, changes: Changes, checkpoint: Checkpoint) -> bool {
         let changes = changes.packed();
         let mut layers = self.layers.write();
         let young = &mut layers.young;
-        let before = young.bytes;
+        let old_bytes = young.bytes;
         let append = |(family, change)| Some((young.append(family, change)?, family));
-        let due: Vec<(ShardId, Family)> = changes.filter_map(append).collect();
-        young.mark = Some(mark);
-        if young.bytes - before >= self.bytes_max {
+        let to_sort: Vec<(ShardId, Family)> = changes.filter_map(append).collect();
+        young.checkpoint = Some(checkpoint);
+        if young.bytes - old_bytes >= self.bytes_max {
             return true;
         }
-        if before < self.bytes_max && young.bytes >= self.bytes_max {
-            self.drain.ask(|wanted| wanted.drain = true);
+        if old_bytes < self.bytes_max && young.bytes >= self.bytes_max {
+            self.drain.request(|work| work.drain = true);
         }
-        // Readers of other tables do not wait for the sorting of a large round.
+        // Unlock, so that readers of other tables do not wait while a large round is sorted.
         drop(layers);
-        for (shard, family) in due {
+        for (shard, family) in to_sort {
             self.layers.read().young.sorted(shard, family);
         }
         false
     }
 
-    /// `None`: RocksDB knows. `Some(None)`: there is nothing under that key.
+    /// Looks up a key. `Some(None)` is a deleted key. `None` means that the caller must read RocksDB.
     pub fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
         let layers = self.layers.read();
-        let mut all = layers.both();
+        let mut all = layers.newest_first();
         all.find_map(|layer| layer.get(family, key))
     }
 
-    /// Of these families of a shard, with the snapshot of RocksDB over which they lie.
+    /// Returns the shard's deferred changes in these families, with a RocksDB snapshot that is consistent with them.
     pub fn tables_with<S>(
         &self,
         shard: ShardId,
@@ -103,55 +111,55 @@ impl Deferred {
     ) -> (Vec<(Family, Tables)>, S) {
         loop {
             let layers = self.layers.read();
-            let of = |family: &Family| {
-                let all = layers.both();
+            let tables_of = |family: &Family| {
+                let all = layers.newest_first();
                 let tables = all.filter_map(|layer| layer.sorted(shard, *family));
                 (*family, tables.collect())
             };
-            let (tables, turns) = (families.iter().map(of).collect(), layers.turns);
-            // Writes do not wait for RocksDB's lock.
+            let (tables, rotations) = (families.iter().map(tables_of).collect(), layers.rotations);
+            // Unlock, so that writes do not wait for RocksDB's lock.
             drop(layers);
             let snapshot = snapshot();
-            if self.layers.read().turns == turns {
+            if self.layers.read().rotations == rotations {
                 return (tables, snapshot);
             }
         }
     }
 
-    /// The shards and families of which anything is here, be it only deletions. Some are named twice.
+    /// Returns the shards and families that have deferred changes, including deletions. May contain duplicates.
     pub fn changed(&self) -> Vec<(ShardId, Family)> {
         let layers = self.layers.read();
-        layers.both().flat_map(Layer::tables).collect()
+        layers.newest_first().flat_map(Layer::tables).collect()
     }
 
-    /// About how many keys it adds to a family.
+    /// Estimates the net number of keys that the deferred changes add to a family.
     pub fn keys(&self, family: Family) -> i64 {
         let layers = self.layers.read();
-        let all = layers.both();
-        all.map(|layer| layer.keys[family as usize]).sum()
+        let all = layers.newest_first();
+        all.map(|layer| layer.key_deltas[family as usize]).sum()
     }
 
-    /// Whether RocksDB has all that the journal has.
+    /// Whether RocksDB has everything that the journal has.
     pub fn is_empty(&self) -> bool {
         let layers = self.layers.read();
-        layers.young.mark.is_none() && layers.old.is_none()
+        layers.young.checkpoint.is_none() && layers.old.is_none()
     }
 
-    /// The layer that RocksDB is to get next, and whether it has just become the old one. `None`: there is none.
+    /// Returns the next layer to drain, if any, and whether this call made it the old layer.
     fn next_to_drain(&self) -> Option<(Arc<Layer>, bool)> {
         let mut layers = self.layers.write();
         if let Some(old) = &layers.old {
             return Some((old.clone(), false));
         }
-        layers.young.mark?;
+        layers.young.checkpoint?;
         let old = Arc::new(std::mem::take(&mut layers.young));
         layers.old = Some(old.clone());
-        layers.turns += 1;
+        layers.rotations += 1;
         Some((old, true))
     }
 
-    /// RocksDB has the old layer.
-    fn is_drained(&self) {
+    /// Drops the old layer once RocksDB has it.
+    fn on_drained(&self) {
         self.layers.write().old = None;
     }
 

@@ -1,6 +1,7 @@
-//! What is deferred of one shard in one family. Changes are appended, and applied in bulk or when somebody reads.
+//! The deferred changes of one shard in one column family. Changes are appended, and are applied to a sorted map in
+//! bulk or on a read.
 //!
-//! A copy that only follows reads nothing, so its changes are sorted all at once.
+//! A secondary rarely reads, so its changes are usually sorted all at once.
 
 use crate::storage::changes::{Change, Key};
 use crate::storage::keys::KeyRange;
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// So many are applied in less than a millisecond.
+/// The number of changes that are applied together. They take less than a millisecond.
 const APPENDED_MAX: usize = 2_048;
 
 #[derive(Debug, Default)]
@@ -19,13 +20,13 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// True: so many are appended now that they should be applied.
+    /// Appends a change. Returns true when enough have accumulated that they should be applied.
     pub fn append(&mut self, change: Change) -> bool {
         self.appended.push(change);
         self.appended.len() == APPENDED_MAX
     }
 
-    /// With all that was appended. Whoever keeps it sees no later change.
+    /// Applies all appended changes and returns the result. A clone of the `Arc` sees no later change.
     pub fn sorted(&mut self) -> &Arc<Sorted> {
         if !self.appended.is_empty() {
             let applied = Arc::make_mut(&mut self.applied);
@@ -37,12 +38,12 @@ impl Table {
     }
 }
 
-/// What became of keys, over what is older.
+/// Sorted changes that override older data.
 #[derive(Clone, Debug, Default)]
 pub(in crate::storage) struct Sorted {
-    /// `None`: it was deleted. All are newer than the ranges.
+    /// The changed keys; `None` is a deletion. All are newer than the ranges in `deleted`.
     keys: BTreeMap<Key, Option<Bytes>>,
-    /// None of them overlaps another.
+    /// The deleted ranges, which do not overlap.
     deleted: Vec<KeyRange>,
 }
 
@@ -60,27 +61,27 @@ impl Sorted {
         let mut after = self.keys.split_off(&range.to[..]);
         drop(self.keys.split_off(&range.from[..]));
         self.keys.append(&mut after);
-        self.deleted.retain(|known| {
-            let is_apart = known.to < range.from || range.to < known.from;
-            if !is_apart {
-                range.from = known.from.clone().min(std::mem::take(&mut range.from));
-                range.to = known.to.clone().max(std::mem::take(&mut range.to));
+        self.deleted.retain(|other| {
+            let is_disjoint = other.to < range.from || range.to < other.from;
+            if !is_disjoint {
+                range.from = other.from.clone().min(std::mem::take(&mut range.from));
+                range.to = other.to.clone().max(std::mem::take(&mut range.to));
             }
-            is_apart
+            is_disjoint
         });
         self.deleted.push(range);
     }
 
-    /// `None`: nothing became of it here. `Some(None)`: it was deleted.
+    /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.
     pub fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         match self.keys.get(key) {
             Some(value) => Some(value.as_ref()),
-            None => self.deleted_around(key).map(|_| None),
+            None => self.covering_range(key).map(|_| None),
         }
     }
 
-    /// The range that hides what is older under that key.
-    pub fn deleted_around(&self, key: &[u8]) -> Option<&KeyRange> {
+    /// Returns the deleted range that covers the key.
+    pub fn covering_range(&self, key: &[u8]) -> Option<&KeyRange> {
         let mut ranges = self.deleted.iter();
         ranges.find(|range| *range.from <= *key && *key < *range.to)
     }
@@ -93,7 +94,7 @@ impl Sorted {
         self.keys.range::<[u8], _>(..)
     }
 
-    /// The range does not end before it begins.
+    /// Returns the changed keys in a range, which must not end before it starts.
     pub fn within(&self, range: &KeyRange) -> Entries<'_> {
         let (from, to) = (&range.from[..], &range.to[..]);
         let bounds = (Bound::Included(from), Bound::Excluded(to));

@@ -29,7 +29,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 }
 
 fn property(database: &Database, family: Family, name: &str) -> u64 {
-    database.numbers(name)[family as usize]
+    database.int_properties(name)[family as usize]
 }
 
 fn record_key(version: u64) -> Vec<u8> {
@@ -37,14 +37,15 @@ fn record_key(version: u64) -> Vec<u8> {
 }
 
 fn table_files(database: &Database) -> usize {
-    let files = std::fs::read_dir(&database.folder).unwrap().flatten();
+    let files = std::fs::read_dir(&database.dir).unwrap().flatten();
     let is_table = |file: &std::fs::DirEntry| file.path().extension().is_some_and(|it| it == "sst");
     files.filter(is_table).count()
 }
 
-/// A large flush begins in the middle of a drain. A second flush, with only the mark, follows while the first one still runs.
+/// A large flush begins in the middle of a drain. A second flush, with only the checkpoint, follows while the first one
+/// still runs.
 #[test]
-fn a_mark_is_never_flushed_before_earlier_data() {
+fn a_checkpoint_is_never_flushed_before_earlier_data() {
     for processors in [2, 16, 128] {
         let directory = tempfile::tempdir().unwrap();
         let options = Options {
@@ -52,7 +53,7 @@ fn a_mark_is_never_flushed_before_earlier_data() {
             ..Options::default()
         };
         let database = open(directory.path(), &options);
-        let (old_mark, old_files) = (database.flushed_mark(), table_files(&database));
+        let (old_checkpoint, old_files) = (database.flushed_checkpoint(), table_files(&database));
 
         let mut piece = WriteBatch::default();
         for version in 0..50_000 {
@@ -67,9 +68,12 @@ fn a_mark_is_never_flushed_before_earlier_data() {
         database.drain().unwrap();
         assert!(database.flush(false).unwrap());
 
-        wait_until(|| database.flushed_mark() != old_mark);
+        wait_until(|| database.flushed_checkpoint() != old_checkpoint);
         let tables = property(&database, Family::Log, "rocksdb.num-files-at-level0");
-        assert_eq!(tables, 1, "the mark overtook data on {processors} CPUs");
+        assert_eq!(
+            tables, 1,
+            "the checkpoint overtook data on {processors} CPUs"
+        );
     }
 }
 

@@ -1,30 +1,31 @@
-//! Why a store does not open, and which errors of the disk and of RocksDB mean damage.
+//! The errors of opening a store, and the classification of disk and RocksDB errors as damage.
 
-use crate::wal::Unfit;
+use crate::wal::RecoveryError;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use understudy_proto::StoreId;
 use understudy_protocol::features::FeatureLevel;
 
-/// Why a store does not open.
+/// The reason why a store cannot be opened.
 #[derive(Debug)]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process has the store open.
     Locked {
-        folder: PathBuf,
+        dir: PathBuf,
         holder: String,
     },
-    /// It may hold what this version does not know.
+    /// The store may hold data that this version does not know.
     Format {
         found: u32,
     },
-    /// Its files were made for another store id.
-    Other {
+    /// The files belong to another store id.
+    WrongId {
         found: StoreId,
-        wanted: StoreId,
+        expected: StoreId,
     },
-    /// What is there is not what was written. The store is set aside and its copies are rebuilt, never shorter.
+    /// The stored data is corrupt. The store is set aside and its replicas are rebuilt; it is never opened with less
+    /// data.
     Damaged(String),
     Io(String),
 }
@@ -32,10 +33,10 @@ pub enum OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            OpenError::Locked { folder, holder } => write!(
+            OpenError::Locked { dir, holder } => write!(
                 f,
-                "the data folder {} is in use by another process ({holder}); a folder belongs to one node",
-                folder.display()
+                "the data directory {} is in use by another process ({holder}); a directory belongs to one node",
+                dir.display()
             ),
             OpenError::Format { found } => write!(
                 f,
@@ -43,10 +44,13 @@ impl fmt::Display for OpenError {
                  which there is no way back; start the newer version",
                 FeatureLevel::KNOWN
             ),
-            OpenError::Other { found, wanted } => write!(
+            OpenError::WrongId {
+                found,
+                expected: wanted,
+            } => write!(
                 f,
-                "the files of the store are those of store {found}, and the folder's CLUSTER names {wanted}: \
-                 restore or mount the whole data folder, or start with an empty one"
+                "the files of the store are those of store {found}, and the directory's CLUSTER names {wanted}: \
+                 restore or mount the whole data directory, or start with an empty one"
             ),
             OpenError::Damaged(what) => write!(f, "the store is damaged: {what}"),
             OpenError::Io(what) => write!(f, "the store cannot be opened: {what}"),
@@ -56,20 +60,20 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-pub(in crate::storage) fn io_error(doing: &str, error: &io::Error) -> OpenError {
-    OpenError::Io(format!("{doing}: {error}"))
+pub(in crate::storage) fn io_error(action: &str, error: &io::Error) -> OpenError {
+    OpenError::Io(format!("{action}: {error}"))
 }
 
-pub(in crate::storage) fn unfit(why: Unfit) -> OpenError {
-    match why {
-        Unfit::Damaged(why) => OpenError::Damaged(why),
-        Unfit::Io(error) => io_error("put its journal or RocksDB's log in order", &error),
+pub(in crate::storage) fn from_recovery(error: RecoveryError) -> OpenError {
+    match error {
+        RecoveryError::Damaged(why) => OpenError::Damaged(why),
+        RecoveryError::Io(error) => io_error("recover its journal or RocksDB's log", &error),
     }
 }
 
 pub(in crate::storage) fn from_rocksdb(error: &rocksdb::Error) -> OpenError {
     match error.kind() {
-        // A missing file is reported as an I/O error or as an argument.
+        // RocksDB reports a missing file as an I/O error or as an invalid argument.
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
             OpenError::Damaged(error.to_string())
         }

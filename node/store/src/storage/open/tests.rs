@@ -1,11 +1,11 @@
-//! What a start leaves in memory.
+//! Tests the contents of the memtables after a start.
 
 use super::*;
 use understudy_proto::{ClientId, Epoch, LogPosition, RequestId, Sequence, ShardId};
 use understudy_protocol::object::{LastWrite, Object};
 use understudy_protocol::store::{Batch, StoreChange};
 
-/// Of the objects, with those that are being flushed.
+/// Counts the objects in the memtables, including those that are being flushed.
 fn entries_in_memory(database: &Database) -> u64 {
     let objects = database.family(Family::Objects);
     let count = |name: &str| database.db.property_int_value_cf(objects, name).unwrap();
@@ -17,13 +17,13 @@ fn entries_in_memory(database: &Database) -> u64 {
 }
 
 #[test]
-fn a_start_reads_nothing_of_dropped_copies_from_memory() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_start_flushes_dropped_replicas_out_of_memory() {
+    let dir = tempfile::tempdir().unwrap();
     let options = Options {
         reserve_bytes: 0,
         ..Options::default()
     };
-    let database = Database::open(folder.path(), &options).unwrap();
+    let database = Database::open(dir.path(), &options).unwrap();
     let write = |number, changes| {
         let shard = ShardId(5);
         let batch = Batch {
@@ -60,7 +60,7 @@ fn a_start_reads_nothing_of_dropped_copies_from_memory() {
     );
     assert!(entries_in_memory(&database) >= 1_000);
     drop(database);
-    let database = Database::open(folder.path(), &options).unwrap();
+    let database = Database::open(dir.path(), &options).unwrap();
     let began = std::time::Instant::now();
     while entries_in_memory(&database) > 0 {
         assert!(began.elapsed().as_secs() < 60, "it is not flushed");

@@ -1,6 +1,7 @@
-//! Dedup entries in the order of their ids: those in memory, merged with those that are flushed.
+//! Range reads of dedup entries in id order. They merge the *recent* entries, which are only in memory, with the
+//! *flushed* ones in the `dedup` column family.
 
-use super::{Order, corrupt, unknown};
+use super::{Order, corrupt, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
@@ -9,13 +10,13 @@ use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::store::{Generation, Page, PageBudget, StoreError};
 
-/// What a dedup entry takes at least, with its id.
-const FILED_BYTES_MIN: usize = 48;
-/// So much is read of both at least, and then more and more, when entries in memory are merged with those that are flushed.
-const LOOKED_AT_BYTES: std::ops::RangeInclusive<usize> = 4 * 1024..=64 * 1024;
+/// The minimum size of a dedup entry with its id.
+const ENTRY_BYTES_MIN: usize = 48;
+/// The bytes that a merge reads from each source per step. The amount grows from the lower bound to the upper.
+const MERGE_BYTES: std::ops::RangeInclusive<usize> = 4 * 1024..=64 * 1024;
 
 impl Database {
-    /// The client with the newest id of all that have an entry in the generation; ids begin with the time.
+    /// Returns the newest client id that has an entry in the generation. Ids begin with a timestamp.
     pub fn newest_client(
         &self,
         shard: ShardId,
@@ -31,8 +32,10 @@ impl Database {
         shard: ShardId,
         range: &KeyRange,
     ) -> Result<Option<RequestId>, StoreError> {
-        let frozen = self.frozen(shard, &[Family::Dedup]);
-        frozen.first(Family::Dedup, range, Order::Falling, |key, _| read_id(key))
+        let view = self.view(shard, &[Family::Dedup]);
+        view.first(Family::Dedup, range, Order::Descending, |key, _| {
+            read_id(key)
+        })
     }
 
     fn flushed_after(
@@ -53,7 +56,7 @@ impl Database {
         self.page(shard, Family::Dedup, &range, bytes_max, read_entry)
     }
 
-    /// Dedup entries after an id and up to another one, from memory and from the family.
+    /// Returns a page of the dedup entries after `after`, up to and including `last`, from memory and from the family.
     pub(super) fn dedup_between(
         &self,
         shard: ShardId,
@@ -62,46 +65,47 @@ impl Database {
         last: Option<RequestId>,
         bytes_max: usize,
     ) -> Result<Page<(RequestId, DedupEntry)>, StoreError> {
-        let mut looked = bytes_max.max(*LOOKED_AT_BYTES.start());
+        let mut step = bytes_max.max(*MERGE_BYTES.start());
         loop {
-            let most = looked / FILED_BYTES_MIN;
-            // First what is in memory: what is flushed meanwhile is then in both.
-            let of = (shard, generation);
-            let told = self.dedup_memtable.after(of, after, last, most);
-            let wanted = if told.is_empty() { bytes_max } else { looked };
-            let flushed = self.flushed_after(shard, generation, after, last, wanted)?;
-            if told.is_empty() {
+            let count = step / ENTRY_BYTES_MIN;
+            // Read the memory first, so that an entry that is flushed in between appears in both.
+            let replica = (shard, generation);
+            let recent = self.dedup_memtable.after(replica, after, last, count);
+            let limit = if recent.is_empty() { bytes_max } else { step };
+            let flushed = self.flushed_after(shard, generation, after, last, limit)?;
+            if recent.is_empty() {
                 return Ok(flushed);
             }
-            let last_told = told.last().filter(|_| told.len() == most);
+            let last_recent = recent.last().filter(|_| recent.len() == count);
             let last_flushed = flushed.items.last().filter(|_| !flushed.done);
             let ends = [
-                last_told.map(|(id, _)| *id),
+                last_recent.map(|(id, _)| *id),
                 last_flushed.map(|(id, _)| *id),
             ];
-            // Beyond it one of the two may have more.
+            // Beyond this id, one of the two sources may have unread entries.
             let upto = ends.into_iter().flatten().min();
-            let page = merged(flushed.items, told, upto, bytes_max);
+            let page = merged(flushed.items, recent, upto, bytes_max);
             if page.done || !page.items.is_empty() {
                 return Ok(page);
             }
             after = upto;
-            // Much of both cancels out, and each look into the family costs the same.
-            looked = looked.max((looked * 4).min(*LOOKED_AT_BYTES.end()));
+            // Recent deletions hid every entry of this step. Each read of the family has a fixed cost, so read more at
+            // once.
+            step = step.max((step * 4).min(*MERGE_BYTES.end()));
         }
     }
 }
 
-/// A page of both, up to an id; what is told takes the place of what is flushed.
+/// Merges both sources into a page, up to an id. Entries in memory override flushed ones.
 fn merged(
     flushed: Vec<(RequestId, DedupEntry)>,
-    told: Vec<(RequestId, Option<DedupEntry>)>,
+    recent: Vec<(RequestId, Option<DedupEntry>)>,
     upto: Option<RequestId>,
     bytes_max: usize,
 ) -> Page<(RequestId, DedupEntry)> {
     let flushed = flushed.into_iter().map(|(id, entry)| (id, Some(entry)));
     let mut all: BTreeMap<RequestId, Option<DedupEntry>> = flushed.collect();
-    all.extend(told);
+    all.extend(recent);
     let mut budget = PageBudget::new(bytes_max);
     let mut items = Vec::new();
     for (id, entry) in all {
@@ -109,7 +113,7 @@ fn merged(
             break;
         }
         let Some(entry) = entry else { continue };
-        if !budget.takes(FILED_BYTES_MIN + entry.outcome.size()) {
+        if !budget.try_add(ENTRY_BYTES_MIN + entry.outcome.size()) {
             return Page { items, done: false };
         }
         items.push((id, entry));
@@ -119,7 +123,7 @@ fn merged(
 }
 
 fn read_id(key: &[u8]) -> Result<RequestId, StoreError> {
-    keys::parse_dedup(key).map_err(|e| unknown(Family::Dedup, key, e))
+    keys::parse_dedup(key).map_err(|e| unknown_key(Family::Dedup, key, e))
 }
 
 pub(in crate::storage) fn read_entry(

@@ -1,4 +1,7 @@
-//! A copy at one moment: what is deferred of it, over a snapshot of RocksDB. Every read of more than one key goes through here.
+//! `ReadView`, a frozen, consistent view of one replica. Every read of more than one key uses a view.
+//!
+//! The newest durable changes are not in RocksDB yet. They are *deferred*: buffered in sorted in-memory maps, called
+//! *tables* here. A view lays these tables over a RocksDB snapshot.
 
 use super::{bounds, corrupt, current, read_error};
 use crate::storage::deferred::{Entries, Tables};
@@ -10,10 +13,11 @@ use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::codec::Malformed;
 use understudy_protocol::store::{Meta, Page, PageBudget, StoreError};
 
-/// Enough to read objects and records, and to know where the copy stands.
-pub(in crate::storage) const STATE: &[Family] = &[Family::Meta, Family::Log, Family::Objects];
+/// The families that are needed to read objects, records and the replica's log position.
+pub(in crate::storage) const STATE_FAMILIES: &[Family] =
+    &[Family::Meta, Family::Log, Family::Objects];
 
-pub(in crate::storage) struct Frozen<'a> {
+pub(in crate::storage) struct ReadView<'a> {
     database: &'a Database,
     snapshot: Snapshot<'a>,
     shard: ShardId,
@@ -22,16 +26,17 @@ pub(in crate::storage) struct Frozen<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::storage) enum Order {
-    Rising,
-    Falling,
+    Ascending,
+    Descending,
 }
 
 impl Database {
-    /// Only these families may be read of it. While it is held, the next change copies what is deferred of them.
-    pub(in crate::storage) fn frozen(&self, shard: ShardId, families: &[Family]) -> Frozen<'_> {
+    /// Takes a view in which only these families may be read. The view shares their in-memory tables copy-on-write, so
+    /// the next change of a table clones it while the view exists.
+    pub(in crate::storage) fn view(&self, shard: ShardId, families: &[Family]) -> ReadView<'_> {
         let snapshot = || self.db.snapshot();
         let (deferred, snapshot) = self.deferred.tables_with(shard, families, snapshot);
-        Frozen {
+        ReadView {
             database: self,
             snapshot,
             shard,
@@ -40,7 +45,7 @@ impl Database {
     }
 }
 
-impl Frozen<'_> {
+impl ReadView<'_> {
     pub fn shard(&self) -> ShardId {
         self.shard
     }
@@ -57,10 +62,10 @@ impl Frozen<'_> {
         }
     }
 
-    /// The pair of the last record: its epoch is the last that began at or before it.
+    /// Returns the log position of the last record. Its epoch is the last one that started at or before it.
     pub fn end(&self, meta: &Meta) -> Result<LogPosition, StoreError> {
         let log = keys::of_generation(self.shard, meta.live.generation);
-        let last = self.first(Family::Log, &log, Order::Falling, |key, _| {
+        let last = self.first(Family::Log, &log, Order::Descending, |key, _| {
             let malformed = |what| corrupt(Family::Log, key, Malformed(what));
             let version = keys::parse_record(key).map_err(|_| malformed("an unknown key"))?;
             let starts = meta.live.epoch_starts.iter().rev();
@@ -72,17 +77,17 @@ impl Frozen<'_> {
     }
 
     pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(found) = self.tables(family).iter().find_map(|it| it.get(key)) {
-            return Ok(found.map(|value| Bytes::copy_from_slice(value)));
+        if let Some(value) = self.tables(family).iter().find_map(|it| it.get(key)) {
+            return Ok(value.map(|value| Bytes::copy_from_slice(value)));
         }
-        let found = self
+        let value = self
             .snapshot
             .get_pinned_cf(self.database.family(family), key)
             .map_err(|e| read_error(family, key, &e))?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// What `read` makes of the key and value with which a range begins in that order.
+    /// Applies `read` to the first key and value of the range in the given order.
     pub fn first<T>(
         &self,
         family: Family,
@@ -98,7 +103,7 @@ impl Frozen<'_> {
         Ok(first)
     }
 
-    /// Takes items while they fit; `read` gives an item and its bytes.
+    /// Collects items while they fit. `read` returns an item's size and the item.
     pub fn page<T>(
         &self,
         family: Family,
@@ -110,54 +115,55 @@ impl Frozen<'_> {
         let (mut budget, mut items) = (PageBudget::new(bytes_max), Vec::new());
         let done = self.each(family, range, &mut |key, value| {
             let (bytes, item) = read(key, value)?;
-            let fits = budget.takes(bytes) && items.len() < items_max;
+            let fits = budget.try_add(bytes) && items.len() < items_max;
             items.extend(fits.then_some(item));
             Ok(fits)
         })?;
         Ok(Page { items, done })
     }
 
-    /// Gives a range in pages. False: nobody wanted more.
+    /// Passes a range to `emit` in pages. Returns false if `emit` stopped the read.
     pub fn pages<T>(
         &self,
         family: Family,
         range: &KeyRange,
         bytes_max: usize,
         read: impl Fn(&[u8], &[u8]) -> Result<(usize, T), StoreError>,
-        mut give: impl FnMut(Vec<T>) -> bool,
+        mut emit: impl FnMut(Vec<T>) -> bool,
     ) -> Result<bool, StoreError> {
         let (mut budget, mut page) = (PageBudget::new(bytes_max), Vec::new());
         let done = self.each(family, range, &mut |key, value| {
             let (bytes, item) = read(key, value)?;
-            if !budget.takes(bytes) {
-                if !give(std::mem::take(&mut page)) {
+            if !budget.try_add(bytes) {
+                if !emit(std::mem::take(&mut page)) {
                     return Ok(false);
                 }
                 budget = PageBudget::new(bytes_max);
-                budget.takes(bytes);
+                budget.try_add(bytes);
             }
             page.push(item);
             Ok(true)
         })?;
-        Ok(done && (page.is_empty() || give(page)))
+        Ok(done && (page.is_empty() || emit(page)))
     }
 
-    /// In rising order, and round the cache. False: `visit` ended it.
+    /// Visits a range in ascending order, without filling the cache. Returns false if `visit` stopped the read.
     pub fn each(
         &self,
         family: Family,
         range: &KeyRange,
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
-        self.walk(family, range, Order::Rising, false, visit)
+        self.walk(family, range, Order::Ascending, false, visit)
     }
 
     fn tables(&self, family: Family) -> &Tables {
-        let found = self.deferred.iter().find(|(of, _)| *of == family);
-        &found.expect("the family was frozen").1
+        let entry = self.deferred.iter().find(|(other, _)| *other == family);
+        &entry.expect("the view includes the family").1
     }
 
-    /// Merges the tables and RocksDB: the newest that says anything of a key counts. `fill`: as in [`bounds`].
+    /// Visits a range, merging the in-memory tables with RocksDB. The newest source that has a key wins. `fill` allows
+    /// the blocks that are read to enter RocksDB's cache.
     fn walk(
         &self,
         family: Family,
@@ -170,98 +176,101 @@ impl Frozen<'_> {
             return Ok(true);
         }
         let tables = self.tables(family);
-        let mut rests: Vec<_> = tables.iter().map(|table| table.within(range)).collect();
-        let mut heads: Vec<_> = rests.iter_mut().map(|rest| order.next(rest)).collect();
+        let mut iters: Vec<_> = tables.iter().map(|table| table.within(range)).collect();
+        let mut heads: Vec<_> = iters.iter_mut().map(|iter| order.next(iter)).collect();
         let (handle, options) = (self.database.family(family), bounds(range, fill));
         let mut stored = self.snapshot.raw_iterator_cf_opt(handle, options);
-        // What is deleted is not even read: it may be damaged.
+        // Deleted ranges are skipped without reading them, because they may be corrupt.
         let mut deleted = tables.iter().flat_map(|table| table.deleted());
         match deleted.find(|deleted| order.begins_in(range, deleted)) {
-            // An iterator that is set nowhere has nothing.
+            // The whole range is deleted. An unpositioned iterator yields nothing.
             Some(deleted) if deleted.from <= range.from && range.to <= deleted.to => {}
-            Some(deleted) => order.pass(&mut stored, deleted),
+            Some(deleted) => order.skip_range(&mut stored, deleted),
             None => order.begin(&mut stored),
         }
         loop {
-            let below = current(&stored, family)?;
-            let hiding = |key| tables.iter().find_map(|table| table.deleted_around(key));
-            if let Some(deleted) = below.and_then(|(key, _)| hiding(key)) {
-                order.pass(&mut stored, deleted);
+            let db_entry = current(&stored, family)?;
+            let deleted_by = |key| tables.iter().find_map(|table| table.covering_range(key));
+            if let Some(deleted) = db_entry.and_then(|(key, _)| deleted_by(key)) {
+                order.skip_range(&mut stored, deleted);
                 continue;
             }
             let keys = heads.iter().flatten().map(|(key, _)| *key);
-            let keys = keys.chain(below.map(|(key, _)| key));
+            let keys = keys.chain(db_entry.map(|(key, _)| key));
             let Some(key) = order.nearest(keys) else {
                 return Ok(true);
             };
-            let below = below.filter(|(at, _)| *at == key).map(|(_, value)| value);
+            let db_value = db_entry
+                .filter(|(at, _)| *at == key)
+                .map(|(_, value)| value);
             let mut newest = None;
-            for ((table, head), rest) in tables.iter().zip(&mut heads).zip(&mut rests) {
-                let here = match *head {
+            for ((table, head), iter) in tables.iter().zip(&mut heads).zip(&mut iters) {
+                let in_table = match *head {
                     Some((at, value)) if at == key => {
-                        *head = order.next(rest);
+                        *head = order.next(iter);
                         Some(value)
                     }
-                    _ => table.deleted_around(key).map(|_| None),
+                    _ => table.covering_range(key).map(|_| None),
                 };
-                newest = newest.or(here);
+                newest = newest.or(in_table);
             }
-            if let Some(value) = newest.unwrap_or(below)
+            if let Some(value) = newest.unwrap_or(db_value)
                 && !visit(key, value)?
             {
                 return Ok(false);
             }
-            if below.is_some() {
+            if db_value.is_some() {
                 order.step(&mut stored);
             }
         }
     }
 }
 
-/// Gets a key and its value, and says whether it wants more.
+/// A callback for a key and its value. Returns whether to continue.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StoreError>;
 
 impl Order {
     fn next<'a>(self, entries: &mut Entries<'a>) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         let (key, value) = match self {
-            Order::Rising => entries.next(),
-            Order::Falling => entries.next_back(),
+            Order::Ascending => entries.next(),
+            Order::Descending => entries.next_back(),
         }?;
         Some((key, value.as_deref()))
     }
 
     fn nearest<'a>(self, keys: impl Iterator<Item = &'a [u8]>) -> Option<&'a [u8]> {
         match self {
-            Order::Rising => keys.min(),
-            Order::Falling => keys.max(),
+            Order::Ascending => keys.min(),
+            Order::Descending => keys.max(),
         }
     }
 
+    /// Whether a scan of `range` in this order starts inside `other`.
     fn begins_in(self, range: &KeyRange, other: &KeyRange) -> bool {
         match self {
-            Order::Rising => other.from <= range.from && range.from < other.to,
-            Order::Falling => other.from < range.to && range.to <= other.to,
+            Order::Ascending => other.from <= range.from && range.from < other.to,
+            Order::Descending => other.from < range.to && range.to <= other.to,
         }
     }
 
     fn begin(self, stored: &mut DBRawIterator<'_>) {
         match self {
-            Order::Rising => stored.seek_to_first(),
-            Order::Falling => stored.seek_to_last(),
+            Order::Ascending => stored.seek_to_first(),
+            Order::Descending => stored.seek_to_last(),
         }
     }
 
     fn step(self, stored: &mut DBRawIterator<'_>) {
         match self {
-            Order::Rising => stored.next(),
-            Order::Falling => stored.prev(),
+            Order::Ascending => stored.next(),
+            Order::Descending => stored.prev(),
         }
     }
 
-    fn pass(self, stored: &mut DBRawIterator<'_>, range: &KeyRange) {
+    fn skip_range(self, stored: &mut DBRawIterator<'_>, range: &KeyRange) {
         match self {
-            Order::Rising => stored.seek(&range.to),
-            Order::Falling => {
+            Order::Ascending => stored.seek(&range.to),
+            Order::Descending => {
                 stored.seek_for_prev(&range.from);
                 if stored.key() == Some(&range.from[..]) {
                     stored.prev();

@@ -1,6 +1,6 @@
-//! Ranges of objects, for scans.
+//! Reads ranges of objects for scans.
 
-use super::{STATE, read_object};
+use super::{STATE_FAMILIES, read_object};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::object::Object;
 use understudy_protocol::store::{Generation, Page, StoreError};
 
-/// Which objects of a generation, in key order: those that begin with the prefix, from `start` on, before `end`.
+/// Selects the objects whose keys have the prefix and lie in `start..end`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ObjectRange {
     pub prefix: Bytes,
@@ -16,18 +16,18 @@ pub struct ObjectRange {
     pub end: Option<Bytes>,
 }
 
-/// A page of a scan, and the state that it is of.
+/// A page of a scan, with the state from which it was read.
 #[derive(Debug)]
 pub struct Scanned {
     pub page: Page<(Bytes, Object)>,
     pub generation: Generation,
-    /// The objects of the page hold the log up to here, no more and no less.
+    /// The page reflects exactly the log up to this position.
     pub position: LogPosition,
 }
 
 impl Database {
-    /// Objects of a range of the live generation after a key, until so many bytes or objects are reached, and where the copy stood
-    /// at the same moment.
+    /// Returns a page of the live generation's objects in the range after a key, with the replica's log position at the
+    /// same moment.
     pub fn scan(
         &self,
         shard: ShardId,
@@ -36,20 +36,20 @@ impl Database {
         objects_max: usize,
         bytes_max: usize,
     ) -> Result<Scanned, StoreError> {
-        let frozen = self.frozen(shard, STATE);
-        let meta = frozen.meta()?;
+        let view = self.view(shard, STATE_FAMILIES);
+        let meta = view.meta()?;
         let generation = meta.live.generation;
-        // in_sync: the objects hold the log up to the commit point.
+        // In an in_sync shard the objects reflect the log up to the commit point.
         let position = match meta.live.applied {
             Some(applied) => applied,
-            None => frozen.end(&meta)?,
+            None => view.end(&meta)?,
         };
         let mut page = Page {
             items: Vec::new(),
             done: true,
         };
         if let Some(within) = within(shard, generation, range, after) {
-            page = frozen.page(
+            page = view.page(
                 Family::Objects,
                 &within,
                 bytes_max,
@@ -65,7 +65,7 @@ impl Database {
     }
 }
 
-/// The stored keys of a range after a key; `None`: there are none.
+/// Returns the stored keys for the part of the range after `after`, or `None` if that part is empty.
 pub(super) fn within(
     shard: ShardId,
     generation: Generation,

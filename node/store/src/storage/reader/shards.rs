@@ -1,6 +1,7 @@
-//! Which copies a store has, and what the replica of each needs to start.
+//! Lists the replicas in a store, and loads the state that each needs to start. A replica's data belongs to its *live*
+//! generation, or to the *staged* one that a rebuild is filling.
 
-use super::{Order, bounds, corrupt, current, decode_record, unknown};
+use super::{Order, bounds, corrupt, current, decode_record, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use std::collections::BTreeSet;
@@ -10,7 +11,7 @@ use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::store::{Generation, Meta, Saved, StoreError, Stored};
 
 impl Database {
-    /// What a copy holds, for a replica that starts.
+    /// Loads the state of a starting replica.
     pub fn open_shard(&self, shard: ShardId) -> Result<Saved, StoreError> {
         let orphans = self.count_orphans(shard)?;
         let Some(bytes) = self.get(Family::Meta, &keys::meta(shard))? else {
@@ -22,8 +23,8 @@ impl Database {
         let staged_last = match staged.map(|generation| self.last_record(shard, generation)) {
             None => None,
             Some(Err(StoreError::Corrupt(what))) => {
-                // It can be had again; what is left of it goes when the next rebuild begins.
-                tracing::warn!(%shard, "what was staged of a rebuild is damaged and given up: {what}");
+                // Staged data can be fetched again. Its remains are dropped when the next rebuild starts.
+                tracing::warn!(%shard, "store: discarding the corrupt staged data of a rebuild: {what}");
                 meta.staging = None;
                 None
             }
@@ -37,12 +38,13 @@ impl Database {
         })
     }
 
-    /// Why dedup entries of a copy are missing that only its log tells.
+    /// Returns the error that kept some of the replica's dedup entries from being rebuilt from its log.
     pub fn log_damage(&self, shard: ShardId) -> Option<StoreError> {
         self.dedup_memtable.damage(shard)
     }
 
-    /// Gives some records from a version on. Once it met damage they come one by one, without those that cannot be read.
+    /// Returns a function that reads some records from a version on. After it has hit corruption, it returns records
+    /// one by one and skips unreadable ones.
     pub(in crate::storage) fn readable_records(
         &self,
         shard: ShardId,
@@ -56,7 +58,7 @@ impl Database {
                 None => match self.records(shard, generation, from, bytes_max) {
                     Err(error @ StoreError::Corrupt(_)) => {
                         let last = self.last_record(shard, generation)?.ok_or(error)?;
-                        *one_by_one_upto.insert(last.pair.version)
+                        *one_by_one_upto.insert(last.position.version)
                     }
                     read => return read,
                 },
@@ -71,7 +73,8 @@ impl Database {
         }
     }
 
-    /// Records without meta would be a copy whose promise was lost.
+    /// Loads a shard without metadata. Data without metadata is corruption, because the replica's promise would be
+    /// lost.
     fn without_meta(&self, shard: ShardId, orphans: u64) -> Result<Saved, StoreError> {
         for family in [Family::Objects, Family::Log, Family::Dedup] {
             if self.has_any(shard, family)? {
@@ -88,8 +91,10 @@ impl Database {
     }
 
     fn has_any(&self, shard: ShardId, family: Family) -> Result<bool, StoreError> {
-        let frozen = self.frozen(shard, &[family]);
-        let first = frozen.first(family, &keys::of_shard(shard), Order::Rising, |_, _| Ok(()))?;
+        let view = self.view(shard, &[family]);
+        let first = view.first(family, &keys::of_shard(shard), Order::Ascending, |_, _| {
+            Ok(())
+        })?;
         Ok(first.is_some())
     }
 
@@ -100,13 +105,13 @@ impl Database {
     ) -> Result<Option<EncodedRecord>, StoreError> {
         let range = keys::of_generation(shard, generation);
         let read = |key: &[u8], value: &[u8]| decode_record(shard, key, value);
-        let frozen = self.frozen(shard, &[Family::Log]);
-        frozen.first(Family::Log, &range, Order::Falling, read)
+        let view = self.view(shard, &[Family::Log]);
+        view.first(Family::Log, &range, Order::Descending, read)
     }
 
-    /// The shards of which anything is stored.
+    /// Returns the shards that have any stored data.
     pub fn shards(&self) -> Result<Vec<ShardId>, StoreError> {
-        // First: what is drained meanwhile is then in RocksDB.
+        // Read the deferred changes first, so that changes that are drained in between are found in RocksDB.
         let changed = BTreeSet::from_iter(self.deferred.changed());
         let mut shards = BTreeSet::new();
         for family in Family::ALL {
@@ -114,8 +119,8 @@ impl Database {
             shards.extend(stored.filter(|shard| !changed.contains(&(*shard, family))));
         }
         for (shard, family) in changed {
-            let is_open = shard != keys::NO_SHARD && !shards.contains(&shard);
-            if is_open && self.has_any(shard, family)? {
+            let is_undecided = shard != keys::NO_SHARD && !shards.contains(&shard);
+            if is_undecided && self.has_any(shard, family)? {
                 shards.insert(shard);
             }
         }
@@ -123,7 +128,7 @@ impl Database {
     }
 
     fn shards_in_rocksdb(&self, family: Family) -> Result<Vec<ShardId>, StoreError> {
-        // What stands before the first shard is nobody's.
+        // Keys before the first shard id belong to no shard.
         let all = KeyRange {
             from: keys::meta(keys::FIRST_SHARD).to_vec(),
             to: keys::meta(keys::NO_SHARD).to_vec(),
@@ -133,7 +138,7 @@ impl Database {
         iterator.seek_to_first();
         let mut shards = Vec::new();
         while let Some((key, _)) = current(&iterator, family)? {
-            let shard = keys::shard_of(key).map_err(|e| unknown(family, key, e))?;
+            let shard = keys::shard_of(key).map_err(|e| unknown_key(family, key, e))?;
             let shard = shard.expect("the range ends before NO_SHARD");
             shards.push(shard);
             iterator.seek(keys::of_shard(shard).to);
@@ -143,8 +148,8 @@ impl Database {
 
     fn count_orphans(&self, shard: ShardId) -> Result<u64, StoreError> {
         let mut count = 0;
-        let frozen = self.frozen(shard, &[Family::Orphans]);
-        frozen.each(Family::Orphans, &keys::of_shard(shard), &mut |_, _| {
+        let view = self.view(shard, &[Family::Orphans]);
+        view.each(Family::Orphans, &keys::of_shard(shard), &mut |_, _| {
             count += 1;
             Ok(true)
         })?;

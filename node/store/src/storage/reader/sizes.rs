@@ -1,10 +1,10 @@
-//! How much a store takes, on the disk and in memory.
+//! Estimates of a store's size on disk and in memory.
 
 use crate::storage::keys::{self, Family};
 use crate::storage::open::Database;
 use understudy_proto::ShardId;
 
-/// Bytes on disk, about: what is still in memory or dead and not yet compacted is not counted exactly.
+/// Approximate bytes on disk. Data in memory, and deleted data that is not compacted yet, make them inexact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sizes {
     pub objects: u64,
@@ -14,31 +14,31 @@ pub struct Sizes {
 }
 
 impl Database {
-    /// How much the parts of a shard take on disk.
+    /// Estimates the disk space of a shard in each family.
     pub fn sizes(&self, shard: ShardId) -> Sizes {
-        let of = |family| {
+        let estimate = |family| {
             let range = keys::of_shard(shard);
             let range = rocksdb::Range::new(&range.from, &range.to);
             self.db
                 .get_approximate_sizes_cf(self.family(family), &[range])[0]
         };
         Sizes {
-            objects: of(Family::Objects),
-            log: of(Family::Log),
-            dedup: of(Family::Dedup),
-            orphans: of(Family::Orphans),
+            objects: estimate(Family::Objects),
+            log: estimate(Family::Log),
+            dedup: estimate(Family::Dedup),
+            orphans: estimate(Family::Orphans),
         }
     }
 
-    /// About how many keys a family has, over all shards.
+    /// Estimates the number of keys in a family, over all shards.
     pub fn estimated_keys(&self, family: Family) -> u64 {
         let estimate = rocksdb::properties::ESTIMATE_NUM_KEYS;
-        let found = self.db.property_int_value_cf(self.family(family), estimate);
+        let in_db = self.db.property_int_value_cf(self.family(family), estimate);
         let dedup_memtable = match family {
             Family::Dedup => self.dedup_memtable.len() as u64,
             _ => 0,
         };
-        let stored = found.ok().flatten().unwrap_or(0) + dedup_memtable;
+        let stored = in_db.ok().flatten().unwrap_or(0) + dedup_memtable;
         stored.saturating_add_signed(self.deferred.keys(family))
     }
 

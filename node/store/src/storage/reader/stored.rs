@@ -1,7 +1,7 @@
-//! What the protocol asks of a store: its `Stored`.
+//! Implements the protocol's read interface `Stored` for the database.
 
 use super::scan::{ObjectRange, within};
-use super::{check_record, corrupt, decode_record, read_object, unknown};
+use super::{check_record, corrupt, decode_record, read_object, unknown_key};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::open::Database;
 use bytes::Bytes;
@@ -11,15 +11,15 @@ use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::object::Object;
 use understudy_protocol::record::EncodedRecord;
-use understudy_protocol::store::{Generation, Orphan, Page, Room, Staged, StoreError, Stored};
+use understudy_protocol::store::{DiskSpace, Generation, Orphan, Page, Staged, StoreError, Stored};
 
 impl Stored for Database {
-    fn room(&self) -> Room {
-        self.gauge.left()
+    fn disk_space(&self) -> DiskSpace {
+        self.gauge.space()
     }
 
     fn feature_level(&self) -> FeatureLevel {
-        self.level.kept()
+        self.level.durable()
     }
 
     fn object(
@@ -29,11 +29,11 @@ impl Stored for Database {
         key: &[u8],
     ) -> Result<Option<Object>, StoreError> {
         let at = keys::object(shard, generation, key);
-        let found = match self.recent_objects.get(shard, &at) {
-            Some(found) => found,
+        let value = match self.recent_objects.get(shard, &at) {
+            Some(value) => value,
             None => self.get(Family::Objects, &at)?,
         };
-        found
+        value
             .map(|bytes| Object::decode(bytes).map_err(|e| corrupt(Family::Objects, &at, e)))
             .transpose()
     }
@@ -44,13 +44,13 @@ impl Stored for Database {
         generation: Generation,
         id: RequestId,
     ) -> Result<Option<DedupEntry>, StoreError> {
-        // What is flushed meanwhile is in the family before it leaves the memory.
-        if let Some(told) = self.dedup_memtable.get((shard, generation), id) {
-            return Ok(told);
+        // A flushed entry reaches the family before it leaves memory, so this order misses nothing.
+        if let Some(recent) = self.dedup_memtable.get((shard, generation), id) {
+            return Ok(recent);
         }
         let at = keys::dedup(shard, generation, id);
-        let found = self.get(Family::Dedup, &at)?;
-        found
+        let value = self.get(Family::Dedup, &at)?;
+        value
             .map(|bytes| DedupEntry::decode(bytes).map_err(|e| corrupt(Family::Dedup, &at, e)))
             .transpose()
     }
@@ -61,15 +61,15 @@ impl Stored for Database {
         generation: Generation,
         client: ClientId,
     ) -> Result<Sequence, StoreError> {
-        // What is flushed meanwhile is in the family before it leaves the memory.
-        let told = self.dedup_memtable.newest_of((shard, generation), client);
+        // A flushed entry reaches the family before it leaves memory, so this order misses nothing.
+        let recent = self.dedup_memtable.newest_of((shard, generation), client);
         let at = |sequence| keys::dedup(shard, generation, RequestId { client, sequence });
         let of_client = KeyRange {
             from: at(Sequence::ZERO).to_vec(),
             to: keys::after(&at(Sequence(u64::MAX))),
         };
         let flushed = self.last_flushed(shard, &of_client)?.map(|id| id.sequence);
-        Ok(told.max(flushed).unwrap_or_default())
+        Ok(recent.max(flushed).unwrap_or_default())
     }
 
     fn record(
@@ -79,8 +79,8 @@ impl Stored for Database {
         version: Version,
     ) -> Result<Option<EncodedRecord>, StoreError> {
         let at = keys::record(shard, generation, version);
-        let found = self.get(Family::Log, &at)?;
-        found
+        let value = self.get(Family::Log, &at)?;
+        value
             .map(|bytes| check_record(shard, &at, version, bytes))
             .transpose()
     }
@@ -97,7 +97,7 @@ impl Stored for Database {
         let mut expected = None;
         let page = self.page(shard, Family::Log, &range, bytes_max, |key, value| {
             let record = decode_record(shard, key, value)?;
-            let version = record.pair.version;
+            let version = record.position.version;
             if expected.is_some_and(|expected| expected != version) {
                 return Err(corrupt(
                     Family::Log,
@@ -168,8 +168,8 @@ impl Stored for Database {
         key: &[u8],
     ) -> Result<Option<Staged>, StoreError> {
         let at = keys::object(shard, generation, key);
-        let found = self.get(Family::Objects, &at)?;
-        found
+        let value = self.get(Family::Objects, &at)?;
+        value
             .map(|bytes| Staged::decode(key, &bytes).map_err(|e| corrupt(Family::Objects, &at, e)))
             .transpose()
     }
@@ -186,7 +186,7 @@ impl Stored for Database {
             range.from = keys::after(&keys::object(shard, generation, key));
         }
         self.page(shard, Family::Objects, &range, bytes_max, |key, value| {
-            let name = keys::parse_object(key).map_err(|e| unknown(Family::Objects, key, e))?;
+            let name = keys::parse_object(key).map_err(|e| unknown_key(Family::Objects, key, e))?;
             let item = Staged::decode(name, &Bytes::copy_from_slice(value))
                 .map_err(|e| corrupt(Family::Objects, key, e))?;
             Ok((name.len() + value.len(), item))
@@ -195,7 +195,7 @@ impl Stored for Database {
 }
 
 impl Database {
-    /// Records of the orphan log after a pair, in order, until the bytes are reached.
+    /// Returns a page of the orphans after a log position, in order.
     pub fn orphans(
         &self,
         shard: ShardId,
@@ -203,12 +203,13 @@ impl Database {
         bytes_max: usize,
     ) -> Result<Page<Orphan>, StoreError> {
         let mut range = keys::of_shard(shard);
-        if let Some(pair) = after {
-            range.from = keys::after(&keys::orphan(shard, pair));
+        if let Some(position) = after {
+            range.from = keys::after(&keys::orphan(shard, position));
         }
         self.page(shard, Family::Orphans, &range, bytes_max, |key, value| {
-            let pair = keys::parse_orphan(key).map_err(|e| unknown(Family::Orphans, key, e))?;
-            let orphan = Orphan::decode(shard, pair, &Bytes::copy_from_slice(value))
+            let position =
+                keys::parse_orphan(key).map_err(|e| unknown_key(Family::Orphans, key, e))?;
+            let orphan = Orphan::decode(shard, position, &Bytes::copy_from_slice(value))
                 .map_err(|e| corrupt(Family::Orphans, key, e))?;
             Ok((value.len(), orphan))
         })

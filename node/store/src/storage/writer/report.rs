@@ -1,41 +1,42 @@
-//! What the writer tells a submitter: which batches are durable, and what the store takes.
+//! The writer's reports to a submitter: which batches are durable, and which writes the store accepts.
 
 use std::fmt;
 use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 
-/// Where a submitter's reports go. Called on the thread that wrote: hand it on and return, never wait.
+/// Receives a submitter's reports. Called on the writing thread, so it must pass the report on without blocking.
 pub trait Sink: Send + Sync {
     fn report(&self, report: Report);
 }
 
-/// By shard: the number up to which its batches are durable.
+/// The number of the last durable batch of each shard.
 pub type Persisted = Vec<(ShardId, u64)>;
 
-/// What a submitter is told.
+/// A report to a submitter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Report {
-    /// One for each round that held batches of this submitter: up to which number each shard's batches are durable.
+    /// Sent for each round (group commit) that contained batches of this submitter.
     Persisted(Persisted),
-    /// The state of the store changed. Every submitter is told.
+    /// The state of the store changed. Sent to every submitter.
     State(State),
-    /// [`super::Submitter::has_room`] said no before, and would say yes now.
-    Room,
+    /// [`super::Submitter::has_capacity`] returned false earlier, and would now return true.
+    Capacity,
 }
 
-/// What the store takes.
+/// Determines which writes the store accepts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum State {
     #[default]
     Writing,
-    /// The disk has less room than its reserve: no write may be begun that grows (`STORAGE_FULL`). What frees room, what the
-    /// cluster needs to go on and what was begun before is written while the reserve lasts, and waits in order after that.
+    /// The free space is below the reserve, so no write that adds data may start (`STORAGE_FULL`). Writes that free
+    /// space, that the cluster needs to keep working, or that have already started are written while the reserve lasts,
+    /// and then wait in order.
     Full,
-    /// Nothing is written any more; reads go on.
+    /// Writing has stopped for good. Reads continue.
     Failed(WriteFailure),
 }
 
-/// Why a write failed: `StorageFull`, `StorageFailed` or `StorageCorrupt`, and what the disk said.
+/// A failed write: `StorageFull`, `StorageFailed` or `StorageCorrupt`, and the underlying error message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteFailure {
     pub reason: Reason,

@@ -1,4 +1,4 @@
-//! The same objects come out of every way in which people save them, and what is refused names its line.
+//! Tests that all supported file formats give the same objects, and that errors name their line.
 
 use super::*;
 use crate::commands::text_input::TextInput;
@@ -8,23 +8,23 @@ use rand_chacha::ChaCha8Rng;
 use std::io::BufReader;
 use understudy_client::v1::op::Kind;
 
-/// Number, line, and the operations in short or what is wrong.
+/// An entry's number, its line, and its abbreviated operations or its error.
 type Parsed = (u64, u64, Result<Vec<String>, String>);
 
-fn told(bytes: &[u8], key: Option<&str>, piece: usize) -> Vec<Parsed> {
+fn parse_all(bytes: &[u8], key: Option<&str>, piece: usize) -> Vec<Parsed> {
     let key = key.map(str::to_string);
-    told_as(bytes, &Reading { key, quotes: None }, piece)
+    parse_all_with(bytes, &ReadOptions { key, quotes: None }, piece)
 }
 
-fn told_as(bytes: &[u8], reading: &Reading, piece: usize) -> Vec<Parsed> {
-    let mut told = Vec::new();
+fn parse_all_with(bytes: &[u8], reading: &ReadOptions, piece: usize) -> Vec<Parsed> {
+    let mut parsed = Vec::new();
     let input = TextInput::new(BufReader::with_capacity(piece, bytes));
     read_each(input, reading, &mut |entry| {
         let ops = entry.ops.map(|ops| ops.into_iter().map(short).collect());
-        told.push((entry.number, entry.line, ops));
+        parsed.push((entry.number, entry.line, ops));
         true
     });
-    told
+    parsed
 }
 
 fn short(op: v1::Op) -> String {
@@ -44,17 +44,19 @@ fn short(op: v1::Op) -> String {
     }
 }
 
-/// What was read, without where.
+/// Returns the operations of each entry. Panics on an invalid entry.
 fn read(text: impl AsRef<[u8]>, key: Option<&str>) -> Vec<Vec<String>> {
-    let told = told(text.as_ref(), key, 64).into_iter();
-    told.map(|(number, line, ops)| ops.unwrap_or_else(|why| panic!("{number} in {line}: {why}")))
+    let parsed = parse_all(text.as_ref(), key, 64).into_iter();
+    parsed
+        .map(|(number, line, ops)| ops.unwrap_or_else(|why| panic!("{number} in {line}: {why}")))
         .collect()
 }
 
-/// Line and cause of what was refused.
+/// Returns the line and error of each invalid entry.
 fn refused(text: impl AsRef<[u8]>, key: Option<&str>) -> Vec<(u64, String)> {
-    let told = told(text.as_ref(), key, 64).into_iter();
-    told.filter_map(|(_, line, ops)| Some((line, ops.err()?)))
+    let parsed = parse_all(text.as_ref(), key, 64).into_iter();
+    parsed
+        .filter_map(|(_, line, ops)| Some((line, ops.err()?)))
         .collect()
 }
 
@@ -63,17 +65,18 @@ fn objects_are_the_same_as_lines_and_as_an_array_however_it_is_laid_out() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let letters: Vec<char> = "ab\"\\,[]{}:\n\r\t ü€😀".chars().collect();
     for _ in 0..300 {
-        let mut word = || {
+        let mut random_text = || {
             let length = rng.random_range(1..6);
             let letters = (0..length).map(|_| *letters.choose(&mut rng).unwrap());
             letters.collect::<String>()
         };
-        let objects: Vec<(String, String)> = (0..5).map(|_| (word(), word())).collect();
+        let objects: Vec<(String, String)> =
+            (0..5).map(|_| (random_text(), random_text())).collect();
         let json = |(key, value): &(String, String)| {
             serde_json::json!({ "key": key, "value": value }).to_string()
         };
         let texts: Vec<String> = objects.iter().map(json).collect();
-        let wanted: Vec<Vec<String>> = objects
+        let expected: Vec<Vec<String>> = objects
             .iter()
             .map(|(key, value)| vec![format!("{key}={value}")])
             .collect();
@@ -93,21 +96,24 @@ fn objects_are_the_same_as_lines_and_as_an_array_however_it_is_laid_out() {
             texts.join("\n\n \n"),
             array,
         ] {
-            let told = told(text.as_bytes(), None, piece).into_iter();
-            let ops: Vec<Vec<String>> = told.map(|(.., ops)| ops.unwrap()).collect();
-            assert_eq!(ops, wanted, "{text}");
+            let parsed = parse_all(text.as_bytes(), None, piece).into_iter();
+            let ops: Vec<Vec<String>> = parsed.map(|(.., ops)| ops.unwrap()).collect();
+            assert_eq!(ops, expected, "{text}");
         }
     }
 }
 
 #[test]
 fn a_table_is_read_however_it_was_saved() {
-    let wanted = read(
+    let expected = read(
         "id,name,price\na1,Apple,1.5\nb2,\"Pear, green\",12\n",
         Some("id"),
     );
-    assert_eq!(wanted[0], ["a1 new", "a1.name=Apple", "a1.price=1.5"]);
-    assert_eq!(wanted[1], ["b2 new", "b2.name=Pear, green", "b2.price=12"]);
+    assert_eq!(expected[0], ["a1 new", "a1.name=Apple", "a1.price=1.5"]);
+    assert_eq!(
+        expected[1],
+        ["b2 new", "b2.name=Pear, green", "b2.price=12"]
+    );
     for text in [
         "id;name;price\r\na1;Apple;1,5\r\nb2;Pear, green;12\r\n",
         "id\tname\tprice\na1\tApple\t1,5\nb2\tPear, green\t12",
@@ -117,19 +123,19 @@ fn a_table_is_read_however_it_was_saved() {
         "# Exported: today, by me\nID , name , price\n a1 , Apple , 1.5\n\"b2\", \"Pear, green\" ,12,\n",
         "id,name,price,\na1,Apple,1.5,\nb2,\"Pear, green\",12,\n",
     ] {
-        assert_eq!(read(text, Some("id")), wanted, "{text}");
+        assert_eq!(read(text, Some("id")), expected, "{text}");
         let marked = format!("\u{feff}{text}");
-        assert_eq!(read(&marked, Some("id")), wanted, "{text}");
+        assert_eq!(read(&marked, Some("id")), expected, "{text}");
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(read(utf16, Some("id")), wanted, "{text}");
+        assert_eq!(read(utf16, Some("id")), expected, "{text}");
     }
-    // A column `key` needs no flag, and `value` is the object's own.
+    // A `key` column needs no flag, and `value` becomes the object's plain value.
     assert_eq!(
         read("Key;Value\na;\" 1,5 \"\nb;\nc;\"x\"\"y\nz\"\n", None),
         [["a= 1,5 "], ["b="], ["c=x\"y\nz"]]
     );
     assert_eq!(read("", Some("id")).len() + read("\n\n", None).len(), 0);
-    // A title of two lines, and a column without one, as of an index.
+    // A two-line title, and an untitled column such as an index.
     assert_eq!(
         read("Fruit;;\nkey;\"price\n(EUR)\";day\na;1;2\n", None),
         [["a new", "a.price (EUR)=1", "a.day=2"]]
@@ -138,14 +144,14 @@ fn a_table_is_read_however_it_was_saved() {
 }
 
 #[test]
-fn numbers_get_a_point_only_where_nothing_else_can_be_meant() {
+fn only_unambiguous_decimal_commas_are_converted() {
     let read = |separator: &str, cell: &str| {
         let text = format!("key{separator}value\nk{separator}{cell}\n");
-        let around = Reading {
+        let around = ReadOptions {
             quotes: Some(Quotes::Around),
-            ..Reading::default()
+            ..ReadOptions::default()
         };
-        let (.., ops) = told_as(text.as_bytes(), &around, 64).pop().unwrap();
+        let (.., ops) = parse_all_with(text.as_bytes(), &around, 64).pop().unwrap();
         ops.map(|ops| ops[0][2..].to_string()).map_err(drop)
     };
     for (cell, semicolons, tabs) in [
@@ -169,10 +175,10 @@ fn numbers_get_a_point_only_where_nothing_else_can_be_meant() {
 
 #[test]
 fn a_cell_is_taken_as_it_is_written_or_its_row_is_refused() {
-    // Breaks inside of quotes, and quotes inside of a cell that has none around it.
+    // Line breaks inside quotes, and a quote inside an unquoted cell.
     let text = "key,value\r\na,\"x\r\ny\rz\nw\"\r\nb,12\" wide\r\nc,\"\"\r\n";
-    let wanted = [["a=x\r\ny\rz\nw"], ["b=12\" wide"], ["c="]];
-    assert_eq!(read(text, None), wanted);
+    let expected = [["a=x\r\ny\rz\nw"], ["b=12\" wide"], ["c="]];
+    assert_eq!(read(text, None), expected);
 
     let rows = [
         (r#""HC 73 BOX 95, "D"""#, 5),
@@ -184,33 +190,33 @@ fn a_cell_is_taken_as_it_is_written_or_its_row_is_refused() {
     ];
     for (cell, read) in rows {
         let text = format!("key,value\nk,{cell}\nl,fine\nm,rest\"\nn,\"also fine\"\no,good\n");
-        let told = told(text.as_bytes(), None, 64);
-        let why = told[0].2.as_ref().unwrap_err();
-        assert!(told[0].1 == 2 && why.contains("written twice"), "{why}");
-        // Where the row may go on in the next line, that one is not taken for another row.
-        assert_eq!(told.len(), read, "{cell}: {told:?}");
+        let parsed = parse_all(text.as_bytes(), None, 64);
+        let why = parsed[0].2.as_ref().unwrap_err();
+        assert!(parsed[0].1 == 2 && why.contains("written twice"), "{why}");
+        // If the row may continue on the next line, that line is not parsed as a new row.
+        assert_eq!(parsed.len(), read, "{cell}: {parsed:?}");
         if read == 5 {
             assert!(
-                told[2].2.as_ref().unwrap_err().contains("line 2"),
-                "{told:?}"
+                parsed[2].2.as_ref().unwrap_err().contains("line 2"),
+                "{parsed:?}"
             );
-            let good = [1, 3, 4].map(|at| told[at].2.clone().unwrap().concat());
+            let good = [1, 3, 4].map(|at| parsed[at].2.clone().unwrap().concat());
             assert_eq!(good, ["l=fine", "n=also fine", "o=good"]);
         } else {
             assert!(
-                told[1].2.as_ref().unwrap_err().contains("not certain"),
-                "{told:?}"
+                parsed[1].2.as_ref().unwrap_err().contains("not certain"),
+                "{parsed:?}"
             );
         }
     }
 }
 
 #[test]
-fn quotes_between_tabs_are_text_or_around_cells_as_the_header_or_a_person_says() {
+fn the_header_or_the_flag_decides_the_meaning_of_quotes_in_tsv() {
     let read = |text: &str, quotes| {
-        let reading = Reading { key: None, quotes };
-        let told = told_as(text.as_bytes(), &reading, 64);
-        let ops = told.into_iter().map(|(_, line, ops)| match ops {
+        let reading = ReadOptions { key: None, quotes };
+        let parsed = parse_all_with(text.as_bytes(), &reading, 64);
+        let ops = parsed.into_iter().map(|(_, line, ops)| match ops {
             Ok(ops) => ops.concat(),
             Err(why) => format!("{line}: {}", &why[why.len() - 12..]),
         });
@@ -227,30 +233,36 @@ fn quotes_between_tabs_are_text_or_around_cells_as_the_header_or_a_person_says()
 }
 
 #[test]
-fn numbers_of_others_keep_all_their_digits() {
+fn foreign_numbers_keep_all_their_digits() {
     let text = "{\"id\": 123456789012345678901, \"n\": 0.10}\n{\"id\": 123456789012345678902, \"n\": 1e999}\n";
-    let wanted = [
+    let expected = [
         ["123456789012345678901 new", "123456789012345678901.n=0.10"],
         ["123456789012345678902 new", "123456789012345678902.n=1e999"],
     ];
-    assert_eq!(read(text, Some("id")), wanted);
+    assert_eq!(read(text, Some("id")), expected);
     let twice = r#"{"key": "a", "value": "1", "value": "2"}"#;
     assert!(refused(twice, None)[0].1.contains("there twice"));
 }
 
 #[test]
-fn objects_of_others_are_taken_with_the_field_that_has_their_key() {
+fn foreign_objects_are_loaded_with_the_named_key_field() {
     let text = r#"[{"id": 7, "name": "Apple", "tags": ["a"], "gone": null},
         {"id": "b", "value": "1"}, {"name": "x"}]"#;
-    let told = told(text.as_bytes(), Some("id"), 8);
+    let parsed = parse_all(text.as_bytes(), Some("id"), 8);
     let first = ["7 new", "7.name=Apple", "7.tags=[\"a\"]"].map(str::to_string);
-    assert_eq!(told[0], (1, 1, Ok(first.to_vec())));
-    assert_eq!(told[1], (2, 2, Ok(vec!["b=1".to_string()])));
-    assert!(told[2].2.as_ref().unwrap_err().contains("'id' is missing"));
+    assert_eq!(parsed[0], (1, 1, Ok(first.to_vec())));
+    assert_eq!(parsed[1], (2, 2, Ok(vec!["b=1".to_string()])));
+    assert!(
+        parsed[2]
+            .2
+            .as_ref()
+            .unwrap_err()
+            .contains("'id' is missing")
+    );
 }
 
 #[test]
-fn what_is_refused_names_its_line_and_costs_only_itself() {
+fn an_invalid_entry_names_its_line_and_does_not_affect_others() {
     let wrong = |text: &str, key| {
         let mut refused = refused(text, key);
         assert_eq!(refused.len(), 1, "{text}: {refused:?}");
@@ -259,47 +271,47 @@ fn what_is_refused_names_its_line_and_costs_only_itself() {
     let good = r#"{"key": "a", "value": "1"}"#;
     let lines = format!("\nnonsense\n{good}\n");
     assert_eq!(wrong(&lines, None).0, 2);
-    assert_eq!(told(lines.as_bytes(), None, 64).len(), 2);
+    assert_eq!(parse_all(lines.as_bytes(), None, 64).len(), 2);
     let array = format!("[\n{good},\n{{\"key\": 1}},\n{good}\n]");
     assert_eq!(wrong(&array, None).0, 3);
-    assert_eq!(told(array.as_bytes(), None, 64).len(), 3);
-    let says = |text: &str, key, line: u64, what: &str| {
+    assert_eq!(parse_all(array.as_bytes(), None, 64).len(), 3);
+    let assert_error = |text: &str, key, line: u64, what: &str| {
         let (at, why) = wrong(text, key);
         assert!(at == line && why.contains(what), "{text}: {at}: {why}");
     };
-    says(&format!("[{good}"), None, 1, "has no end");
-    says(&format!("[{good}]\nx"), None, 2, "after the end");
-    says(&format!("[{good},,{good}]"), None, 1, "before a comma");
-    says(
+    assert_error(&format!("[{good}"), None, 1, "has no end");
+    assert_error(&format!("[{good}]\nx"), None, 2, "after the end");
+    assert_error(&format!("[{good},,{good}]"), None, 1, "before a comma");
+    assert_error(
         "id;name\na;b\n",
         None,
         1,
         "name the column of the keys with --key",
     );
-    says("id;name\na;b\n", Some("nr"), 1, "there are id, name");
-    says(
+    assert_error("id;name\na;b\n", Some("nr"), 1, "there are id, name");
+    assert_error(
         "id;name\na;b\nc;d;e\n",
         Some("id"),
         3,
         "has 3 cells, the header 2",
     );
-    says(
+    assert_error(
         "id;name\na;b\nTotal\n",
         Some("id"),
         3,
         "has 1 of the header's 2 cells",
     );
-    says("id;name\n\n;b\n", Some("id"), 3, "is the key");
-    says("id;name;\na;b;c\n", Some("id"), 2, "no title");
-    says("id;n;n\na;b;c\n", Some("id"), 1, "there twice");
-    says("id;name\na;b\nc;\"d\ne;f\n", Some("id"), 3, "not closed");
-    says(
+    assert_error("id;name\n\n;b\n", Some("id"), 3, "is the key");
+    assert_error("id;name;\na;b;c\n", Some("id"), 2, "no title");
+    assert_error("id;n;n\na;b;c\n", Some("id"), 1, "there twice");
+    assert_error("id;name\na;b\nc;\"d\ne;f\n", Some("id"), 3, "not closed");
+    assert_error(
         "key;value\na;1,5\nb;1.234\n",
         None,
         3,
         "a decimal point or thousands",
     );
-    says(
+    assert_error(
         &format!("// by me\n[\n{good}]"),
         None,
         2,
@@ -316,19 +328,19 @@ fn what_is_refused_names_its_line_and_costs_only_itself() {
             refused.len() == 1 && refused[0].0 == line && refused[0].1.contains("UTF-8"),
             "{refused:?}"
         );
-        let whole = told(text, Some("id"), 64);
-        assert_eq!(whole.len(), if line == 1 { 1 } else { 2 }, "{whole:?}");
+        let all = parse_all(text, Some("id"), 64);
+        assert_eq!(all.len(), if line == 1 { 1 } else { 2 }, "{all:?}");
     }
 }
 
 #[tokio::test]
-async fn no_more_is_read_ahead_than_there_is_room_for() {
+async fn read_ahead_is_limited_by_the_byte_budget() {
     let text = "{\"key\": \"a\", \"value\": \"12345\"}\n".repeat(3);
-    let size = ops(text.lines().next().unwrap(), None).unwrap()[0].encoded_len() as u32;
+    let size = parse_ops(text.lines().next().unwrap(), None).unwrap()[0].encoded_len() as u32;
     let budget = ByteBudget::new(2 * size - 1);
     let (read, mut entries) = mpsc::channel(3);
     let reading = budget.clone();
-    let as_it_is = Reading::default();
+    let as_it_is = ReadOptions::default();
     std::thread::spawn(move || super::read(text.as_bytes(), &as_it_is, &reading, &read));
     for number in 1..=3 {
         let (entry, held) = entries.recv().await.unwrap();
@@ -340,7 +352,7 @@ async fn no_more_is_read_ahead_than_there_is_room_for() {
 }
 
 #[test]
-fn whatever_comes_is_read_to_its_end() {
+fn random_input_parses_the_same_with_any_buffer_size() {
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     let parts = [
         "key", "value", ",", ";", "\"", "\n", "\r", "[", "]", "{", "}", "a", "\\", "1,5",
@@ -355,16 +367,16 @@ fn whatever_comes_is_read_to_its_end() {
             bytes.push(rng.random());
         }
         let key = [None, Some("a")][rng.random_range(0..2)];
-        let whole = told(&bytes, key, 4_096);
+        let all = parse_all(&bytes, key, 4_096);
         assert_eq!(
-            told(&bytes, key, rng.random_range(1..5)),
-            whole,
+            parse_all(&bytes, key, rng.random_range(1..5)),
+            all,
             "{bytes:?}"
         );
-        let numbers: Vec<u64> = whole.iter().map(|(number, ..)| *number).collect();
+        let numbers: Vec<u64> = all.iter().map(|(number, ..)| *number).collect();
         let rises = numbers.windows(2).all(|two| two[0] < two[1]);
         assert!(
-            rises || whole.last().unwrap().2.is_err(),
+            rises || all.last().unwrap().2.is_err(),
             "{numbers:?}: {bytes:?}"
         );
     }
@@ -419,9 +431,9 @@ fn an_export_of_another_store_that_cannot_be_loaded_gets_one_error_with_advice()
         ("REDIS0011 redis-ver", None, "Redis"),
         ("*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", None, "Redis"),
     ] {
-        let told = told(text.as_bytes(), key, 3);
-        let [(_, 1, Err(why))] = told.as_slice() else {
-            panic!("{text}: {told:?}");
+        let parsed = parse_all(text.as_bytes(), key, 3);
+        let [(_, 1, Err(why))] = parsed.as_slice() else {
+            panic!("{text}: {parsed:?}");
         };
         assert!(why.contains(advice), "{text}: {why}");
     }

@@ -1,15 +1,15 @@
-//! How the tables look in the answers of the `Cluster` service.
+//! Converts the contents of the tables to the response messages of the `Cluster` service.
 
 use crate::manager::degraded::{self, Degraded};
-use crate::manager::missing::{is_led, is_short, missing};
+use crate::manager::missing::{find_problems, has_live_primary, is_under_replicated};
 use crate::raft::Manager;
 use std::collections::{BTreeMap, HashMap};
-use understudy_ports::wire::log_position;
-use understudy_ports::wire::tables::{nodes, primary, state};
 use understudy_proto::ShardId;
 use understudy_proto::v1::{ManagerInfo, NodeInfo, OpenCut, ShardInfo, StatusResponse, WriterSite};
 use understudy_protocol::control::Lags;
 use understudy_protocol::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
+use understudy_wire::log_position;
+use understudy_wire::tables::{node_ids, primary_id, state_name};
 
 pub(super) fn manager_info(manager: Manager) -> ManagerInfo {
     ManagerInfo {
@@ -29,9 +29,10 @@ pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> St
         .filter(|node| node.state != NodeState::Removed)
         .collect();
     let shards = tables.shards();
-    let led = |entry: &ShardRow| is_led(tables, entry);
-    let short =
-        |(shard, entry): &(&ShardId, &ShardRow)| is_short(tables, entry, degraded.of(**shard));
+    let has_primary = |entry: &ShardRow| has_live_primary(tables, entry);
+    let under_replicated = |(shard, entry): &(&ShardId, &ShardRow)| {
+        is_under_replicated(tables, entry, degraded.of(**shard))
+    };
     let links = degraded.links(tables);
     StatusResponse {
         cluster_id: tables
@@ -44,17 +45,17 @@ pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> St
             .count() as u32,
         nodes_total: nodes.len() as u32,
         shards_total: shards.len() as u64,
-        shards_without_primary: shards.values().filter(|entry| !led(entry)).count() as u64,
-        shards_short_of_copies: shards.iter().filter(short).count() as u64,
+        shards_without_primary: shards.values().filter(|entry| !has_primary(entry)).count() as u64,
+        shards_short_of_copies: shards.iter().filter(under_replicated).count() as u64,
         namespaces: tables.namespaces().count() as u32,
         open_cuts: shards
             .values()
             .map(|entry| entry.open_cuts.len() as u64)
             .sum(),
         grants: Some(tables.access().is_on()),
-        missing: missing(tables, silent)
+        missing: find_problems(tables, silent)
             .into_iter()
-            .map(|missing| missing.why)
+            .map(|problem| problem.why)
             .chain(degraded::summary(tables, &links))
             .collect(),
         shards_degraded: degraded.shards() as u64,
@@ -65,8 +66,12 @@ pub(super) fn status(tables: &Tables, silent: &[u64], degraded: &Degraded) -> St
 
 pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
     let copy = node.copy();
-    let count = |has: &dyn Fn(&ShardRow) -> bool| {
-        tables.shards().values().filter(|entry| has(entry)).count() as u32
+    let count = |matches: &dyn Fn(&ShardRow) -> bool| {
+        tables
+            .shards()
+            .values()
+            .filter(|entry| matches(entry))
+            .count() as u32
     };
     NodeInfo {
         node: node.id.0,
@@ -77,7 +82,7 @@ pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
         inside_address: node.public.inside.clone(),
         outside_address: node.public.outside.clone(),
         internal_address: node.internal.inside.clone(),
-        state: state(node.state).to_string(),
+        state: state_name(node.state).to_string(),
         primaries: count(&|entry| entry.primary.is_some_and(|process| process.copy() == copy)),
         secondaries: count(&|entry| entry.is_secondary(copy)),
         joining: count(&|entry| entry.joining.contains(&copy)),
@@ -89,39 +94,42 @@ pub(super) fn node_info(tables: &Tables, node: &NodeRow) -> NodeInfo {
 
 pub(super) fn shard_infos<'a>(
     tables: &'a Tables,
-    row: &'a Namespace,
+    namespace: &'a Namespace,
     writers: &'a BTreeMap<ShardId, BTreeMap<String, u32>>,
     degraded: &'a Degraded,
 ) -> impl Iterator<Item = ShardInfo> + 'a {
-    row.shard_ids().zip(0u32..).filter_map(|(shard, index)| {
-        let entry = tables.shard(shard)?;
-        let cut = |cut: &understudy_protocol::tables::OpenCut| OpenCut {
-            old_epoch: cut.old_epoch.0,
-            cut: Some(log_position(cut.cut)),
-            nodes: nodes(&cut.stores),
-            store_ids: cut
-                .stores
-                .iter()
-                .map(|copy| copy.store.to_bytes().to_vec().into())
-                .collect(),
-        };
-        Some(ShardInfo {
-            shard: shard.0,
-            namespace: row.name.clone(),
-            index,
-            revision: entry.revision.0,
-            epoch: entry.epoch.0,
-            primary: primary(entry),
-            secondaries: nodes(&entry.secondaries),
-            joining: nodes(&entry.joining),
-            open_cuts: entry.open_cuts.iter().map(cut).collect(),
-            writers: writers.get(&shard).map(writer_sites).unwrap_or_default(),
-            without_primary: !is_led(tables, entry),
-            short_of_copies: is_short(tables, entry, degraded.of(shard)),
-            degraded: degraded.of(shard).iter().map(|node| node.0).collect(),
-            behind: HashMap::new(),
+    namespace
+        .shard_ids()
+        .zip(0u32..)
+        .filter_map(|(shard, index)| {
+            let entry = tables.shard(shard)?;
+            let cut = |cut: &understudy_protocol::tables::OpenCut| OpenCut {
+                old_epoch: cut.old_epoch.0,
+                cut: Some(log_position(cut.cut)),
+                nodes: node_ids(&cut.stores),
+                store_ids: cut
+                    .stores
+                    .iter()
+                    .map(|copy| copy.store.to_bytes().to_vec().into())
+                    .collect(),
+            };
+            Some(ShardInfo {
+                shard: shard.0,
+                namespace: namespace.name.clone(),
+                index,
+                revision: entry.revision.0,
+                epoch: entry.epoch.0,
+                primary: primary_id(entry),
+                secondaries: node_ids(&entry.secondaries),
+                joining: node_ids(&entry.joining),
+                open_cuts: entry.open_cuts.iter().map(cut).collect(),
+                writers: writers.get(&shard).map(writer_sites).unwrap_or_default(),
+                without_primary: !has_live_primary(tables, entry),
+                short_of_copies: is_under_replicated(tables, entry, degraded.of(shard)),
+                degraded: degraded.of(shard).iter().map(|node| node.0).collect(),
+                behind: HashMap::new(),
+            })
         })
-    })
 }
 
 pub(super) fn with_lags(mut info: ShardInfo, lags: Option<&Lags>) -> ShardInfo {

@@ -1,4 +1,8 @@
-//! The tables for a backup, and back from one.
+//! Exports the tables for a backup, and restores them from one.
+//!
+//! A restore takes two `RestoreTables` calls. The first begins the restore, restores clients and grants, and returns a
+//! revision that identifies the restore. The second passes that revision with the restored shards, and creates the
+//! namespaces with the *final command*.
 
 use super::grants::check_level;
 use crate::manager::services::tables::TablesAccess;
@@ -9,7 +13,6 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 use tonic::{Status, Streaming};
-use understudy_ports::wire::store_id;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{COMMAND_BYTES_MAX, LIST_BYTES_MAX};
 use understudy_proto::v1::{self, RestoreTablesRequest, RestoreTablesResponse, TablesPart};
@@ -18,21 +21,23 @@ use understudy_protocol::control::message;
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::Administrator;
 use understudy_protocol::tables::{Command, RestoreStep, RestoredCopy, SavedTables};
+use understudy_wire::to_store_id;
 
 const PART_BYTES: usize = 1024 * 1024;
-/// More than the last command has room for.
+/// The maximum number of shards in a restore request. This is more than fits into the restore's final command.
 const SHARDS_MAX: usize = COMMAND_BYTES_MAX / 8;
-/// What a shard takes of the last command, at most.
+/// The maximum size of one shard in the final command.
 const SHARD_BYTES: usize = 17;
-/// What the command has beside namespaces and shards: the copies' processes, and names of fields.
-const HEAD_BYTES: usize = 64 * 1024;
+/// The allowance in the final command for everything but namespaces and shards: the replicas' process ids, and field
+/// names.
+const OVERHEAD_BYTES: usize = 64 * 1024;
 
 pub(super) type Parts = Pin<Box<dyn Stream<Item = Result<TablesPart, Status>> + Send>>;
 
-/// `wanted`: ids of namespaces.
-pub(super) fn read(view: &TablesView, wanted: Vec<u64>) -> Parts {
-    let wanted = wanted.into_iter().map(NamespaceId).collect();
-    let saved = view.look(|tables| tables.saved(&wanted));
+/// Streams the encoded tables in parts. `namespace_ids` selects the namespaces.
+pub(super) fn read(view: &TablesView, namespace_ids: Vec<u64>) -> Parts {
+    let namespace_ids = namespace_ids.into_iter().map(NamespaceId).collect();
+    let saved = view.with(|tables| tables.saved(&namespace_ids));
     let mut namespaces: Vec<u64> = saved.namespaces.iter().map(|it| it.id.0).collect();
     let mut rest = Bytes::from(message::encode(&saved));
     let refused = check_size(&saved, rest.len()).err();
@@ -48,33 +53,35 @@ pub(super) fn read(view: &TablesView, wanted: Vec<u64>) -> Parts {
     Box::pin(futures::stream::iter(parts))
 }
 
-/// Whether a restore could take them in. The last command has all namespaces, and nobody is to hear that it is too large when all
-/// shards were sent, or when the cluster is lost. `bytes`: of the tables, encoded.
+/// Checks that a restore could accept the tables, whose encoded size is `bytes`. The final command of a restore holds
+/// all namespaces. The operator must learn that it is too large now, and not after all shards were sent or after the
+/// cluster is lost.
 fn check_size(tables: &SavedTables, bytes: usize) -> Result<(), Failure> {
     if bytes > LIST_BYTES_MAX {
         return Err(Failure::too_large("part", bytes, LIST_BYTES_MAX));
     }
     let namespaces = message::encode(&tables.namespaces).len();
-    let command = namespaces + SHARD_BYTES * tables.shards.len() + HEAD_BYTES;
+    let command = namespaces + SHARD_BYTES * tables.shards.len() + OVERHEAD_BYTES;
     match command <= COMMAND_BYTES_MAX {
         true => Ok(()),
         false => Err(Failure::too_large("namespaces", command, COMMAND_BYTES_MAX)),
     }
 }
 
-/// What a call of a restore brings.
+/// The contents of one `RestoreTables` call.
 pub(super) struct RestoredTables {
     request_id: Option<v1::RequestId>,
+    /// The revision that identifies a restore in progress, or zero in the first call.
     restore: Revision,
     tables: SavedTables,
-    /// Of the tables, encoded.
+    /// The encoded size of the tables.
     bytes: usize,
     shards: BTreeMap<ShardId, RestoredCopy>,
     with_grants: bool,
 }
 
 impl RestoredTables {
-    pub(super) async fn take(
+    pub(super) async fn receive(
         mut parts: Streaming<RestoreTablesRequest>,
     ) -> Result<RestoredTables, Status> {
         let (mut bytes, mut newest) = (BytesMut::new(), BytesMut::new());
@@ -85,8 +92,8 @@ impl RestoredTables {
             request_id = request_id.or(part.request_id);
             with_grants |= part.with_grants;
             restore = restore.max(Revision(part.restore));
-            gather("part", &mut bytes, &part.part)?;
-            gather("newest_part", &mut newest, &part.newest_part)?;
+            append_part("part", &mut bytes, &part.part)?;
+            append_part("newest_part", &mut newest, &part.newest_part)?;
             let count = shards.len() + part.shards.len();
             if count > SHARDS_MAX {
                 return Err(Failure::too_large("shards", count, SHARDS_MAX).into());
@@ -100,7 +107,7 @@ impl RestoredTables {
         if !newest.is_empty() {
             let newest = message::decode(&newest);
             let newest = newest.map_err(|why| Failure::field("newest_part", why))?;
-            tables = tables.beside_newest(newest);
+            tables = tables.merged_with_newest(newest);
         }
         Ok(RestoredTables {
             request_id,
@@ -116,64 +123,68 @@ impl RestoredTables {
         self.request_id.as_ref()
     }
 
-    /// `by`: whoever asks, who has to be an admin for the grants.
-    pub(super) async fn put_into(
+    /// Proposes the restore's commands. `admin` is the caller, who has to be an admin only if grants are restored.
+    pub(super) async fn apply(
         self,
         access: &TablesAccess,
-        by: Result<Administrator, Failure>,
-        limit: Duration,
+        admin: Result<Administrator, Failure>,
+        timeout: Duration,
     ) -> Result<RestoreTablesResponse, Failure> {
-        let view = access.view(false, limit).await?;
-        view.look(|tables| {
-            let (here, needs) = (tables.feature_level(), self.tables.feature_level);
-            let needs = needs.max(Feature::Restores.level());
-            let why = format!("a restore needs feature level {needs}, and this cluster has {here}");
-            match needs <= here {
+        let view = access.view(false, timeout).await?;
+        view.with(|tables| {
+            let (current, required) = (tables.feature_level(), self.tables.feature_level);
+            let required = required.max(Feature::Restores.level());
+            let why =
+                format!("a restore needs feature level {required}, and this cluster has {current}");
+            match required <= current {
                 true => Ok(()),
                 false => Err(Failure::no(Reason::NotAllowed, why)),
             }
         })?;
-        let run = |id, step| access.done(id, Command::Restore(Box::new(step)), limit);
+        let run = |id, step| access.commit(id, Command::Restore(Box::new(step)), timeout);
         if self.restore > Revision::ZERO {
-            let step = self.namespaces()?;
+            let step = self.final_step()?;
             return Ok(RestoreTablesResponse {
                 restore: run(self.request_id, step).await?,
                 ..RestoreTablesResponse::default()
             });
         }
         check_size(&self.tables, self.bytes)?;
-        let by = match self.with_grants {
-            true => Some(by?),
+        let admin = match self.with_grants {
+            true => Some(admin?),
             false => None,
         };
-        if by.is_some() {
-            view.look(check_level)?;
+        if admin.is_some() {
+            view.with(check_level)?;
         }
-        let restore = run(None, self.tables.begin()).await?;
-        let level = view.look(|tables| tables.feature_level());
-        let beside = self.tables.beside(Revision(restore), level).into_iter();
-        let grants = by.iter();
-        let grants = grants.flat_map(|by| self.tables.grants(Revision(restore), by));
-        for step in beside.chain(grants) {
+        let restore = run(None, self.tables.begin_step()).await?;
+        let level = view.with(|tables| tables.feature_level());
+        let other_steps = self
+            .tables
+            .client_steps(Revision(restore), level)
+            .into_iter();
+        let grants = admin.iter();
+        let grants = grants.flat_map(|admin| self.tables.grant_steps(Revision(restore), admin));
+        for step in other_steps.chain(grants) {
             run(None, step).await?;
         }
         Ok(RestoreTablesResponse {
             restore,
-            grants_left_out: match by {
+            grants_left_out: match admin {
                 Some(_) => 0,
                 None => self.tables.grants.len() as u32,
             },
         })
     }
 
-    fn namespaces(&self) -> Result<RestoreStep, Failure> {
-        let step = self.tables.namespaces(self.restore, &self.shards);
+    fn final_step(&self) -> Result<RestoreStep, Failure> {
+        let step = self.tables.final_step(self.restore, &self.shards);
         step.map_err(|why| Failure::field("shards", why))
     }
 }
 
-/// Adds a part to those before it.
-fn gather(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Result<(), Failure> {
+/// Appends a part to `bytes`, unless that exceeds the size limit.
+fn append_part(field: &str, bytes: &mut BytesMut, part: &[u8]) -> Result<(), Failure> {
     let length = bytes.len() + part.len();
     if length > LIST_BYTES_MAX {
         return Err(Failure::too_large(field, length, LIST_BYTES_MAX));
@@ -187,7 +198,7 @@ fn restored_copy(shard: &v1::RestoredShard) -> Result<RestoredCopy, Failure> {
         epoch: Epoch(shard.epoch),
         process: ProcessId {
             node: NodeId(shard.node),
-            store: store_id(&shard.store_id)?,
+            store: to_store_id(&shard.store_id)?,
             incarnation: Incarnation(shard.incarnation),
         },
     })

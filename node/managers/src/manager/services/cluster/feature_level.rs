@@ -1,54 +1,60 @@
-//! The cluster's feature level in words: what the members know, and why it does not rise.
+//! Reports the cluster's feature level: which levels the members support, and why the level does not rise.
+//!
+//! The *feature level* limits the cluster to the features that all its members support.
 
 use std::collections::{BTreeMap, HashMap};
 use understudy_proto::{NodeId, v1};
-use understudy_protocol::control::MembersKnow;
+use understudy_protocol::control::MemberLevels;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{NodeState, Tables};
 
-/// `known`: what the leader heard; `None`: no leader told it.
-pub(super) fn shown(tables: &Tables, known: Option<&MembersKnow>) -> v1::FeatureLevel {
+/// Builds the report. `levels` holds the members' levels according to the leader, or is `None` if no leader responded.
+pub(super) fn report(tables: &Tables, levels: Option<&MemberLevels>) -> v1::FeatureLevel {
     let level = tables.feature_level();
-    let newest = known.map_or(Some(FeatureLevel::KNOWN), MembersKnow::newest);
+    let newest = levels.map_or(Some(FeatureLevel::KNOWN), MemberLevels::newest);
     let newest = newest.unwrap_or(level).max(level);
     let max = tables.feature_level_max();
-    let waits_for = match known {
+    let waits_for = match levels {
         _ if newest == level => Vec::new(),
-        Some(known) => waits_for(tables, known, newest),
+        Some(levels) => waits_for(tables, levels, newest),
         None => vec![
-            "no leading manager tells what the members know; one of an older version cannot"
+            "no leader reported the members' feature levels; a leader of an older version cannot report them"
                 .to_string(),
         ],
     };
-    let known = known.cloned().unwrap_or_default();
+    let levels = levels.cloned().unwrap_or_default();
     v1::FeatureLevel {
         level: level.0,
         newest: newest.0,
         max: max.map_or(0, |max| max.0),
-        managers: on_the_wire(&known.managers),
-        nodes: on_the_wire(&known.nodes),
+        managers: to_proto(&levels.managers),
+        nodes: to_proto(&levels.nodes),
         waits_for,
     }
 }
 
-fn on_the_wire(levels: &BTreeMap<NodeId, Option<FeatureLevel>>) -> HashMap<u64, u32> {
+fn to_proto(levels: &BTreeMap<NodeId, Option<FeatureLevel>>) -> HashMap<u64, u32> {
     let level = |(member, level): (&NodeId, &Option<FeatureLevel>)| {
         (member.0, level.map_or(0, |level| level.0))
     };
     levels.iter().map(level).collect()
 }
 
-fn waits_for(tables: &Tables, known: &MembersKnow, newest: FeatureLevel) -> Vec<String> {
-    let managers = known.managers.iter().filter_map(|(id, knows)| match knows {
-        Some(knows) if *knows >= newest => None,
-        Some(knows) => Some(format!(
-            "manager {id} knows {knows}: install the new version"
-        )),
-        None => Some(format!(
-            "manager {id} does not answer: start it, or remove it"
-        )),
-    });
-    let nodes = known.nodes.iter().filter_map(|(id, knows)| {
+/// Lists the obstacles that keep the level from rising to `newest`.
+fn waits_for(tables: &Tables, levels: &MemberLevels, newest: FeatureLevel) -> Vec<String> {
+    let managers = levels
+        .managers
+        .iter()
+        .filter_map(|(id, knows)| match knows {
+            Some(knows) if *knows >= newest => None,
+            Some(knows) => Some(format!(
+                "manager {id} knows {knows}: install the new version"
+            )),
+            None => Some(format!(
+                "manager {id} does not answer: start it, or remove it"
+            )),
+        });
+    let nodes = levels.nodes.iter().filter_map(|(id, knows)| {
         let row = tables.node(*id);
         let name = row.map_or("", |row| row.name.as_str());
         match knows {
@@ -57,16 +63,16 @@ fn waits_for(tables: &Tables, known: &MembersKnow, newest: FeatureLevel) -> Vec<
                 "node {id} ({name}) knows {knows}: install the new version"
             )),
             None if row.is_some_and(|row| row.state == NodeState::Down) => Some(format!(
-                "node {id} ({name}) is down, and has copies, or what a failover cut off: start it, or take it out"
+                "node {id} ({name}) is down, and has copies or writes that a failover cut off: start it, or remove it"
             )),
             None => Some(format!("node {id} ({name}) has not reported its version yet")),
         }
     });
-    let held = tables.feature_level_max().filter(|max| *max < newest);
-    let held = held.map(|max| {
+    let cap = tables.feature_level_max().filter(|max| *max < newest);
+    let cap = cap.map(|max| {
         format!("it is held at {max}: `cluster settings --feature-level-max 0` lets it rise")
     });
-    managers.chain(nodes).chain(held).collect()
+    managers.chain(nodes).chain(cap).collect()
 }
 
 #[cfg(test)]
@@ -85,7 +91,7 @@ mod tests {
                 sequence: Sequence(index),
             };
             let applied = tables.apply(index, &Envelope { id, command });
-            applied.answer.expect("nothing is wrong with it");
+            applied.answer.expect("the command is valid");
         }
         tables
     }
@@ -108,42 +114,47 @@ mod tests {
     }
 
     #[test]
-    fn whoever_holds_the_level_is_named_with_what_to_do() {
+    fn each_obstacle_to_a_higher_level_is_named_with_a_remedy() {
         let tables = tables([
             node(1),
             node(2),
             hold_feature_level(Some(FeatureLevel::RELEASED)),
         ]);
-        let known = MembersKnow {
+        let known = MemberLevels {
             managers: levels(&[(1, 2), (2, 1), (3, 0)]),
             nodes: levels(&[(1, 2), (2, 0)]),
         };
-        let shown = shown(&tables, Some(&known));
-        assert_eq!((shown.level, shown.newest, shown.max), (1, 2, 1));
-        assert_eq!((shown.managers[&3], shown.nodes[&1]), (0, 2));
-        let begin = [
+        let actual = report(&tables, Some(&known));
+        assert_eq!((actual.level, actual.newest, actual.max), (1, 2, 1));
+        assert_eq!((actual.managers[&3], actual.nodes[&1]), (0, 2));
+        let prefixes = [
             "manager 2 knows 1",
             "manager 3 does not",
             "node 2 (n2) has not",
             "it is held at 1",
         ];
-        assert_eq!(shown.waits_for.len(), begin.len(), "{:?}", shown.waits_for);
-        for (why, begin) in shown.waits_for.iter().zip(begin) {
-            assert!(why.starts_with(begin), "{why}");
+        assert_eq!(
+            actual.waits_for.len(),
+            prefixes.len(),
+            "{:?}",
+            actual.waits_for
+        );
+        for (why, prefix) in actual.waits_for.iter().zip(prefixes) {
+            assert!(why.starts_with(prefix), "{why}");
         }
     }
 
     #[test]
-    fn nothing_is_waited_for_where_all_know_the_same() {
+    fn nothing_is_awaited_if_all_members_have_the_same_level() {
         let tables = tables([node(1)]);
-        let known = MembersKnow {
+        let known = MemberLevels {
             managers: levels(&[(1, 1)]),
             nodes: levels(&[(1, 1)]),
         };
-        assert!(shown(&tables, Some(&known)).waits_for.is_empty());
-        let untold = shown(&tables, None);
+        assert!(report(&tables, Some(&known)).waits_for.is_empty());
+        let without_leader = report(&tables, None);
         assert_eq!(
-            (untold.newest, untold.waits_for.len()),
+            (without_leader.newest, without_leader.waits_for.len()),
             (FeatureLevel::KNOWN.0, 1)
         );
     }

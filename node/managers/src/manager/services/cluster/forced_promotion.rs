@@ -1,135 +1,149 @@
-//! A forced promotion, for a person: what it would lose, and the command that names what was shown.
+//! Forced promotion by the operator: a preview of what would be lost, and the command that confirms that preview.
 //!
-//! Every copy of the shard is asked, the chosen one first. Nothing is remembered in between: the token stands for the row,
-//! the choice and the ends of all copies that answered, and is made anew when the person decides.
+//! Every replica of the shard is queried, the chosen one first. The manager keeps nothing between preview and command.
+//! Instead, a state token encodes the revision of the shard's row, the choice, and the log ends of all replicas that
+//! responded. The token is computed again and compared when the operator confirms.
 
 use crate::manager::services::tables::{TablesAccess, unknown_namespace};
 use crate::raft::{LeaderRequest, LeaderResponse};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use understudy_ports::wire::tables::{nodes, primary};
-use understudy_ports::wire::{log_position, request_id, to_request_id};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::v1::{self, PromotionCopy};
 use understudy_proto::{CopyId, Incarnation, LogPosition, NodeId, ProcessId, ShardId};
 use understudy_protocol::control::describe::{
-    Beyond, DescribeRequest, DescribedCopy, LACKING_MAX, LogEnd, ShownState, lacking,
+    Beyond, DescribeRequest, DescribedCopy, LACKING_MAX, LogEnd, StateToken, merge_lacking,
 };
 use understudy_protocol::control::{Awaited, FailoverProgress};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow, Tables};
+use understudy_wire::tables::{node_ids, primary_id};
+use understudy_wire::{log_position, request_id, to_request_id};
 
-/// Lacking requests in an answer when the caller does not say.
+/// The default limit on the listed requests that the chosen replica lacks.
 const LACKING_DEFAULT: u32 = 100;
-/// How long a copy may take to answer.
-const COPY_LIMIT: Duration = Duration::from_secs(2);
-/// How long who forces a promotion waits for it: twice the usual leases.
-const PROMOTED_LIMIT: Duration = Duration::from_secs(5);
-/// How long the leader may take to say what a failover waits for.
-const PROGRESS_LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for a replica's response.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which the caller waits for the promotion: twice the usual leases.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for the leader's report of what a failover waits for.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What all copies of a shard told.
+/// The responses of all replicas of a shard.
 struct DescribedShard {
     shard: ShardId,
     entry: ShardRow,
     chosen: CopyId,
-    told: BTreeMap<CopyId, Result<DescribedCopy, String>>,
+    responses: BTreeMap<CopyId, Result<DescribedCopy, String>>,
 }
 
 impl DescribedShard {
-    /// `None`: the chosen copy does not answer, or cannot serve.
-    fn state(&self) -> Option<ShownState> {
-        let chosen = self.told.get(&self.chosen)?.as_ref().ok()?;
+    /// Returns the state token, or `None` if the chosen replica did not respond or is not complete.
+    fn state(&self) -> Option<StateToken> {
+        let chosen = self.responses.get(&self.chosen)?.as_ref().ok()?;
         if !chosen.complete {
             return None;
         }
-        let end = |copy: &Result<DescribedCopy, String>| copy.as_ref().ok().map(|c| c.log.last);
-        let ends = self.told.iter().map(|(copy, told)| (*copy, end(told)));
-        ShownState::of(self.shard, &self.entry, self.chosen, &ends.collect())
+        let log_end = |copy: &Result<DescribedCopy, String>| copy.as_ref().ok().map(|c| c.log.last);
+        let ends = self
+            .responses
+            .iter()
+            .map(|(copy, described)| (*copy, log_end(described)));
+        StateToken::compute(self.shard, &self.entry, self.chosen, &ends.collect())
     }
 
-    fn beyond(&self) -> BTreeMap<CopyId, Beyond> {
-        let told = self.told.iter().filter_map(|(copy, told)| {
-            let beyond = told.as_ref().ok()?.beyond.clone()?;
+    /// Returns, for each other replica, its records after the point where it diverges from the chosen one.
+    fn extra_records(&self) -> BTreeMap<CopyId, Beyond> {
+        let described = self.responses.iter().filter_map(|(copy, described)| {
+            let beyond = described.as_ref().ok()?.beyond.clone()?;
             Some((*copy, beyond))
         });
-        told.filter(|(copy, _)| *copy != self.chosen).collect()
+        described.filter(|(copy, _)| *copy != self.chosen).collect()
     }
 
-    fn copy(&self, copy: CopyId) -> PromotionCopy {
+    fn copy_info(&self, copy_info: CopyId) -> PromotionCopy {
         let entry = &self.entry;
-        let role = if entry.primary.map(ProcessId::copy) == Some(copy) {
+        let role = if entry.primary.map(ProcessId::copy) == Some(copy_info) {
             "primary"
-        } else if entry.is_secondary(copy) {
+        } else if entry.is_secondary(copy_info) {
             "secondary"
         } else {
             "joining"
         };
-        let mut shown = PromotionCopy {
-            node: copy.node.0,
-            store_id: copy.store.to_bytes().to_vec().into(),
+        let mut info = PromotionCopy {
+            node: copy_info.node.0,
+            store_id: copy_info.store.to_bytes().to_vec().into(),
             role: role.to_string(),
-            candidate: entry.candidates().any(|candidate| candidate == copy),
+            candidate: entry.candidates().any(|candidate| candidate == copy_info),
             ..PromotionCopy::default()
         };
-        match &self.told[&copy] {
-            Err(why) => shown.why = why.clone(),
-            Ok(told) => {
-                shown.answered = true;
-                shown.last = Some(log_position(told.log.last));
-                shown.orphans = told.orphans;
-                shown.complete = told.complete;
-                if let Some(beyond) = told.beyond.as_ref().filter(|_| copy != self.chosen) {
-                    shown.cut = Some(log_position(beyond.cut));
-                    shown.records_beyond = beyond.records;
-                    shown.trimmed = beyond.trimmed;
+        match &self.responses[&copy_info] {
+            Err(why) => info.why = why.clone(),
+            Ok(response) => {
+                info.answered = true;
+                info.last = Some(log_position(response.log.last));
+                info.orphans = response.orphans;
+                info.complete = response.complete;
+                if let Some(beyond) = response
+                    .beyond
+                    .as_ref()
+                    .filter(|_| copy_info != self.chosen)
+                {
+                    info.cut = Some(log_position(beyond.cut));
+                    info.records_beyond = beyond.records;
+                    info.trimmed = beyond.trimmed;
                 }
             }
         }
-        shown
+        info
     }
 }
 
-/// A forced promotion, over the tables.
+/// The handlers of `ShowPromotion` and `ForcePromotion`.
 pub(super) struct ForcedPromotion<'a>(pub &'a TablesAccess);
 
 impl ForcedPromotion<'_> {
     pub(super) async fn show(
         &self,
-        asked: v1::ShowPromotionRequest,
-        limit: Duration,
+        req: v1::ShowPromotionRequest,
+        timeout: Duration,
     ) -> Result<v1::ShowPromotionResponse, Failure> {
-        let most = match asked.limit {
+        let max_lacking = match req.limit {
             0 => LACKING_DEFAULT,
-            most => most.min(LACKING_MAX as u32),
+            max_lacking => max_lacking.min(LACKING_MAX as u32),
         };
-        let after = asked.after.map(|p| LogPosition::new(p.epoch, p.version));
-        let (shard, entry) = self.row(&asked.namespace, asked.shard, limit).await?;
-        let chosen = self.chosen(&entry, asked.target_node)?;
-        let shown = self.ask_copies(shard, entry, chosen, after, most).await;
-        let (list, more) = lacking(&shown.beyond(), most as usize);
+        let after = req.after.map(|p| LogPosition::new(p.epoch, p.version));
+        let (shard, entry) = self.find_shard(&req.namespace, req.shard, timeout).await?;
+        let chosen = self.choose_copy(&entry, req.target_node)?;
+        let described = self
+            .describe_copies(shard, entry, chosen, after, max_lacking)
+            .await;
+        let (list, more) = merge_lacking(&described.extra_records(), max_lacking as usize);
         let lacking = list.into_iter().map(|lacking| v1::LackingRequest {
             request_id: Some(request_id(lacking.request)),
             pair: Some(log_position(lacking.pair)),
-            nodes: nodes(&lacking.at),
+            nodes: node_ids(&lacking.at),
         });
-        let entry = &shown.entry;
-        let forced = entry.forcing().filter(|_| !entry.awaits_a_person());
+        let entry = &described.entry;
+        let forced = entry.forcing().filter(|_| !entry.awaits_operator());
         let forced = forced.map_or(0, |forced| forced.copy.node.0);
         Ok(v1::ShowPromotionResponse {
-            state: shown.state().map(|s| s.to_string()).unwrap_or_default(),
+            state: described.state().map(|s| s.to_string()).unwrap_or_default(),
             epoch: entry.epoch.0,
             revision: entry.revision.0,
-            copies: entry.copies().map(|copy| shown.copy(copy)).collect(),
+            copies: entry
+                .copies()
+                .map(|copy| described.copy_info(copy))
+                .collect(),
             lacking: lacking.collect(),
             more,
-            records_beyond: shown
-                .beyond()
+            records_beyond: described
+                .extra_records()
                 .values()
                 .map(|b| b.records)
                 .max()
                 .unwrap_or(0),
-            primary: primary(entry),
+            primary: primary_id(entry),
             primary_incarnation: entry.primary.map_or(0, |p| p.incarnation.0),
             begun: entry.begun.is_some(),
             forced_node: forced,
@@ -139,45 +153,49 @@ impl ForcedPromotion<'_> {
 
     pub(super) async fn force(
         &self,
-        asked: v1::ForcePromotionRequest,
-        limit: Duration,
+        req: v1::ForcePromotionRequest,
+        timeout: Duration,
     ) -> Result<v1::ForcePromotionResponse, Failure> {
-        let end = Instant::now() + limit;
-        let state: ShownState = asked
+        let deadline = Instant::now() + timeout;
+        let state: StateToken = req
             .state
             .parse()
             .map_err(|why| Failure::field("state", why))?;
-        let (shard, entry) = self.row(&asked.namespace, asked.shard, limit).await?;
-        let named = || {
-            let stopped = match asked.stopped_node {
+        let (shard, entry) = self.find_shard(&req.namespace, req.shard, timeout).await?;
+        let resolve = || {
+            let stopped = match req.stopped_node {
                 0 => None,
-                node => Some(stopped(&entry, node, asked.stopped_incarnation)?),
+                node => Some(stopped_process(&entry, node, req.stopped_incarnation)?),
             };
-            Ok((self.chosen(&entry, asked.target_node)?, stopped))
+            Ok((self.choose_copy(&entry, req.target_node)?, stopped))
         };
-        let (chosen, stopped) = match named() {
-            Ok(named) => named,
-            // The row went on, and does not know any more whom the same call named when it was carried out.
-            Err(_) if entry.revision > state.revision && self.ran(asked.request_id.as_ref())? => {
+        let (chosen, stopped) = match resolve() {
+            Ok(resolved) => resolved,
+            // This is a retry of a call that was executed. The shard's row has changed since, and no longer has the
+            // replicas that the call names.
+            Err(_)
+                if entry.revision > state.revision
+                    && self.was_executed(req.request_id.as_ref())? =>
+            {
                 return Ok(v1::ForcePromotionResponse {
-                    promoted: entry.primary.is_some_and(|p| p.node.0 == asked.target_node),
+                    promoted: entry.primary.is_some_and(|p| p.node.0 == req.target_node),
                     epoch: entry.epoch.0,
-                    primary: primary(&entry),
+                    primary: primary_id(&entry),
                     waits_for: self.waits_for(shard, &entry).await,
                 });
             }
             Err(failure) => return Err(failure),
         };
         if state.revision > entry.revision {
-            let why = "nothing was shown that has this state: look again";
+            let why = "this state token matches no preview of the promotion: look again";
             return Err(Failure::no(Reason::NotAllowed, why));
         }
-        // With an older revision the tables refuse it, or know that it is the same call again.
+        // If the token's revision is older, the tables refuse the command or recognise it as a retry.
         if entry.revision == state.revision {
-            let shown = self.ask_copies(shard, entry, chosen, None, 0).await;
-            let now = shown.state();
-            if now != Some(state) {
-                let why = "a copy is not where it was when it was shown, does not answer, or is broken: look again";
+            let described = self.describe_copies(shard, entry, chosen, None, 0).await;
+            let current = described.state();
+            if current != Some(state) {
+                let why = "a copy has changed since the preview, does not answer, or is broken: look again";
                 return Err(Failure::no(Reason::NotAllowed, why));
             }
         }
@@ -186,30 +204,30 @@ impl ForcedPromotion<'_> {
             revision: state.revision,
             forced: Forced {
                 copy: chosen,
-                least: state.least,
+                least: state.chosen_end,
                 stopped,
             },
         };
-        let left = end.saturating_duration_since(Instant::now());
-        self.0.done(asked.request_id, command, left).await?;
-        self.promoted(shard, chosen, end).await
+        let left = deadline.saturating_duration_since(Instant::now());
+        self.0.commit(req.request_id, command, left).await?;
+        self.wait_for_promotion(shard, chosen, deadline).await
     }
 
-    /// Waits a while for it; then who asks is told what it waits for.
-    async fn promoted(
+    /// Waits a limited time for the promotion. If it has not happened by then, the response says what it waits for.
+    async fn wait_for_promotion(
         &self,
         shard: ShardId,
         chosen: CopyId,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<v1::ForcePromotionResponse, Failure> {
-        let end = end
-            .checked_sub(PROGRESS_LIMIT * 2)
+        let deadline = deadline
+            .checked_sub(PROGRESS_TIMEOUT * 2)
             .unwrap_or_else(Instant::now);
-        let end = end.min(Instant::now() + PROMOTED_LIMIT);
-        // Up to and with the command: this manager may be behind the one that answered it.
-        let left = end.saturating_duration_since(Instant::now());
+        let deadline = deadline.min(Instant::now() + PROMOTION_TIMEOUT);
+        // A linearizable read includes the command, even if this manager is behind the one that executed it.
+        let left = deadline.saturating_duration_since(Instant::now());
         let view = self.0.group.read(left).await;
-        // The command is written, whatever becomes of this look.
+        // The command is committed even if this read fails, so the error must not say that nothing was applied.
         let view = view.map_err(|failure| Failure {
             applied: Applied::Unknown,
             ..failure
@@ -217,13 +235,13 @@ impl ForcedPromotion<'_> {
         let mut revisions = view.revisions();
         loop {
             revisions.borrow_and_update();
-            let entry = view.look(|tables| tables.shard(shard).cloned());
+            let entry = view.with(|tables| tables.shard(shard).cloned());
             let entry = entry.ok_or_else(|| {
                 Failure::unknown(Reason::NotFound, "the shard was deleted meanwhile")
             })?;
             let under_way = entry.forcing().is_some_and(|forced| forced.copy == chosen);
             let promoted = !under_way && entry.primary.map(ProcessId::copy) == Some(chosen);
-            if !under_way || timeout_at(end, revisions.changed()).await.is_err() {
+            if !under_way || timeout_at(deadline, revisions.changed()).await.is_err() {
                 let waits_for = match promoted {
                     true => Vec::new(),
                     false => self.waits_for(shard, &entry).await,
@@ -231,50 +249,50 @@ impl ForcedPromotion<'_> {
                 return Ok(v1::ForcePromotionResponse {
                     promoted,
                     epoch: entry.epoch.0,
-                    primary: primary(&entry),
+                    primary: primary_id(&entry),
                     waits_for,
                 });
             }
         }
     }
 
-    /// Whether a command under that id was carried out.
-    fn ran(&self, id: Option<&v1::RequestId>) -> Result<bool, Failure> {
+    /// Returns whether a command with this request id was executed.
+    fn was_executed(&self, id: Option<&v1::RequestId>) -> Result<bool, Failure> {
         let Some(id) = id else { return Ok(false) };
         let id = to_request_id(Some(id.clone()))?;
         let view = self.0.group.stale()?;
-        Ok(view.look(|tables| tables.was_carried_out(id)))
+        Ok(view.with(|tables| tables.has_succeeded(id)))
     }
 
-    async fn row(
+    async fn find_shard(
         &self,
         namespace: &str,
         index: u32,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(ShardId, ShardRow), Failure> {
-        let view = self.0.group.read(limit).await?;
-        view.look(|tables| {
-            let row = tables.namespace_by_name(namespace);
-            let row = row.ok_or_else(|| unknown_namespace(namespace))?;
-            let none = || Failure::no(Reason::NotFound, format!("there is no shard {index}"));
-            let shard = row.shard(index).ok_or_else(none)?;
-            let entry = tables.shard(shard).ok_or_else(none)?;
+        let view = self.0.group.read(timeout).await?;
+        view.with(|tables| {
+            let namespace_row = tables.namespace_by_name(namespace);
+            let namespace_row = namespace_row.ok_or_else(|| unknown_namespace(namespace))?;
+            let missing = || Failure::no(Reason::NotFound, format!("there is no shard {index}"));
+            let shard = namespace_row.shard(index).ok_or_else(missing)?;
+            let entry = tables.shard(shard).ok_or_else(missing)?;
             Ok((shard, entry.clone()))
         })
     }
 
-    /// The copy of that node, which a person wants to be primary.
-    fn chosen(&self, entry: &ShardRow, node: u64) -> Result<CopyId, Failure> {
-        let none = || Failure::no(Reason::NotAllowed, "that node has no copy of the shard");
+    /// Returns the replica on `node`, if the operator may choose it as primary.
+    fn choose_copy(&self, entry: &ShardRow, node: u64) -> Result<CopyId, Failure> {
+        let missing = || Failure::no(Reason::NotAllowed, "that node has no copy of the shard");
         let view = self.0.group.stale()?;
-        let copy = view.look(|tables| tables.copy_at(entry, NodeId(node)));
-        let copy = copy.ok_or_else(none)?;
-        view.look(|tables| tables.check_choice(entry, copy))?;
+        let copy = view.with(|tables| tables.copy_at(entry, NodeId(node)));
+        let copy = copy.ok_or_else(missing)?;
+        view.with(|tables| tables.check_choice(entry, copy))?;
         Ok(copy)
     }
 
-    /// The chosen copy first, then the others beside it.
-    async fn ask_copies(
+    /// Queries the chosen replica, then the others, which compare their logs with the chosen one's.
+    async fn describe_copies(
         &self,
         shard: ShardId,
         entry: ShardRow,
@@ -282,77 +300,78 @@ impl ForcedPromotion<'_> {
         after: Option<LogPosition>,
         limit: u32,
     ) -> DescribedShard {
-        let mut shown = DescribedShard {
+        let mut described = DescribedShard {
             shard,
             chosen,
-            told: BTreeMap::new(),
+            responses: BTreeMap::new(),
             entry,
         };
-        let own = self.ask_copy(shard, chosen, None, after, limit).await;
-        let beside: Option<LogEnd> = own.as_ref().ok().map(|copy| copy.log.clone());
-        shown.told.insert(chosen, own);
-        let others: Vec<CopyId> = shown.entry.copies().filter(|c| *c != chosen).collect();
-        let asking = others.iter().map(|copy| {
-            let beside = beside.clone();
+        let response = self.describe_copy(shard, chosen, None, after, limit).await;
+        let compare_with: Option<LogEnd> = response.as_ref().ok().map(|copy| copy.log.clone());
+        described.responses.insert(chosen, response);
+        let others: Vec<CopyId> = described.entry.copies().filter(|c| *c != chosen).collect();
+        let calls = others.iter().map(|copy| {
+            let compare_with = compare_with.clone();
             async move {
                 (
                     *copy,
-                    self.ask_copy(shard, *copy, beside, after, limit).await,
+                    self.describe_copy(shard, *copy, compare_with, after, limit)
+                        .await,
                 )
             }
         });
-        let told = futures::future::join_all(asking).await;
-        shown.told.extend(told);
-        shown
+        let responses = futures::future::join_all(calls).await;
+        described.responses.extend(responses);
+        described
     }
 
-    async fn ask_copy(
+    async fn describe_copy(
         &self,
         shard: ShardId,
         copy: CopyId,
-        beside: Option<LogEnd>,
+        compare_with: Option<LogEnd>,
         after: Option<LogPosition>,
         limit: u32,
     ) -> Result<DescribedCopy, String> {
         let view = self.0.group.stale();
         let view = view.map_err(|failure| failure.message)?;
-        let to = view.look(|tables| reachable(tables, copy))?;
+        let to = view.with(|tables| reachable(tables, copy))?;
         let request = DescribeRequest {
             to,
             shard,
-            beside,
+            beside: compare_with,
             after,
             limit,
         };
-        let answer = self.0.group.describe(&request, COPY_LIMIT).await?;
+        let answer = self.0.group.describe(&request, DESCRIBE_TIMEOUT).await?;
         answer
             .copy
-            .ok_or_else(|| "it has no copy that can be read".to_string())
+            .ok_or_else(|| "its node has no readable copy".to_string())
     }
 
-    /// In words, as far as a leader tells it.
+    /// Describes what the shard's failover waits for, as far as the leader reports it.
     async fn waits_for(&self, shard: ShardId, entry: &ShardRow) -> Vec<String> {
         if entry.begun.is_none() {
             return Vec::new();
         }
-        if entry.awaits_a_person() {
-            let why = "a person chooses a copy: after the loss of the managers nobody can tell which one has everything";
+        if entry.awaits_operator() {
+            let why = "the operator chooses a copy: after the loss of the managers it is unknown which copy has all writes";
             return vec![why.to_string()];
         }
-        let question = LeaderRequest::Failover { shard };
-        match self.0.group.ask_leader(question, PROGRESS_LIMIT).await {
-            Ok(LeaderResponse::Failover(Some(progress))) => in_words(&progress, entry),
+        let request = LeaderRequest::Failover { shard };
+        match self.0.group.ask_leader(request, PROGRESS_TIMEOUT).await {
+            Ok(LeaderResponse::Failover(Some(progress))) => describe_progress(&progress, entry),
             _ => Vec::new(),
         }
     }
 }
 
-/// A process of that node's copy; the tables judge whether it is the primary.
-fn stopped(entry: &ShardRow, node: u64, incarnation: u64) -> Result<ProcessId, Failure> {
+/// Builds the id of the process that the operator declares stopped. The tables check whether that process is the
+/// primary.
+fn stopped_process(entry: &ShardRow, node: u64, incarnation: u64) -> Result<ProcessId, Failure> {
     let copy = entry.copies().find(|copy| copy.node.0 == node);
     let copy = copy.ok_or_else(|| {
-        let why =
-            "the process that is said to be stopped is not of a node with a copy of the shard";
+        let why = "the process that was declared stopped is on a node without a copy of the shard";
         Failure::no(Reason::NotAllowed, why)
     })?;
     Ok(ProcessId {
@@ -362,10 +381,10 @@ fn stopped(entry: &ShardRow, node: u64, incarnation: u64) -> Result<ProcessId, F
     })
 }
 
-/// The process to ask for that copy.
+/// Returns the process that serves the replica, or the reason why there is none.
 fn reachable(tables: &Tables, copy: CopyId) -> Result<ProcessId, String> {
     if tables.is_lost(copy) {
-        return Err("a person declared its store lost".to_string());
+        return Err("the operator declared its store lost".to_string());
     }
     let process = tables.process_of(copy);
     let process = process.ok_or("its node has another store now")?;
@@ -376,7 +395,7 @@ fn reachable(tables: &Tables, copy: CopyId) -> Result<ProcessId, String> {
     }
 }
 
-fn in_words(progress: &FailoverProgress, entry: &ShardRow) -> Vec<String> {
+fn describe_progress(progress: &FailoverProgress, entry: &ShardRow) -> Vec<String> {
     let list = |copies: &[CopyId]| {
         let nodes: Vec<String> = copies.iter().map(|copy| copy.node.to_string()).collect();
         nodes.join(", ")
@@ -384,8 +403,8 @@ fn in_words(progress: &FailoverProgress, entry: &ShardRow) -> Vec<String> {
     let old = entry
         .primary
         .map_or_else(String::new, |p| format!("{}@{}", p.node, p.incarnation));
-    let words = |awaited: &Awaited| match awaited {
-        Awaited::TheTables => "the managers' tables take its beginning".to_string(),
+    let describe = |awaited: &Awaited| match awaited {
+        Awaited::TheTables => "the managers commit the start of the failover".to_string(),
         Awaited::OneOfTheCandidates(copies) => {
             format!(
                 "one of the copies that may be promoted answers: nodes {}",
@@ -409,5 +428,5 @@ fn in_words(progress: &FailoverProgress, entry: &ShardRow) -> Vec<String> {
             left.as_millis()
         ),
     };
-    progress.waits_for.iter().map(words).collect()
+    progress.waits_for.iter().map(describe).collect()
 }

@@ -1,17 +1,14 @@
-//! Who may do what: grants, access tokens and the switch, changed by admins.
+//! Access control for admins: changes and lists grants and access tokens, and switches grants on or off.
 //!
-//! The tables say whether somebody is an admin; here is found out who asks. Whoever takes a right away wants to know where it still
-//! counts: so the answer waits until every member has the change, and after a second it names those that do not.
+//! This file identifies the caller, and the tables decide whether the caller is an admin. An admin who revokes a right
+//! needs to know where the right is still in force. So a response waits until every member has the change, and after
+//! one second names the members that do not.
 
 use crate::manager::services::tables::TablesAccess;
 use crate::raft::{LeaderRequest, LeaderResponse, TablesView};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Extensions;
-use understudy_ports::access::Who;
-use understudy_ports::clock;
-use understudy_ports::wire::grants::{grant, to_grant, token};
-use understudy_ports::wire::tables::state;
 use understudy_proto::NodeId;
 use understudy_proto::Revision;
 use understudy_proto::failure::{Failure, Reason};
@@ -23,36 +20,40 @@ use understudy_proto::v1::{
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::access::{AccessChange, Administrator, TokenRow};
 use understudy_protocol::tables::{Command, NodeState, Tables};
+use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
+use understudy_wire::grants::{grant, to_grant, token};
+use understudy_wire::tables::state_name;
 
-/// How long the members are waited for.
-const SPREAD_LIMIT: Duration = Duration::from_secs(1);
-/// A node tells at once that it has the change.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The maximum wait for a change to reach all members.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval is short because a node reports at once that it has the change.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TOKEN_MS_MAX: u64 = 10 * 366 * 24 * 3_600 * 1_000;
 
-/// Who asks for a change of who may do what, also while nobody else is asked who they are.
+/// Identifies the caller of an access change. The caller must be authenticated even while grants are switched off.
 pub(super) fn administrator(extensions: &Extensions) -> Result<Administrator, Failure> {
-    let who = extensions.get::<Who>();
-    let who = who.filter(|who| who.is_authenticated()).ok_or_else(|| {
-        let why = "only an admin changes who may do what, and you did not show who you are: name a certificate made with `understudy cert \
+    let caller = extensions.get::<Principal>();
+    let caller = caller.filter(|caller| caller.is_authenticated()).ok_or_else(|| {
+        let why = "only an admin may change grants or tokens, and you are not authenticated: pass a certificate made with `understudy cert \
                    create-client NAME --admin` (--tls-cert)";
         Failure::no(Reason::Unauthenticated, why)
     })?;
     Ok(Administrator {
-        name: who.name().to_string(),
-        certified: who.is_certified_admin(),
+        name: caller.name().to_string(),
+        certified: caller.is_certified_admin(),
     })
 }
 
-/// For the audit log.
-pub(super) fn changed(asked: &ChangeGrantsRequest) -> String {
-    let command = |wanted: &v1::Grant| match to_grant(wanted.clone()) {
+/// Describes the change for the audit log.
+pub(super) fn describe_change(req: &ChangeGrantsRequest) -> String {
+    let command = |requested: &v1::Grant| match to_grant(requested.clone()) {
         Ok(grant) => grant.to_string(),
-        Err(_) => format!("a grant for {}", wanted.name),
+        Err(_) => format!("a grant for {}", requested.name),
     };
-    match &asked.change {
-        Some(Change::Grant(wanted)) => command(wanted),
-        Some(Change::Revoke(wanted)) => format!("take back `{}`", command(wanted)),
+    match &req.change {
+        Some(Change::Grant(requested)) => command(requested),
+        Some(Change::Revoke(requested)) => format!("take back `{}`", command(requested)),
         Some(Change::RevokeAll(name)) => format!("revoke all grants and tokens of {name}"),
         Some(Change::SwitchOn(true)) => "switch grants on".to_string(),
         Some(Change::SwitchOn(false)) => "switch grants off".to_string(),
@@ -60,39 +61,39 @@ pub(super) fn changed(asked: &ChangeGrantsRequest) -> String {
     }
 }
 
-/// Before anything is proposed that an older manager could not apply.
+/// Checks the feature level, so that no command is proposed that an older manager could not apply.
 pub(super) fn check_level(tables: &Tables) -> Result<(), Failure> {
-    let (here, needed) = (tables.feature_level(), Feature::Access.level());
+    let (current, needed) = (tables.feature_level(), Feature::Access.level());
     if tables.may_use(Feature::Access) {
         return Ok(());
     }
     let why = format!(
-        "grants need feature level {needed}, and the cluster has {here}: `understudy cluster status` says what it waits for"
+        "grants need feature level {needed}, and the cluster has {current}: `understudy cluster status` says what it waits for"
     );
     Err(Failure::no(Reason::NotAllowed, why))
 }
 
-/// A change that was made, and where to look for it.
-struct Spread {
-    /// Of the tables.
+/// The position of a committed change, by which a member's progress is judged.
+struct CommittedChange {
+    /// The revision of the tables that includes the change.
     revision: Revision,
-    /// In the managers' log, up to which it is there. `None`: nobody told.
+    /// An index of the Raft log at or after the change. `None` if the leader did not report one.
     index: Option<u64>,
 }
 
-/// The access table, over all tables.
+/// The handlers for grants and access tokens.
 pub(super) struct Grants<'a>(pub &'a TablesAccess);
 
 impl Grants<'_> {
     pub(super) async fn change(
         &self,
-        by: Administrator,
-        asked: ChangeGrantsRequest,
-        limit: Duration,
+        admin: Administrator,
+        req: ChangeGrantsRequest,
+        timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
-        let change = match asked.change {
-            Some(Change::Grant(wanted)) => AccessChange::Grant(to_grant(wanted)?),
-            Some(Change::Revoke(wanted)) => AccessChange::Revoke(to_grant(wanted)?),
+        let change = match req.change {
+            Some(Change::Grant(requested)) => AccessChange::Grant(to_grant(requested)?),
+            Some(Change::Revoke(requested)) => AccessChange::Revoke(to_grant(requested)?),
             Some(Change::RevokeAll(name)) => AccessChange::RevokeAll { name },
             Some(Change::SwitchOn(on)) => AccessChange::Switch { on },
             None => return Err(Failure::field("change", "change is missing")),
@@ -101,118 +102,126 @@ impl Grants<'_> {
             AccessChange::Revoke(grant) => Some(grant.clone()),
             _ => None,
         };
-        let mut changed = self.run(by, asked.request_id, change, limit).await?;
+        let mut changed = self
+            .commit_change(admin, req.request_id, change, timeout)
+            .await?;
         if let Some(revoked) = revoked {
-            let still = |tables: &Tables| {
+            let remaining = |tables: &Tables| {
                 let grants = tables.access().grants();
-                let still = grants.filter(|other| other.name == revoked.name);
-                let still = still.filter(|other| other.counts_for(&revoked.scope));
-                still.map(grant).collect()
+                let remaining = grants.filter(|other| other.name == revoked.name);
+                let remaining = remaining.filter(|other| other.applies_to(&revoked.scope));
+                remaining.map(grant).collect()
             };
-            changed.still = self.0.group.read(limit).await?.look(still);
+            changed.still = self.0.group.read(timeout).await?.with(remaining);
         }
         Ok(changed)
     }
 
     pub(super) async fn create_token(
         &self,
-        by: Administrator,
-        asked: CreateTokenRequest,
-        limit: Duration,
+        admin: Administrator,
+        req: CreateTokenRequest,
+        timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
-        let sha256 = <[u8; 32]>::try_from(asked.sha256.as_ref());
+        let sha256 = <[u8; 32]>::try_from(req.sha256.as_ref());
         let latest = clock::unix_ms() + TOKEN_MS_MAX;
-        if asked.until_ms > latest {
+        if req.until_ms > latest {
             let why = "until_ms has to be at most ten years from now";
             return Err(Failure::field("until_ms", why));
         }
         let token = TokenRow {
-            name: asked.name,
+            name: req.name,
             sha256: sha256.map_err(|_| Failure::field("sha256", "sha256 has to have 32 bytes"))?,
-            until_ms: asked.until_ms,
+            until_ms: req.until_ms,
         };
         let change = AccessChange::CreateToken(token);
-        self.run(by, asked.request_id, change, limit).await
+        self.commit_change(admin, req.request_id, change, timeout)
+            .await
     }
 
     pub(super) async fn revoke_token(
         &self,
-        by: Administrator,
-        asked: RevokeTokenRequest,
-        limit: Duration,
+        admin: Administrator,
+        req: RevokeTokenRequest,
+        timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
-        let change = AccessChange::RevokeToken { id: asked.id };
-        self.run(by, asked.request_id, change, limit).await
+        let change = AccessChange::RevokeToken { id: req.id };
+        self.commit_change(admin, req.request_id, change, timeout)
+            .await
     }
 
-    async fn run(
+    async fn commit_change(
         &self,
-        by: Administrator,
+        admin: Administrator,
         id: Option<v1::RequestId>,
         change: AccessChange,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
-        let end = Instant::now() + limit;
-        let view = self.0.view(false, limit).await?;
-        view.look(check_level)?;
-        let command = Command::ChangeAccess { by, change };
-        let revision = self.0.done(id, command, limit).await?;
-        // It is done, and the answer has to arrive.
-        let end = end.min(Instant::now() + SPREAD_LIMIT);
-        let left = end.saturating_duration_since(Instant::now());
-        let change = Spread {
+        let deadline = Instant::now() + timeout;
+        let view = self.0.view(false, timeout).await?;
+        view.with(check_level)?;
+        let command = Command::ChangeAccess { by: admin, change };
+        let revision = self.0.commit(id, command, timeout).await?;
+        // The change is committed. Limit the wait, so that the response still reaches the caller.
+        let deadline = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
+        let left = deadline.saturating_duration_since(Instant::now());
+        let change = CommittedChange {
             revision: Revision(revision),
             index: self.0.group.committed(left).await.ok(),
         };
         Ok(ChangeGrantsResponse {
             revision,
-            behind: self.wait_for_members(&view, &change, end).await,
+            behind: self.wait_for_members(&view, &change, deadline).await,
             still: Vec::new(),
-            on: view.look(|tables| tables.access().is_on()),
+            on: view.with(|tables| tables.access().is_on()),
         })
     }
 
-    /// Who does not have it by then.
+    /// Waits until all members have the change. Returns those that lack it at the deadline.
     async fn wait_for_members(
         &self,
         view: &TablesView,
-        change: &Spread,
-        end: Instant,
+        change: &CommittedChange,
+        deadline: Instant,
     ) -> Vec<MemberBehind> {
         loop {
-            let behind = self.behind(view, change).await;
-            if behind.is_empty() || Instant::now() + LOOK_EVERY >= end {
+            let behind = self.members_behind(view, change).await;
+            if behind.is_empty() || Instant::now() + POLL_INTERVAL >= deadline {
                 return behind;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn behind(&self, view: &TablesView, change: &Spread) -> Vec<MemberBehind> {
+    async fn members_behind(
+        &self,
+        view: &TablesView,
+        change: &CommittedChange,
+    ) -> Vec<MemberBehind> {
         let group = &self.0.group;
         let revision = change.revision;
         let lacking = match change.index {
             Some(index) => {
-                let asked = LeaderRequest::Lacking { index };
-                group.ask_leader(asked, SPREAD_LIMIT).await.ok()
+                let req = LeaderRequest::Lacking { index };
+                group.ask_leader(req, PROPAGATION_TIMEOUT).await.ok()
             }
             None => None,
         };
         let managers = match lacking {
             Some(LeaderResponse::Silent(managers)) => managers,
-            // Nobody can tell now. That this one has it, its own tables say.
+            // The leader did not respond. Only this manager's own state is known, from its tables.
             _ => {
-                let has_it = view.look(|tables| tables.revision() >= revision);
+                let has_change = view.with(|tables| tables.revision() >= revision);
                 let managers = group.managers().into_iter().map(|manager| manager.id);
                 managers
-                    .filter(|id| !(has_it && *id == group.id()))
+                    .filter(|id| !(has_change && *id == group.id()))
                     .collect()
             }
         };
-        let asked = LeaderRequest::Behind { revision };
-        let nodes = match group.ask_leader(asked, SPREAD_LIMIT).await {
+        let req = LeaderRequest::Behind { revision };
+        let nodes = match group.ask_leader(req, PROPAGATION_TIMEOUT).await {
             Ok(LeaderResponse::Behind(nodes)) => Some(nodes),
-            // Nobody can tell now.
+            // The leader did not respond.
             _ => None,
         };
         let manager = |id| MemberBehind {
@@ -221,23 +230,23 @@ impl Grants<'_> {
             ..MemberBehind::default()
         };
         let managers = managers.into_iter().map(manager);
-        let nodes = view.look(|tables| nodes_behind(tables, nodes));
+        let nodes = view.with(|tables| nodes_behind(tables, nodes));
         managers.chain(nodes).collect()
     }
 
     pub(super) async fn list(
         &self,
-        asked: ListGrantsRequest,
-        limit: Duration,
+        req: ListGrantsRequest,
+        timeout: Duration,
     ) -> Result<ListGrantsResponse, Failure> {
-        let view = self.0.view(asked.stale, limit).await?;
-        Ok(view.look(|tables| {
+        let view = self.0.view(req.stale, timeout).await?;
+        Ok(view.with(|tables| {
             let access = tables.access();
-            let wanted = access.grants();
-            let wanted = wanted.filter(|it| asked.name.is_empty() || it.name == asked.name);
+            let matching = access.grants();
+            let matching = matching.filter(|it| req.name.is_empty() || it.name == req.name);
             ListGrantsResponse {
                 on: access.is_on(),
-                grants: wanted.map(grant).collect(),
+                grants: matching.map(grant).collect(),
                 revision: access.revision().0,
             }
         }))
@@ -245,18 +254,18 @@ impl Grants<'_> {
 
     pub(super) async fn list_tokens(
         &self,
-        asked: ListTokensRequest,
-        limit: Duration,
+        req: ListTokensRequest,
+        timeout: Duration,
     ) -> Result<ListTokensResponse, Failure> {
-        let view = self.0.view(asked.stale, limit).await?;
-        let tokens = view.look(|tables| tables.access().tokens().map(token).collect());
+        let view = self.0.view(req.stale, timeout).await?;
+        let tokens = view.with(|tables| tables.access().tokens().map(token).collect());
         let mut tokens: Vec<v1::TokenInfo> = tokens;
         tokens.sort_by(|one, other| (&one.name, one.until_ms).cmp(&(&other.name, other.until_ms)));
         Ok(ListTokensResponse { tokens })
     }
 }
 
-/// `behind`: as the leader knows it; `None`: it may be all.
+/// Describes the nodes that lack the change. `behind` is the leader's list; without it, any node may lack the change.
 fn nodes_behind(tables: &Tables, behind: Option<Vec<NodeId>>) -> Vec<MemberBehind> {
     let is_behind = |id: NodeId| behind.as_ref().is_none_or(|nodes| nodes.contains(&id));
     let nodes = tables
@@ -264,11 +273,11 @@ fn nodes_behind(tables: &Tables, behind: Option<Vec<NodeId>>) -> Vec<MemberBehin
         .filter(|node| node.state != NodeState::Removed);
     let nodes = nodes.filter(|node| is_behind(node.id));
     let nodes = nodes.filter(|node| !tables.has_ended(node.process()));
-    let shown = nodes.map(|node| MemberBehind {
+    let members = nodes.map(|node| MemberBehind {
         manager: false,
         id: node.id.0,
         name: node.name.clone(),
-        state: state(node.state).to_string(),
+        state: state_name(node.state).to_string(),
     });
-    shown.collect()
+    members.collect()
 }

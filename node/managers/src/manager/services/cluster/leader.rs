@@ -1,6 +1,7 @@
-//! What only the leading manager knows of the nodes and of the other managers.
+//! Queries for facts about nodes and managers that only the leader knows.
 //!
-//! Nothing when none leads or answers in time: everything else is told all the same.
+//! A query returns an empty result if no leader responds in time, so that the rest of the caller's response is still
+//! delivered.
 
 use crate::manager::degraded::Degraded;
 use crate::raft::{Group, LeaderRequest, LeaderResponse};
@@ -9,84 +10,85 @@ use std::time::Duration;
 use tokio::time::Instant;
 use understudy_proto::v1::ManagerInfo;
 use understudy_proto::{NodeId, ShardId};
-use understudy_protocol::control::{Lags, MembersKnow};
+use understudy_protocol::control::{Lags, MemberLevels};
 
-/// How long an answer waits for it at most.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The maximum timeout of one query.
+const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
-/// A question to the leader for an answer that is due at `end`.
+/// Queries to the leader on behalf of one call with a deadline.
 pub(super) struct LeaderQuery<'a> {
     pub group: &'a Group,
-    pub end: Instant,
-    /// Whoever takes what this manager has is not kept waiting for another one.
+    pub deadline: Instant,
+    /// The caller accepts this manager's local state, and must not be kept waiting for another manager.
     pub stale: bool,
 }
 
 impl LeaderQuery<'_> {
-    /// A `part`th of the time that is left is for the question, the rest for what else is asked and for the answer's way back.
-    async fn ask(&self, request: LeaderRequest, part: u32) -> Option<LeaderResponse> {
-        let left = self.end.saturating_duration_since(Instant::now());
-        let limit = (left / part).min(LIMIT);
-        self.group.ask_leader(request, limit).await.ok()
+    /// Sends a query that may use `1 / divisor` of the remaining time. The rest is left for other queries and for
+    /// delivering the response.
+    async fn query(&self, request: LeaderRequest, divisor: u32) -> Option<LeaderResponse> {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        let timeout = (left / divisor).min(QUERY_TIMEOUT_MAX);
+        self.group.ask_leader(request, timeout).await.ok()
     }
 
-    fn is_worth_asking(&self) -> bool {
-        let is_heard = || self.group.heard_leader().is_some();
-        self.group.leader().here || (!self.stale && is_heard())
+    fn should_query(&self) -> bool {
+        let has_leader = || self.group.live_leader().is_some();
+        self.group.leader().here || (!self.stale && has_leader())
     }
 
-    /// By the nodes' own reports.
+    /// Returns the number of orphans (unreplicated writes of a former primary) that each node reports.
     pub async fn orphans(&self) -> Option<BTreeMap<NodeId, u64>> {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return None;
         }
-        match self.ask(LeaderRequest::Orphans, 2).await {
+        match self.query(LeaderRequest::Orphans, 2).await {
             Some(LeaderResponse::Orphans(orphans)) => Some(orphans),
             _ => None,
         }
     }
 
-    /// Where the updates of that namespace's shards come from.
+    /// Returns, for each shard of the namespace, the share of its writes that comes from each site.
     pub async fn writers(&self, namespace: &str) -> BTreeMap<ShardId, BTreeMap<String, u32>> {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return BTreeMap::new();
         }
         let namespace = namespace.to_string();
-        match self.ask(LeaderRequest::Writers { namespace }, 2).await {
+        match self.query(LeaderRequest::Writers { namespace }, 2).await {
             Some(LeaderResponse::Writers(writers)) => writers,
             _ => BTreeMap::new(),
         }
     }
 
-    /// How far the copies are behind their primaries.
+    /// Returns how far the replicas lag behind their primaries.
     pub async fn lags(&self) -> Option<Lags> {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return None;
         }
-        match self.ask(LeaderRequest::Lags, 2).await {
+        match self.query(LeaderRequest::Lags, 2).await {
             Some(LeaderResponse::Lags(lags)) => Some(lags),
             _ => None,
         }
     }
 
-    /// The copies to which replication makes no progress.
+    /// Returns the replicas to which replication makes no progress.
     pub async fn degraded(&self) -> Degraded {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return Degraded::default();
         }
-        match self.ask(LeaderRequest::Degradations, 2).await {
-            Some(LeaderResponse::Degradations(found)) => Degraded::new(found),
+        match self.query(LeaderRequest::Degradations, 2).await {
+            Some(LeaderResponse::Degradations(list)) => Degraded::new(list),
             _ => Degraded::default(),
         }
     }
 
-    /// Adds how far the managers are from the leader.
+    /// Adds each manager's round-trip time to the leader.
     pub async fn add_distances(&self, managers: &mut [ManagerInfo]) {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return;
         }
         if let Some(LeaderResponse::Distances(distances)) =
-            self.ask(LeaderRequest::Distances, 2).await
+            self.query(LeaderRequest::Distances, 2).await
         {
             for manager in managers {
                 if let Some(distance) = distances.get(&manager.id) {
@@ -97,35 +99,36 @@ impl LeaderQuery<'_> {
         }
     }
 
-    /// As the leader sees them, with whom every member speaks.
-    pub async fn certificates_ending(&self) -> Vec<String> {
-        if !self.is_worth_asking() {
+    /// Returns warnings about certificates that expire soon. The leader sees them all, because every member connects to
+    /// it.
+    pub async fn expiring_certificates(&self) -> Vec<String> {
+        if !self.should_query() {
             return Vec::new();
         }
-        match self.ask(LeaderRequest::Certificates, 2).await {
-            Some(LeaderResponse::Certificates(ending)) => ending,
+        match self.query(LeaderRequest::Certificates, 2).await {
+            Some(LeaderResponse::Certificates(warnings)) => warnings,
             _ => Vec::new(),
         }
     }
 
-    /// Managers that do not answer it.
+    /// Returns the managers that do not respond to the leader.
     pub async fn silent_managers(&self) -> Vec<u64> {
-        if !self.is_worth_asking() {
+        if !self.should_query() {
             return Vec::new();
         }
-        match self.ask(LeaderRequest::Silent, 4).await {
+        match self.query(LeaderRequest::Silent, 4).await {
             Some(LeaderResponse::Silent(managers)) => managers,
             _ => Vec::new(),
         }
     }
 
-    /// What the members' versions know.
-    pub async fn members_know(&self) -> Option<MembersKnow> {
-        if !self.is_worth_asking() {
+    /// Returns the feature levels that the members support.
+    pub async fn member_levels(&self) -> Option<MemberLevels> {
+        if !self.should_query() {
             return None;
         }
-        match self.ask(LeaderRequest::MembersKnow, 4).await {
-            Some(LeaderResponse::MembersKnow(known)) => Some(known),
+        match self.query(LeaderRequest::MembersKnow, 4).await {
+            Some(LeaderResponse::MembersKnow(levels)) => Some(levels),
             _ => None,
         }
     }

@@ -1,4 +1,7 @@
-//! The `Cluster` service of a manager: members, namespaces, sessions, managers, moving and giving up copies.
+//! The `Cluster` gRPC service of a manager: status, members, namespaces, sessions, grants, settings, backups, primary
+//! transfers and lost stores.
+//!
+//! The *tables* are the cluster metadata that the managers replicate with Raft.
 
 mod answers;
 mod backup;
@@ -12,12 +15,12 @@ mod primary_move;
 mod sessions;
 mod settings;
 
-use super::tables::{TablesAccess, knows_changes};
+use super::tables::{TablesAccess, has_strict_tables};
 use crate::manager::failovers::Failovers;
 use crate::raft::{Group, ManagerNode};
 use answers::manager_info;
 use forced_promotion::ForcedPromotion;
-use grants::{Grants, administrator, changed};
+use grants::{Grants, administrator, describe_change};
 use namespaces::Namespaces;
 use overview::Overview;
 use primary_move::PrimaryMove;
@@ -26,19 +29,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::access::{On, who};
-use understudy_ports::wire::deadline::call_limit;
-use understudy_ports::wire::tables::namespace;
-use understudy_ports::wire::{client_id, store_id};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::cluster_server::Cluster;
 use understudy_proto::v1::*;
 use understudy_proto::{CopyId, NodeId};
 use understudy_protocol::tables::access::Right;
 use understudy_protocol::tables::{Command, Tables};
+use understudy_runtime::access::{Resource, principal_of};
+use understudy_wire::deadline::call_timeout;
+use understudy_wire::tables::namespace;
+use understudy_wire::{to_client_id, to_store_id};
 
-/// How long a move of a primary is waited for: many times what it takes.
-const MOVED_LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for a primary transfer, many times its usual duration.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The service on a manager's public port.
 #[derive(Clone, Debug)]
@@ -55,14 +58,16 @@ impl ClusterServer {
         }
     }
 
-    /// With those that somebody follows; else it knows of what changes between two questions.
-    pub fn telling(self, failovers: Failovers) -> ClusterServer {
+    /// Uses a failover history that a background task keeps up to date. Otherwise the service only sees the changes
+    /// between two requests.
+    pub fn with_failovers(self, failovers: Failovers) -> ClusterServer {
         ClusterServer { failovers, ..self }
     }
 }
 
-/// Refuses a wrong store id while the node's own store stays lost. A store that is not lost is accepted otherwise: the tables forget an
-/// earlier store of a node when it is taken back, so the request may be a retry.
+/// Checks a request to undo the loss of a store. If the node's current store is lost and the request names another
+/// store that is not, the id is a mistake and is refused. In all other cases a store that is not lost is accepted,
+/// because the request may be a retry: the tables forget a node's earlier store once its loss is undone.
 fn check_store_to_take_back(tables: &Tables, copy: CopyId) -> Result<(), Failure> {
     let own = tables.node(copy.node).map(|node| node.copy());
     match own.filter(|own| tables.is_lost(*own) && !tables.is_lost(copy)) {
@@ -85,22 +90,22 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ReadTablesRequest>,
     ) -> Result<Response<backup::Parts>, Status> {
-        let limit = call_limit(&request);
-        let view = self.access.view(false, limit).await?;
-        let wanted = request.into_inner().namespaces;
-        Ok(Response::new(backup::read(&view, wanted)))
+        let timeout = call_timeout(&request);
+        let view = self.access.view(false, timeout).await?;
+        let namespaces = request.into_inner().namespaces;
+        Ok(Response::new(backup::read(&view, namespaces)))
     }
 
     async fn restore_tables(
         &self,
         request: Request<Streaming<RestoreTablesRequest>>,
     ) -> Result<Response<RestoreTablesResponse>, Status> {
-        let (by, limit) = (administrator(request.extensions()), call_limit(&request));
-        let who = who(&request)?;
-        who.begins(|| "restore namespaces from a backup".to_string());
-        let asked = backup::RestoredTables::take(request.into_inner()).await?;
-        self.access.check_owner(&who, asked.request_id())?;
-        let restored = asked.put_into(&self.access, by, limit).await?;
+        let (admin, timeout) = (administrator(request.extensions()), call_timeout(&request));
+        let caller = principal_of(&request)?;
+        caller.begin_command(|| "restore namespaces from a backup".to_string());
+        let restore = backup::RestoredTables::receive(request.into_inner()).await?;
+        self.access.check_owner(&caller, restore.request_id())?;
+        let restored = restore.apply(&self.access, admin, timeout).await?;
         Ok(Response::new(restored))
     }
 
@@ -108,12 +113,13 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ChangeGrantsRequest>,
     ) -> Result<Response<ChangeGrantsResponse>, Status> {
-        let asked = request.get_ref();
-        let id = asked.request_id.as_ref();
-        self.access.begins(&request, id, || changed(asked))?;
-        let (by, limit) = (administrator(request.extensions())?, call_limit(&request));
+        let req = request.get_ref();
+        let id = req.request_id.as_ref();
+        self.access
+            .begin_change(&request, id, || describe_change(req))?;
+        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
         let grants = Grants(&self.access);
-        let changed = grants.change(by, request.into_inner(), limit).await?;
+        let changed = grants.change(admin, request.into_inner(), timeout).await?;
         Ok(Response::new(changed))
     }
 
@@ -121,10 +127,10 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListGrantsRequest>,
     ) -> Result<Response<ListGrantsResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let grants = Grants(&self.access);
         Ok(Response::new(
-            grants.list(request.into_inner(), limit).await?,
+            grants.list(request.into_inner(), timeout).await?,
         ))
     }
 
@@ -132,13 +138,15 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<ChangeGrantsResponse>, Status> {
-        let asked = request.get_ref();
-        let id = asked.request_id.as_ref();
-        let command = || format!("create a token for {}", asked.name);
-        self.access.begins(&request, id, command)?;
-        let (by, limit) = (administrator(request.extensions())?, call_limit(&request));
+        let req = request.get_ref();
+        let id = req.request_id.as_ref();
+        let command = || format!("create a token for {}", req.name);
+        self.access.begin_change(&request, id, command)?;
+        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
         let grants = Grants(&self.access);
-        let created = grants.create_token(by, request.into_inner(), limit).await?;
+        let created = grants
+            .create_token(admin, request.into_inner(), timeout)
+            .await?;
         Ok(Response::new(created))
     }
 
@@ -146,13 +154,15 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<ChangeGrantsResponse>, Status> {
-        let asked = request.get_ref();
-        let id = asked.request_id.as_ref();
-        let command = || format!("revoke token {}", asked.id);
-        self.access.begins(&request, id, command)?;
-        let (by, limit) = (administrator(request.extensions())?, call_limit(&request));
+        let req = request.get_ref();
+        let id = req.request_id.as_ref();
+        let command = || format!("revoke token {}", req.id);
+        self.access.begin_change(&request, id, command)?;
+        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
         let grants = Grants(&self.access);
-        let revoked = grants.revoke_token(by, request.into_inner(), limit).await?;
+        let revoked = grants
+            .revoke_token(admin, request.into_inner(), timeout)
+            .await?;
         Ok(Response::new(revoked))
     }
 
@@ -160,9 +170,9 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListTokensRequest>,
     ) -> Result<Response<ListTokensResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let grants = Grants(&self.access);
-        let tokens = grants.list_tokens(request.into_inner(), limit).await?;
+        let tokens = grants.list_tokens(request.into_inner(), timeout).await?;
         Ok(Response::new(tokens))
     }
 
@@ -170,8 +180,8 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        let (stale, limit) = (request.get_ref().stale, call_limit(&request));
-        let status = Overview(&self.access).status(stale, limit).await?;
+        let (stale, timeout) = (request.get_ref().stale, call_timeout(&request));
+        let status = Overview(&self.access).status(stale, timeout).await?;
         Ok(Response::new(status))
     }
 
@@ -179,8 +189,8 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        let (stale, limit) = (request.get_ref().stale, call_limit(&request));
-        let nodes = Overview(&self.access).nodes(stale, limit).await?;
+        let (stale, timeout) = (request.get_ref().stale, call_timeout(&request));
+        let nodes = Overview(&self.access).nodes(stale, timeout).await?;
         Ok(Response::new(nodes))
     }
 
@@ -188,9 +198,9 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListShardsRequest>,
     ) -> Result<Response<ListShardsResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let shards = Overview(&self.access)
-            .shards(request.into_inner(), limit)
+            .shards(request.into_inner(), timeout)
             .await?;
         Ok(Response::new(shards))
     }
@@ -201,7 +211,7 @@ impl Cluster for ClusterServer {
     ) -> Result<Response<ListFailoversResponse>, Status> {
         let view = self
             .access
-            .view(request.get_ref().stale, call_limit(&request))
+            .view(request.get_ref().stale, call_timeout(&request))
             .await?;
         Ok(Response::new(self.failovers.list(&view, request.get_ref())))
     }
@@ -210,13 +220,13 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<CreateNamespaceRequest>,
     ) -> Result<Response<NamespaceInfo>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&who, id)?;
-        let limit = call_limit(&request);
+        self.access.check_owner(&caller, id)?;
+        let timeout = call_timeout(&request);
         let created = Namespaces(&self.access)
-            .create(request.into_inner(), limit)
+            .create(request.into_inner(), timeout)
             .await?;
         Ok(Response::new(created))
     }
@@ -225,13 +235,13 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<AlterNamespaceRequest>,
     ) -> Result<Response<NamespaceInfo>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&who, id)?;
-        let limit = call_limit(&request);
+        self.access.check_owner(&caller, id)?;
+        let timeout = call_timeout(&request);
         let altered = Namespaces(&self.access)
-            .alter(request.into_inner(), limit)
+            .alter(request.into_inner(), timeout)
             .await?;
         Ok(Response::new(altered))
     }
@@ -240,14 +250,14 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<DeleteNamespaceRequest>,
     ) -> Result<Response<DeleteNamespaceResponse>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&who, id)?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        let command = Command::DeleteNamespace { name: asked.name };
-        let revision = self.access.done(asked.request_id, command, limit).await?;
+        self.access.check_owner(&caller, id)?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        let command = Command::DeleteNamespace { name: req.name };
+        let revision = self.access.commit(req.request_id, command, timeout).await?;
         Ok(Response::new(DeleteNamespaceResponse { revision }))
     }
 
@@ -257,9 +267,9 @@ impl Cluster for ClusterServer {
     ) -> Result<Response<ListNamespacesResponse>, Status> {
         let view = self
             .access
-            .view(request.get_ref().stale, call_limit(&request))
+            .view(request.get_ref().stale, call_timeout(&request))
             .await?;
-        Ok(Response::new(view.look(|tables| ListNamespacesResponse {
+        Ok(Response::new(view.with(|tables| ListNamespacesResponse {
             namespaces: tables.namespaces().map(namespace).collect(),
             revision: tables.revision().0,
         })))
@@ -269,20 +279,21 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListSessionsRequest>,
     ) -> Result<Response<ListSessionsResponse>, Status> {
-        let rights = who(&request)?.rights()?;
-        if let Err(refused) = rights.may(Right::Read, On::Cluster) {
-            // Everybody may make a client id, which is dated by this clock.
+        let rights = principal_of(&request)?.rights()?;
+        if let Err(refused) = rights.require(Right::Read, Resource::Cluster) {
+            // The error carries the tables' clock, because any caller may create a client id, and client ids are dated
+            // by that clock.
             let view = self.access.group.stale()?;
-            let time_ms = view.look(|tables| tables.clock_ms());
+            let time_ms = view.with(|tables| tables.clock_ms());
             return Err(refused.with("table_time_ms", time_ms.to_string()).into());
         }
         let view = self
             .access
-            .view(request.get_ref().stale, call_limit(&request))
+            .view(request.get_ref().stale, call_timeout(&request))
             .await?;
-        let limit = request.get_ref().limit;
+        let max_sessions = request.get_ref().limit;
         Ok(Response::new(
-            view.look(|tables| sessions::list(tables, limit)),
+            view.with(|tables| sessions::list(tables, max_sessions)),
         ))
     }
 
@@ -290,15 +301,15 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        let limit = call_limit(&request);
-        let client = client_id(&request.get_ref().client_id);
-        let known = client.as_ref().ok().copied();
-        sessions::check_close(&self.access, &who(&request)?, known)?;
+        let timeout = call_timeout(&request);
+        let client = to_client_id(&request.get_ref().client_id);
+        let valid_id = client.as_ref().ok().copied();
+        sessions::check_close(&self.access, &principal_of(&request)?, valid_id)?;
         let client = client?;
-        // Closing again changes nothing, so it needs no id of the caller's.
+        // The command is idempotent, so it needs no request id from the caller.
         let revision = self
             .access
-            .done(None, Command::CloseSession { client }, limit)
+            .commit(None, Command::CloseSession { client }, timeout)
             .await?;
         Ok(Response::new(CloseSessionResponse { revision }))
     }
@@ -307,7 +318,7 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<AddManagerRequest>,
     ) -> Result<Response<ManagersResponse>, Status> {
-        self.access.begins(&request, None, || {
+        self.access.begin_change(&request, None, || {
             let AddManagerRequest {
                 id,
                 internal_address,
@@ -315,18 +326,18 @@ impl Cluster for ClusterServer {
             } = request.get_ref();
             format!("add manager {id} at {internal_address}")
         })?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
-        if asked.internal_address.is_empty() {
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
+        if req.internal_address.is_empty() {
             return Err(Failure::field("internal_address", "internal_address is missing").into());
         }
         let node = ManagerNode {
-            internal_address: asked.internal_address,
-            public_address: asked.public_address,
+            internal_address: req.internal_address,
+            public_address: req.public_address,
         };
         let group = &self.access.group;
-        group.add_manager(asked.id, node, limit).await?;
-        let managers = group.managers_now(limit).await?.into_iter();
+        group.add_manager(req.id, node, timeout).await?;
+        let managers = group.managers_now(timeout).await?.into_iter();
         Ok(Response::new(ManagersResponse {
             managers: managers.map(manager_info).collect(),
         }))
@@ -336,12 +347,12 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<RemoveManagerRequest>,
     ) -> Result<Response<ManagersResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let id = request.get_ref().id;
         let command = || format!("remove manager {id}");
-        self.access.begins(&request, None, command)?;
-        self.access.group.remove_manager(id, limit).await?;
-        // This manager may not have heard of it yet, least of all when it is the one.
+        self.access.begin_change(&request, None, command)?;
+        self.access.group.remove_manager(id, timeout).await?;
+        // This manager may not have applied the removal yet, especially if it is the removed one.
         let mut managers = Overview(&self.access).managers();
         managers.retain(|manager| manager.id != id);
         Ok(Response::new(ManagersResponse { managers }))
@@ -351,11 +362,15 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ListManagersRequest>,
     ) -> Result<Response<ManagersResponse>, Status> {
-        let managers = self.access.group.managers_now(call_limit(&request)).await?;
+        let managers = self
+            .access
+            .group
+            .managers_now(call_timeout(&request))
+            .await?;
         let mut managers: Vec<ManagerInfo> = managers.into_iter().map(manager_info).collect();
-        let end = Instant::now() + call_limit(&request);
+        let deadline = Instant::now() + call_timeout(&request);
         Overview(&self.access)
-            .leader(end, false)
+            .leader(deadline, false)
             .add_distances(&mut managers)
             .await;
         Ok(Response::new(ManagersResponse { managers }))
@@ -365,9 +380,9 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<GetSettingsRequest>,
     ) -> Result<Response<SettingsResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let settings = Settings(&self.access)
-            .show(request.into_inner(), limit)
+            .show(request.into_inner(), timeout)
             .await?;
         Ok(Response::new(settings))
     }
@@ -376,12 +391,13 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ChangeSettingsRequest>,
     ) -> Result<Response<SettingsResponse>, Status> {
-        let limit = call_limit(&request);
-        let asked = request.get_ref();
-        let id = asked.request_id.as_ref();
-        self.access.begins(&request, id, || settings::told(asked))?;
+        let timeout = call_timeout(&request);
+        let req = request.get_ref();
+        let id = req.request_id.as_ref();
+        self.access
+            .begin_change(&request, id, || settings::describe_change(req))?;
         let settings = Settings(&self.access)
-            .change(request.into_inner(), limit)
+            .change(request.into_inner(), timeout)
             .await?;
         Ok(Response::new(settings))
     }
@@ -390,19 +406,19 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<TransferShardRequest>,
     ) -> Result<Response<TransferShardResponse>, Status> {
-        // No move takes so long; and its refusal is to arrive before the caller gives up.
-        let limit = call_limit(&request).mul_f32(0.9).min(MOVED_LIMIT);
-        let end = Instant::now() + limit;
-        self.access.begins(&request, None, || {
-            let asked = request.get_ref();
-            let (namespace, shard) = (&asked.namespace, asked.shard);
-            match asked.target_node {
+        // The timeout is shorter than the caller's, so that the error arrives before the caller's deadline.
+        let timeout = call_timeout(&request).mul_f32(0.9).min(TRANSFER_TIMEOUT);
+        let deadline = Instant::now() + timeout;
+        self.access.begin_change(&request, None, || {
+            let req = request.get_ref();
+            let (namespace, shard) = (&req.namespace, req.shard);
+            match req.target_node {
                 0 => format!("move the primary of shard {shard} of {namespace}"),
                 to => format!("move the primary of shard {shard} of {namespace} to node {to}"),
             }
         })?;
         let moved = PrimaryMove(&self.access)
-            .run(request.into_inner(), end)
+            .run(request.into_inner(), deadline)
             .await?;
         Ok(Response::new(moved))
     }
@@ -411,18 +427,18 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<DeclareStoreLostRequest>,
     ) -> Result<Response<DeclareStoreLostResponse>, Status> {
-        let who = who(&request)?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
+        let caller = principal_of(&request)?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
         let copy = CopyId {
-            node: NodeId(asked.node),
-            store: store_id(&asked.store_id)?,
+            node: NodeId(req.node),
+            store: to_store_id(&req.store_id)?,
         };
-        who.begins(|| format!("declare store {} of node {} lost", copy.store, copy.node));
-        // Declaring again changes nothing, so it needs no id of the caller's.
+        caller.begin_command(|| format!("declare store {} of node {} lost", copy.store, copy.node));
+        // The command is idempotent, so it needs no request id from the caller.
         let revision = self
             .access
-            .done(None, Command::DeclareStoreLost { copy }, limit)
+            .commit(None, Command::DeclareStoreLost { copy }, timeout)
             .await?;
         Ok(Response::new(DeclareStoreLostResponse { revision }))
     }
@@ -431,24 +447,24 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<TakeStoreBackRequest>,
     ) -> Result<Response<TakeStoreBackResponse>, Status> {
-        let who = who(&request)?;
-        let limit = call_limit(&request);
-        let asked = request.into_inner();
+        let caller = principal_of(&request)?;
+        let timeout = call_timeout(&request);
+        let req = request.into_inner();
         let copy = CopyId {
-            node: NodeId(asked.node),
-            store: store_id(&asked.store_id)?,
+            node: NodeId(req.node),
+            store: to_store_id(&req.store_id)?,
         };
-        who.begins(|| format!("take store {} of node {} back", copy.store, copy.node));
-        let view = self.access.group.read(limit).await?;
-        view.look(|tables| check_store_to_take_back(tables, copy))?;
-        if !view.look(knows_changes) {
-            let why = "a store is taken back once all members have this version: `understudy cluster status` says what the feature level waits for";
+        caller.begin_command(|| format!("take store {} of node {} back", copy.store, copy.node));
+        let view = self.access.group.read(timeout).await?;
+        view.with(|tables| check_store_to_take_back(tables, copy))?;
+        if !view.with(has_strict_tables) {
+            let why = "a store can be taken back only when all members have this version: `understudy cluster status` says what the feature level waits for";
             return Err(Failure::no(Reason::NotAllowed, why).into());
         }
-        // Taking it back again changes nothing, so it needs no id of the caller's.
+        // The command is idempotent, so it needs no request id from the caller.
         let revision = self
             .access
-            .done(None, Command::TakeStoreBack { copy }, limit)
+            .commit(None, Command::TakeStoreBack { copy }, timeout)
             .await?;
         Ok(Response::new(TakeStoreBackResponse { revision }))
     }
@@ -457,9 +473,9 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<DrainNodeRequest>,
     ) -> Result<Response<DrainNodeResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let DrainNodeRequest { node, undo } = *request.get_ref();
-        self.access.begins(&request, None, || match undo {
+        self.access.begin_change(&request, None, || match undo {
             true => format!("drain node {node} no more"),
             false => format!("drain node {node}"),
         })?;
@@ -467,8 +483,8 @@ impl Cluster for ClusterServer {
             node: NodeId(node),
             drain: !undo,
         };
-        // Said again it changes nothing, so it needs no id of the caller's.
-        let revision = self.access.done(None, command, limit).await?;
+        // The command is idempotent, so it needs no request id from the caller.
+        let revision = self.access.commit(None, command, timeout).await?;
         Ok(Response::new(DrainNodeResponse { revision }))
     }
 
@@ -476,13 +492,13 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         let node = NodeId(request.get_ref().node);
         let command = || format!("remove node {node}");
-        self.access.begins(&request, None, command)?;
+        self.access.begin_change(&request, None, command)?;
         let command = Command::RemoveNode { node };
-        // Said again it changes nothing, so it needs no id of the caller's.
-        let revision = self.access.done(None, command, limit).await?;
+        // The command is idempotent, so it needs no request id from the caller.
+        let revision = self.access.commit(None, command, timeout).await?;
         Ok(Response::new(RemoveNodeResponse { revision }))
     }
 
@@ -490,10 +506,10 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ShowPromotionRequest>,
     ) -> Result<Response<ShowPromotionResponse>, Status> {
-        let limit = call_limit(&request);
+        let timeout = call_timeout(&request);
         Ok(Response::new(
             ForcedPromotion(&self.access)
-                .show(request.into_inner(), limit)
+                .show(request.into_inner(), timeout)
                 .await?,
         ))
     }
@@ -502,19 +518,19 @@ impl Cluster for ClusterServer {
         &self,
         request: Request<ForcePromotionRequest>,
     ) -> Result<Response<ForcePromotionResponse>, Status> {
-        let limit = call_limit(&request);
-        let asked = request.get_ref();
-        let id = asked.request_id.as_ref();
-        self.access.begins(&request, id, || {
-            let (namespace, shard) = (&asked.namespace, asked.shard);
+        let timeout = call_timeout(&request);
+        let req = request.get_ref();
+        let id = req.request_id.as_ref();
+        self.access.begin_change(&request, id, || {
+            let (namespace, shard) = (&req.namespace, req.shard);
             format!(
                 "force a promotion in shard {shard} of {namespace}, to node {}",
-                asked.target_node
+                req.target_node
             )
         })?;
         Ok(Response::new(
             ForcedPromotion(&self.access)
-                .force(request.into_inner(), limit)
+                .force(request.into_inner(), timeout)
                 .await?,
         ))
     }

@@ -1,43 +1,43 @@
-//! Namespaces: how they are made, changed and found.
+//! Creates, alters and looks up namespaces.
 
-use super::super::tables::{TablesAccess, knows_changes, unexpected, unknown_namespace};
+use super::super::tables::{TablesAccess, has_strict_tables, unexpected, unknown_namespace};
 use std::time::Duration;
-use understudy_ports::wire::tables::{namespace, namespace_change, namespace_settings};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits;
 use understudy_proto::v1::{
     AlterNamespaceRequest, CreateNamespaceRequest, NamespaceInfo, RequestId,
 };
 use understudy_protocol::tables::{Answer, Command, Namespace, NamespaceSettings, Refusal};
+use understudy_wire::tables::{namespace, namespace_change, namespace_settings};
 
 pub(super) struct Namespaces<'a>(pub &'a TablesAccess);
 
 impl Namespaces<'_> {
     pub async fn create(
         &self,
-        asked: CreateNamespaceRequest,
-        limit: Duration,
+        req: CreateNamespaceRequest,
+        timeout: Duration,
     ) -> Result<NamespaceInfo, Failure> {
-        let policy = asked.policy.unwrap_or_default();
-        let wanted = namespace_settings(&policy, NamespaceSettings::default());
+        let policy = req.policy.unwrap_or_default();
+        let settings = namespace_settings(&policy, NamespaceSettings::default());
         let shards = if policy.shards == 0 {
             limits::SHARDS_PER_NAMESPACE_DEFAULT
         } else {
             policy.shards
         };
         let command = Command::CreateNamespace {
-            name: asked.name.clone(),
+            name: req.name.clone(),
             shards,
-            settings: wanted.clone(),
+            settings: settings.clone(),
         };
-        let refusal = match self.run(asked.request_id, command, limit).await? {
+        let refusal = match self.run(req.request_id, command, timeout).await? {
             Ok(created) => return Ok(created),
             Err(refusal) => refusal,
         };
-        if asked.if_not_exists && matches!(refusal, Refusal::AlreadyExists { .. }) {
-            let found = self.find(&asked.name, limit).await?;
-            if found.settings == wanted && found.shards == shards {
-                return Ok(namespace(&found));
+        if req.if_not_exists && matches!(refusal, Refusal::AlreadyExists { .. }) {
+            let existing = self.find(&req.name, timeout).await?;
+            if existing.settings == settings && existing.shards == shards {
+                return Ok(namespace(&existing));
             }
         }
         Err(Failure::from(refusal))
@@ -45,11 +45,11 @@ impl Namespaces<'_> {
 
     pub async fn alter(
         &self,
-        asked: AlterNamespaceRequest,
-        limit: Duration,
+        req: AlterNamespaceRequest,
+        timeout: Duration,
     ) -> Result<NamespaceInfo, Failure> {
-        let policy = asked.policy.unwrap_or_default();
-        let old = self.find(&asked.name, limit).await?;
+        let policy = req.policy.unwrap_or_default();
+        let old = self.find(&req.name, timeout).await?;
         if policy.shards != 0 && policy.shards != old.shards {
             return Err(Failure::field(
                 "policy.shards",
@@ -63,36 +63,37 @@ impl Namespaces<'_> {
                 "the mode is fixed at creation",
             ));
         }
-        // Either is the same command again under the same id, also when the first one has made its change.
-        let knows_changes = self.0.group.stale()?.look(knows_changes);
-        let command = match knows_changes {
+        // Older managers only know `AlterNamespace`, which carries all settings. With either command, a retry under the
+        // same request id builds the same command, even after the first attempt has taken effect.
+        let is_supported = self.0.group.stale()?.with(has_strict_tables);
+        let command = match is_supported {
             true => Command::ChangeNamespace {
-                name: asked.name,
+                name: req.name,
                 change: namespace_change(&policy),
             },
             false => Command::AlterNamespace {
-                name: asked.name,
+                name: req.name,
                 revision: None,
                 settings: new,
             },
         };
-        let altered = self.run(asked.request_id, command, limit).await?;
+        let altered = self.run(req.request_id, command, timeout).await?;
         altered.map_err(Failure::from)
     }
 
-    pub async fn find(&self, name: &str, limit: Duration) -> Result<Namespace, Failure> {
-        let view = self.0.group.read(limit).await?;
-        let found = view.look(|tables| tables.namespace_by_name(name).cloned());
-        found.ok_or_else(|| unknown_namespace(name))
+    pub async fn find(&self, name: &str, timeout: Duration) -> Result<Namespace, Failure> {
+        let view = self.0.group.read(timeout).await?;
+        let row = view.with(|tables| tables.namespace_by_name(name).cloned());
+        row.ok_or_else(|| unknown_namespace(name))
     }
 
     async fn run(
         &self,
         id: Option<RequestId>,
         command: Command,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Result<NamespaceInfo, Refusal>, Failure> {
-        match self.0.run(id, command, limit).await? {
+        match self.0.run(id, command, timeout).await? {
             Ok(Answer::Namespace(row)) => Ok(Ok(namespace(&row))),
             Ok(other) => Err(unexpected(&other)),
             Err(refusal) => Ok(Err(refusal)),

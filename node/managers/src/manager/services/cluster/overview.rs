@@ -1,4 +1,5 @@
-//! How the cluster is: the tables, with what only the leader and the other managers know.
+//! The handlers for the cluster's status, node list and shard list. They combine the tables with facts that only the
+//! leader knows.
 
 use super::super::tables::{TablesAccess, unknown_namespace};
 use super::answers::{manager_info, node_info, shard_infos, status, with_lags};
@@ -16,37 +17,45 @@ use understudy_protocol::tables::{Namespace, NodeRow, Tables};
 pub(super) struct Overview<'a>(pub &'a TablesAccess);
 
 impl Overview<'_> {
-    pub async fn status(&self, stale: bool, limit: Duration) -> Result<StatusResponse, Failure> {
-        let end = Instant::now() + limit;
-        let view = self.0.view(stale, limit).await?;
-        let leader = self.leader(end, stale);
+    pub async fn status(&self, stale: bool, timeout: Duration) -> Result<StatusResponse, Failure> {
+        let deadline = Instant::now() + timeout;
+        let view = self.0.view(stale, timeout).await?;
+        let leader = self.leader(deadline, stale);
         let orphans = leader.orphans().await;
         let silent = leader.silent_managers().await;
         let degraded = leader.degraded().await;
-        let mut status = view.look(|tables| status(tables, &silent, &degraded));
+        let mut status = view.with(|tables| status(tables, &silent, &degraded));
         status.orphans = orphans.map(|orphans| orphans.values().sum());
-        let known = leader.members_know().await;
+        let levels = leader.member_levels().await;
         status.feature_level =
-            Some(view.look(|tables| feature_level::shown(tables, known.as_ref())));
+            Some(view.with(|tables| feature_level::report(tables, levels.as_ref())));
         status.managers = self.managers();
         leader.add_distances(&mut status.managers).await;
-        status.certificates_ending = leader.certificates_ending().await;
+        status.certificates_ending = leader.expiring_certificates().await;
         match stale {
-            true => self.without_lost_leader(&mut status),
+            true => self.drop_unreachable_leader(&mut status),
             false => status.leader = self.0.group.leader().leader.unwrap_or(0),
         }
         Ok(status)
     }
 
-    pub async fn nodes(&self, stale: bool, limit: Duration) -> Result<ListNodesResponse, Failure> {
-        let end = Instant::now() + limit;
-        let view = self.0.view(stale, limit).await?;
-        let orphans = self.leader(end, stale).orphans().await.unwrap_or_default();
+    pub async fn nodes(
+        &self,
+        stale: bool,
+        timeout: Duration,
+    ) -> Result<ListNodesResponse, Failure> {
+        let deadline = Instant::now() + timeout;
+        let view = self.0.view(stale, timeout).await?;
+        let orphans = self
+            .leader(deadline, stale)
+            .orphans()
+            .await
+            .unwrap_or_default();
         let info = |tables: &Tables, node: &NodeRow| NodeInfo {
             orphans: orphans.get(&node.id).copied(),
             ..node_info(tables, node)
         };
-        Ok(view.look(|tables| ListNodesResponse {
+        Ok(view.with(|tables| ListNodesResponse {
             nodes: tables.nodes().map(|node| info(tables, node)).collect(),
             revision: tables.revision().0,
         }))
@@ -54,29 +63,29 @@ impl Overview<'_> {
 
     pub async fn shards(
         &self,
-        asked: ListShardsRequest,
-        limit: Duration,
+        req: ListShardsRequest,
+        timeout: Duration,
     ) -> Result<ListShardsResponse, Failure> {
-        let stale = asked.stale;
-        let end = Instant::now() + limit;
-        let view = self.0.view(stale, limit).await?;
-        let name = asked.namespace;
-        let follows = |row: &Namespace| {
+        let stale = req.stale;
+        let deadline = Instant::now() + timeout;
+        let view = self.0.view(stale, timeout).await?;
+        let name = req.namespace;
+        let tracks_writers = |row: &Namespace| {
             row.settings.primary_near_writers && (name.is_empty() || row.name == name)
         };
-        let writers = match view.look(|tables| tables.namespaces().any(follows)) {
-            true => self.leader(end, stale).writers(&name).await,
+        let writers = match view.with(|tables| tables.namespaces().any(tracks_writers)) {
+            true => self.leader(deadline, stale).writers(&name).await,
             false => BTreeMap::new(),
         };
-        let lags = self.leader(end, stale).lags().await;
-        let degraded = self.leader(end, stale).degraded().await;
-        let shards = view.look(|tables| {
-            let known = name.is_empty() || tables.namespace_by_name(&name).is_some();
-            let wanted = |row: &&Namespace| name.is_empty() || row.name == name;
-            known.then(|| ListShardsResponse {
+        let lags = self.leader(deadline, stale).lags().await;
+        let degraded = self.leader(deadline, stale).degraded().await;
+        let shards = view.with(|tables| {
+            let exists = name.is_empty() || tables.namespace_by_name(&name).is_some();
+            let is_selected = |row: &&Namespace| name.is_empty() || row.name == name;
+            exists.then(|| ListShardsResponse {
                 shards: tables
                     .namespaces()
-                    .filter(wanted)
+                    .filter(is_selected)
                     .flat_map(|row| shard_infos(tables, row, &writers, &degraded))
                     .map(|info| with_lags(info, lags.as_ref()))
                     .collect(),
@@ -87,27 +96,32 @@ impl Overview<'_> {
         shards.ok_or_else(|| unknown_namespace(&name))
     }
 
-    /// Of what this manager knows alone: the leader that it knows may be the one that is gone.
-    fn without_lost_leader(&self, status: &mut StatusResponse) {
+    /// Corrects a status built from local state alone: the last known leader counts only if this manager still hears
+    /// from it.
+    fn drop_unreachable_leader(&self, status: &mut StatusResponse) {
         let group = &self.0.group;
-        let heard = group.heard_leader();
-        status.leader = heard.unwrap_or(0);
+        let leader = group.live_leader();
+        status.leader = leader.unwrap_or(0);
         for manager in &mut status.managers {
-            manager.leader &= heard == Some(manager.id);
+            manager.leader &= leader == Some(manager.id);
         }
-        if heard.is_none() {
+        if leader.is_none() {
             let voters = status.managers.iter().filter(|manager| manager.voter);
-            let (id, most) = (group.id(), voters.count() / 2 + 1);
+            let (id, majority) = (group.id(), voters.count() / 2 + 1);
             let why = format!(
-                "manager {id}, which tells this, hears no leader: start managers until {most} of them run"
+                "manager {id}, which reports this, hears no leader: start managers until {majority} of them run"
             );
             status.missing.insert(0, why);
         }
     }
 
-    pub fn leader(&self, end: Instant, stale: bool) -> LeaderQuery<'_> {
+    pub fn leader(&self, deadline: Instant, stale: bool) -> LeaderQuery<'_> {
         let group = &self.0.group;
-        LeaderQuery { group, end, stale }
+        LeaderQuery {
+            group,
+            deadline,
+            stale,
+        }
     }
 
     pub fn managers(&self) -> Vec<ManagerInfo> {

@@ -1,22 +1,22 @@
-//! Clients that wrote within the last day: listed, and closed.
+//! Lists and closes sessions. A session is the record of a client that wrote within the last day.
 
 use super::super::tables::TablesAccess;
-use understudy_ports::access::{On, Who};
 use understudy_proto::ClientId;
 use understudy_proto::failure::Failure;
 use understudy_proto::v1::{ListSessionsResponse, SessionInfo};
 use understudy_protocol::tables::access::Right;
 use understudy_protocol::tables::{SessionState, Tables};
+use understudy_runtime::access::{Principal, Resource};
 
-/// In one answer.
+/// The maximum number of sessions in one response.
 const SESSIONS_MAX: u32 = 10_000;
 const SESSIONS_DEFAULT: u32 = 1_000;
 
-/// `limit`: 0 when the caller names none.
+/// Lists up to `limit` sessions. A limit of 0 selects the default.
 pub(super) fn list(tables: &Tables, limit: u32) -> ListSessionsResponse {
     let count = match limit {
         0 => SESSIONS_DEFAULT,
-        asked => asked.min(SESSIONS_MAX),
+        requested => requested.min(SESSIONS_MAX),
     };
     let rows = tables.sessions().iter().take(count as usize);
     let sessions = rows.map(|(client, session)| SessionInfo {
@@ -32,22 +32,22 @@ pub(super) fn list(tables: &Tables, limit: u32) -> ListSessionsResponse {
     }
 }
 
-/// Whoever opened a session may end it, and others with the right to write in the cluster.
+/// Checks that the caller owns the session, or has the right to write on the cluster.
 pub(super) fn check_close(
     access: &TablesAccess,
-    who: &Who,
+    caller: &Principal,
     client: Option<ClientId>,
 ) -> Result<(), Failure> {
     let view = access.group.stale()?;
-    let own = view.look(|tables| {
+    let is_owner = view.with(|tables| {
         let owner = tables.session(client?)?.owner.as_deref()?;
-        Some(who.may_use(Some(owner)))
+        Some(caller.may_use(Some(owner)))
     });
-    match own {
-        Some(true) => who.asks_for_each(),
+    match is_owner {
+        Some(true) => caller.mark_checked(),
         _ => {
-            who.may(Right::Write, On::Cluster)?;
-            who.begins(|| match client {
+            caller.require(Right::Write, Resource::Cluster)?;
+            caller.begin_command(|| match client {
                 Some(client) => format!("close session {client}"),
                 None => "close a session".to_string(),
             });

@@ -1,6 +1,7 @@
-//! The lengths of time that the cluster goes by, and how far its feature level may rise: shown, and changed while it runs.
+//! Shows and changes the cluster's settings at run time: its timeouts and intervals, and the cap on its feature level.
 //!
-//! The tables hold them and refuse what does not go together; here the refusal gets the number that would do.
+//! The tables store the settings and refuse inconsistent values. This file adds the smallest valid lease to such an
+//! error.
 
 use crate::manager::services::tables::TablesAccess;
 use std::time::Duration;
@@ -11,97 +12,100 @@ use understudy_proto::v1::{
 };
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::tables::{self, Command, SettingsChange, Tables, hold_feature_level};
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
 
 /// A year.
-const LENGTH_MS_MAX: u64 = 365 * 24 * 3_600 * 1_000;
+const DURATION_MS_MAX: u64 = 365 * 24 * 3_600 * 1_000;
 
-/// The cluster's settings, over the tables.
+/// The handlers for the cluster's settings.
 pub(super) struct Settings<'a>(pub &'a TablesAccess);
 
 impl Settings<'_> {
     pub(super) async fn show(
         &self,
-        asked: GetSettingsRequest,
-        limit: Duration,
+        req: GetSettingsRequest,
+        timeout: Duration,
     ) -> Result<SettingsResponse, Failure> {
-        let view = self.0.view(asked.stale, limit).await?;
-        Ok(view.look(|tables| self.response(tables)))
+        let view = self.0.view(req.stale, timeout).await?;
+        Ok(view.with(|tables| self.response(tables)))
     }
 
     pub(super) async fn change(
         &self,
-        asked: ChangeSettingsRequest,
-        limit: Duration,
+        req: ChangeSettingsRequest,
+        timeout: Duration,
     ) -> Result<SettingsResponse, Failure> {
-        let wanted = asked.change.unwrap_or_default();
-        if let Some(max) = wanted.feature_level_max {
-            let alone = v1::SettingsChange {
+        let requested = req.change.unwrap_or_default();
+        if let Some(max) = requested.feature_level_max {
+            let only_cap = v1::SettingsChange {
                 feature_level_max: Some(max),
                 ..v1::SettingsChange::default()
             };
-            if wanted != alone {
-                let why = "feature_level_max is changed by itself, without another setting";
+            if requested != only_cap {
+                let why = "feature_level_max has to be changed by itself, without another setting";
                 return Err(Failure::field("feature_level_max", why));
             }
-            return self.hold_feature_level(asked.request_id, max, limit).await;
+            return self.hold_feature_level(req.request_id, max, timeout).await;
         }
         let change = SettingsChange {
-            heartbeat_interval: length("heartbeat_interval_ms", wanted.heartbeat_interval_ms)?,
-            lease: length("lease_ms", wanted.lease_ms)?,
-            slower_candidates_wait: length(
-                "slower_candidates_wait_ms",
-                wanted.slower_candidates_wait_ms,
+            heartbeat_interval: parse_duration(
+                "heartbeat_interval_ms",
+                requested.heartbeat_interval_ms,
             )?,
-            replace_after: length("replace_after_ms", wanted.replace_after_ms)?,
+            lease: parse_duration("lease_ms", requested.lease_ms)?,
+            slower_candidates_wait: parse_duration(
+                "slower_candidates_wait_ms",
+                requested.slower_candidates_wait_ms,
+            )?,
+            replace_after: parse_duration("replace_after_ms", requested.replace_after_ms)?,
             ..SettingsChange::default()
         };
         if change == SettingsChange::default() {
             return Err(Failure::field("change", "change names no setting"));
         }
         let command = Command::SetSettings(change.clone());
-        let done = self.0.done(asked.request_id, command, limit).await;
-        let view = self.0.group.read(limit).await;
-        match (done, view) {
-            (Ok(_), view) => Ok(view?.look(|tables| self.response(tables))),
+        let result = self.0.commit(req.request_id, command, timeout).await;
+        let view = self.0.group.read(timeout).await;
+        match (result, view) {
+            (Ok(_), view) => Ok(view?.with(|tables| self.response(tables))),
             (Err(refused), Ok(view)) => {
-                Err(view.look(|tables| in_numbers(refused, tables.settings(), &change)))
+                Err(view.with(|tables| with_minimum_lease(refused, tables.settings(), &change)))
             }
             (Err(refused), Err(_)) => Err(refused),
         }
     }
 
-    /// 0: it is held no more.
+    /// Caps the feature level at `max`. A value of 0 removes the cap.
     async fn hold_feature_level(
         &self,
         id: Option<v1::RequestId>,
         max: u32,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<SettingsResponse, Failure> {
         let max = (max > 0).then_some(FeatureLevel(max));
-        let now = self.0.group.read(limit).await?;
-        now.look(|tables| can_be_held(tables, max))?;
-        match self.0.done(id, hold_feature_level(max), limit).await {
-            // Nobody held it.
+        let view = self.0.group.read(timeout).await?;
+        view.with(|tables| check_level_cap(tables, max))?;
+        match self.0.commit(id, hold_feature_level(max), timeout).await {
+            // There was no cap to remove.
             Err(failure) if max.is_none() && failure.reason == Reason::NotFound => {}
-            done => {
-                done?;
+            result => {
+                result?;
             }
         }
-        let now = self.0.group.read(limit).await?;
-        now.look(|tables| {
-            can_be_held(tables, max)?;
+        let view = self.0.group.read(timeout).await?;
+        view.with(|tables| {
+            check_level_cap(tables, max)?;
             Ok(self.response(tables))
         })
     }
 
     fn response(&self, tables: &Tables) -> SettingsResponse {
         let own = self.0.group.raft_settings();
-        let ms = |length: Duration| length.as_millis() as u64;
+        let ms = |duration: Duration| duration.as_millis() as u64;
         SettingsResponse {
             settings: Some(ClusterSettings {
                 feature_level_max: tables.feature_level_max().map_or(0, |max| max.0),
-                ..in_tables(tables.settings())
+                ..to_proto(tables.settings())
             }),
             raft: Some(RaftSettings {
                 manager: self.0.group.id(),
@@ -114,38 +118,42 @@ impl Settings<'_> {
     }
 }
 
-/// For the audit log.
-pub(super) fn told(asked: &ChangeSettingsRequest) -> String {
-    let wanted = asked.change.unwrap_or_default();
-    let lengths = [
-        ("heartbeat_interval_ms", wanted.heartbeat_interval_ms),
-        ("lease_ms", wanted.lease_ms),
+/// Describes the change for the audit log.
+pub(super) fn describe_change(req: &ChangeSettingsRequest) -> String {
+    let requested = req.change.unwrap_or_default();
+    let values = [
+        ("heartbeat_interval_ms", requested.heartbeat_interval_ms),
+        ("lease_ms", requested.lease_ms),
         (
             "slower_candidates_wait_ms",
-            wanted.slower_candidates_wait_ms,
+            requested.slower_candidates_wait_ms,
         ),
-        ("replace_after_ms", wanted.replace_after_ms),
-        ("feature_level_max", wanted.feature_level_max.map(u64::from)),
+        ("replace_after_ms", requested.replace_after_ms),
+        (
+            "feature_level_max",
+            requested.feature_level_max.map(u64::from),
+        ),
     ];
-    let changed = lengths
+    let changed = values
         .iter()
         .filter_map(|(name, value)| Some(format!(" {name}={}", (*value)?)));
     "change settings:".to_string() + &changed.collect::<String>()
 }
 
-/// The tables bound most of them closer; none is so long that a sum of them could overflow.
-fn length(field: &str, ms: Option<u64>) -> Result<Option<Length>, Failure> {
+/// Converts a setting and limits it, so that no sum of settings can overflow. The tables have tighter limits for most
+/// settings.
+fn parse_duration(field: &str, ms: Option<u64>) -> Result<Option<CoreDuration>, Failure> {
     match ms {
-        Some(ms) if ms > LENGTH_MS_MAX => {
-            let why = format!("{field} has to be at most {LENGTH_MS_MAX}, which is a year");
+        Some(ms) if ms > DURATION_MS_MAX => {
+            let why = format!("{field} has to be at most {DURATION_MS_MAX}, which is a year");
             Err(Failure::field(field, why))
         }
-        ms => Ok(ms.map(Length::from_millis)),
+        ms => Ok(ms.map(CoreDuration::from_millis)),
     }
 }
 
-fn in_tables(settings: &tables::ClusterSettings) -> ClusterSettings {
-    let ms = |length: Length| length.0 / 1_000;
+fn to_proto(settings: &tables::ClusterSettings) -> ClusterSettings {
+    let ms = |duration: CoreDuration| duration.0 / 1_000;
     ClusterSettings {
         heartbeat_interval_ms: ms(settings.heartbeat_interval),
         lease_ms: ms(settings.lease()),
@@ -160,7 +168,7 @@ fn in_tables(settings: &tables::ClusterSettings) -> ClusterSettings {
     }
 }
 
-fn can_be_held(tables: &Tables, max: Option<FeatureLevel>) -> Result<(), Failure> {
+fn check_level_cap(tables: &Tables, max: Option<FeatureLevel>) -> Result<(), Failure> {
     let level = tables.feature_level();
     match max.is_some_and(|max| max < level) {
         true => Err(Failure::field(
@@ -171,19 +179,27 @@ fn can_be_held(tables: &Tables, max: Option<FeatureLevel>) -> Result<(), Failure
     }
 }
 
-/// A lease that is too short is so for the lengths beside it, which the caller may not have named.
-fn in_numbers(refused: Failure, now: &tables::ClusterSettings, change: &SettingsChange) -> Failure {
-    let of_lease = refused.reason == Reason::FieldInvalid && refused.message.starts_with("lease ");
-    if !of_lease {
+/// Adds the minimum lease to the error for a lease that is too short. The minimum depends on other settings, which the
+/// caller may not have named.
+fn with_minimum_lease(
+    refused: Failure,
+    current: &tables::ClusterSettings,
+    change: &SettingsChange,
+) -> Failure {
+    let is_lease_error =
+        refused.reason == Reason::FieldInvalid && refused.message.starts_with("lease ");
+    if !is_lease_error {
         return refused;
     }
-    let interval = change.heartbeat_interval.unwrap_or(now.heartbeat_interval);
-    let timeout = now.election_timeout_max;
-    let least = (timeout.scale(2, 1) + interval.scale(2, 1))
+    let interval = change
+        .heartbeat_interval
+        .unwrap_or(current.heartbeat_interval);
+    let timeout = current.election_timeout_max;
+    let minimum = (timeout.scale(2, 1) + interval.scale(2, 1))
         .0
         .div_ceil(1_000);
     let message = format!(
-        "{}: at least {least} ms with an election timeout of {} ms and an interval of {} ms; set lease_ms in the same change",
+        "{}: at least {minimum} ms with an election timeout of {} ms and an interval of {} ms; set lease_ms in the same change",
         refused.message,
         timeout.0 / 1_000,
         interval.0 / 1_000,
@@ -196,17 +212,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_that_is_too_short_is_refused_with_the_shortest_that_would_do() {
-        let now = tables::ClusterSettings::default();
+    fn short_lease_error_names_the_minimum() {
+        let current = tables::ClusterSettings::default();
         let change = SettingsChange {
-            heartbeat_interval: Some(Length::from_millis(10_000)),
+            heartbeat_interval: Some(CoreDuration::from_millis(10_000)),
             ..SettingsChange::default()
         };
         let refused = Failure::field("lease", "lease has to be at least so long");
-        let told = in_numbers(refused, &now, &change).message;
-        assert!(told.contains("at least 20600 ms"), "{told}");
-        assert!(length("lease_ms", Some(u64::MAX)).is_err());
+        let message = with_minimum_lease(refused, &current, &change).message;
+        assert!(message.contains("at least 20600 ms"), "{message}");
+        assert!(parse_duration("lease_ms", Some(u64::MAX)).is_err());
         let other = Failure::field("replace_after", "replace_after is wrong");
-        assert_eq!(in_numbers(other.clone(), &now, &change), other);
+        assert_eq!(with_minimum_lease(other.clone(), &current, &change), other);
     }
 }

@@ -1,32 +1,41 @@
-//! A primary and the subscribers of its shard: it logs who they are, asks them about updates that need their consent, and decides.
+//! The consent protocol of a *distribution*: a namespace whose subscribers can veto updates. The primary logs the
+//! subscribers, collects their responses to each update that needs consent, and decides the outcome.
 //!
-//! `subscribers` are those that the log has, `open_updates` what waits for them, with `prefixes` for what they want. Everything that
-//! is decided is a record (`records`), so a new primary goes on from its log. Only the one shard of an in_sync namespace has any of
-//! this.
+//! `subscribers` tracks the logged subscribers, `open_updates` the updates that wait for them, and `prefixes` their
+//! scopes (the key prefixes that they subscribe to). Every decision is a log record (`records`), so a new primary
+//! resumes from its log. Only an `in_sync` namespace with a single shard can be a distribution.
 //!
-//! # The steps
+//! # Steps
 //!
-//! 1. Who subscribes, with its scope, is in the log. It is asked about updates that are opened later, and forgotten when it leaves or is
-//!    silent for too long; who is asked at that moment, when it is asked no more.
-//! 2. The primary runs the request without applying it, and logs what it would change as an *open update*. If nobody is concerned, or a
-//!    condition does not hold, it is recorded like any other. A retry waits with it.
-//! 3. Nodes offer the open update to their subscribers from the committed log. A subscriber keeps the new values on its disk, has its
-//!    application check them, and accepts or declines, again and again until it hears the outcome. Its node tells the primary, and each new
-//!    one.
-//! 4. The first to decline ends it, and so do the end of the time and somebody who cancels. The outcome is a record under the caller's
-//!    request id. It applies what was offered or says who declined and why, and takes the open update away.
+//! 1. A subscriber and its scope are logged. The subscriber is *consulted* on updates that are opened later and write
+//!    in its scope. It is removed when it leaves or stays silent too long, but not while an open update is consulting
+//!    it.
+//! 2. The primary runs the request without applying it, and logs its changes as an *open update*. If no subscriber is
+//!    affected, or a condition fails, the request is logged like any other. A retry waits for the same outcome.
+//! 3. Nodes read the open update from the committed log, and offer it to their subscribers. A subscriber stores the new
+//!    values on disk, lets its application check them, and accepts or declines. It repeats this response until it
+//!    learns the outcome. Its node forwards the response to the primary, and to each new primary.
+//! 4. The first refusal, a timeout or a cancellation ends the update. The outcome is a record under the writer's
+//!    request id. It applies the offered values or lists the refusals and their reasons, and deletes the open update.
 //!
-//! Until then requests are refused with `AWAITS_CONSENT` that write anything in the scope of those who are asked, or what the update read,
-//! tested or writes; and so are changes of these scopes, and updates with consent that would ask somebody in whose scope this one writes.
-//! A conflict that the update resolves is among what it tested. What a failover cut off waits likewise. So what was offered is what is
-//! applied. A new primary reads from its objects who subscribes and what is open, asks everybody again, and gives the time once more. Its
-//! copies hear of a commit at once.
+//! While an update is open, these requests are rejected with `AWAITS_CONSENT`:
+//!
+//! - writes in the scope of a consulted subscriber, and changes to such a scope;
+//! - writes to keys that the update read, tested or writes, including a conflict that it resolves;
+//! - other updates that need consent from a subscriber whose scope the open update changes. (That subscriber registered
+//!   too late to be consulted on the open update.)
+//!
+//! An orphan that would make such a write waits too. So the values that were offered are the values that are applied.
+//!
+//! A new primary reads the subscribers and open updates from its objects, consults all subscribers again, and restarts
+//! the timeout. Followers are notified of each commit immediately.
 //!
 //! # Damage
 //!
-//! A damaged primary is the only copy that can serve, so it goes on. If it cannot read who subscribes or what is open, it cannot tell what may
-//! be written: it serves reads and repeated requests, and takes nothing new. An accepted update whose objects it cannot read stays open, until
-//! somebody cancels it or a sound primary decides it.
+//! A primary is *damaged* if it has found corrupt data. It stays primary only if no healthy replica could take over, so
+//! it keeps serving. If it cannot read the subscribers or the open updates, it cannot know which writes are allowed: it
+//! serves reads and retries, and accepts no new writes. An accepted update whose objects are unreadable stays open,
+//! until it is cancelled or a healthy primary decides it.
 
 mod open_updates;
 mod prefixes;
@@ -44,67 +53,72 @@ use crate::request::Op;
 use crate::shard::effect::{
     Caller, Context, DurabilityLevel, Effect, SubscriberCall, Write, WriteAnswer,
 };
-use crate::shard::local::disk_space::{refused_to_grow, room_for_outcome};
+use crate::shard::local::disk_space::{reject_growth, space_for_outcome};
 use crate::shard::local::{LocalCopy, storage_failure};
 use crate::shard::subscriber_call::{DistributionReport, SubscriberReply, SubscriberRequest};
-use crate::store::{Room, StoreError};
+use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use open_updates::OpenUpdates;
 use prefixes::Prefixes;
-use records::{append, fits_a_record, log_own, outcome};
+use records::{append, build_outcome, log_internal, outcome_fits};
 use std::collections::VecDeque;
-use subscribers::{Subscribers, op_of};
+use subscribers::{Subscribers, change_to_op};
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{CONSENT_MS_MAX, OPEN_UPDATES_MAX, SUBSCRIBERS_MAX};
 use understudy_proto::{LogPosition, RequestId, SubscriberId};
 
 #[derive(Debug, Default)]
 pub struct Distribution {
-    /// What the log has of it was read.
-    known: bool,
-    /// Why it cannot be.
+    /// Whether the subscribers and open updates have been loaded from the store.
+    loaded: bool,
+    /// The error that prevented loading them.
     unreadable: Option<StoreError>,
     subscribers: Subscribers,
     open: OpenUpdates,
-    /// Replies that wait until a record is committed, with the batch that carries it.
-    settling: VecDeque<(u64, LogPosition, Caller, SubscriberReply)>,
+    /// Replies that wait for a record to commit, each with the record's batch and position.
+    replies: VecDeque<(u64, LogPosition, Caller, SubscriberReply)>,
 }
 
-/// What becomes of an update that needs consent.
+/// The result of trying to open an update.
 pub enum Opening {
-    /// Nobody has to be asked, or it changes nothing: it is recorded like any other.
-    AsUsual,
-    /// It is open.
+    /// No subscriber is affected, or the update changes nothing. It is logged like any other write.
+    NotNeeded,
+    /// The update is now open, and waits for consent.
     Opened,
     Refused(Failure),
 }
 
-/// The answers for those who waited for an update, once its batch is durable and its record committed.
-pub type Outcomes = (RequestId, Vec<(ReplyTo, LoggedAnswer)>);
+/// A decided update, with the responses for its waiting callers. They may be sent once the record is committed.
+pub type DecidedUpdate = (RequestId, Vec<(ReplyTo, LoggedAnswer)>);
 
 impl Distribution {
-    // ---- what the log has
+    // ---- loading
 
-    /// The copy serves as primary from now on, and goes on with what it finds.
+    /// Loads the subscribers and open updates from the committed objects, unless that was already done.
     pub fn load(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
-        if self.known || !context.clients.is_distribution(local.shard()) {
+        // `clients` is this node's view of the tables, which includes the namespace's settings.
+        if self.loaded || !context.clients.is_distribution(local.shard()) {
             return Ok(());
         }
         self.check_readable()?;
-        self.read(local, context).inspect_err(|error| {
+        self.read_from_store(local, context).inspect_err(|error| {
             self.subscribers = Subscribers::default();
             self.open = OpenUpdates::default();
             self.unreadable = Some(error.clone());
         })
     }
 
-    /// Fails if nobody can tell who subscribes and what is open.
+    /// Fails if the subscribers and open updates could not be loaded.
     pub fn check_readable(&self) -> Result<(), StoreError> {
         self.unreadable.clone().map_or(Ok(()), Err)
     }
 
-    fn read(&mut self, local: &LocalCopy, context: &Context<'_>) -> Result<(), StoreError> {
+    fn read_from_store(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
         let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", local.shard()));
         for (key, object) in local.committed_with_prefix(context, SUBSCRIBER_PREFIX)? {
             let (id, subscriber) = Subscriber::of_object(&key, &object).map_err(corrupt)?;
@@ -115,7 +129,7 @@ impl Distribution {
             let (id, update) = OpenUpdate::of_object(&key, &object).map_err(corrupt)?;
             self.add_open((id, object.last.pair), &update, context.now);
         }
-        self.known = true;
+        self.loaded = true;
         Ok(())
     }
 
@@ -125,9 +139,9 @@ impl Distribution {
             .add(open, update, &written, &self.subscribers, now);
     }
 
-    // ---- how it stands
+    // ---- status
 
-    /// Whether copies are to hear of what is committed at once.
+    /// Whether there are subscribers, so that followers must be notified of each commit immediately.
     pub fn has_subscribers(&self) -> bool {
         !self.subscribers.is_empty()
     }
@@ -136,16 +150,16 @@ impl Distribution {
         !self.open.is_empty()
     }
 
-    pub fn waiting(&self) -> usize {
-        self.open.waiting() + self.subscribers.waiting() + self.settling.len()
+    pub fn waiting_callers(&self) -> usize {
+        self.open.waiting() + self.subscribers.waiting() + self.replies.len()
     }
 
-    /// When there may be something to do, if nobody asks.
-    pub fn next(&self) -> Instant {
+    /// Returns the next time at which there may be work to do without a new request.
+    pub fn next_tick(&self) -> Instant {
         let busy = self.has_open()
             || self.subscribers.has_changes()
             || self.subscribers.has_leaving()
-            || !self.settling.is_empty();
+            || !self.replies.is_empty();
         match busy {
             true => Instant::ZERO,
             false => self.subscribers.next_sweep(),
@@ -161,12 +175,12 @@ impl Distribution {
 
     // ---- subscribers
 
-    /// Whether the shard can have any.
-    pub fn check(local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+    /// Checks that the shard supports subscribers with consent.
+    pub fn check_supported(local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
         let why = if !local.is_in_sync() || !context.clients.is_distribution(local.shard()) {
             "subscribers consent only in a namespace of mode in_sync with one shard"
         } else if !context.stored.may_use(Feature::Consent) {
-            "a member of the cluster has an older version, which does not know of consent; install the new one there"
+            "a member of the cluster has an older version, which does not support consent; upgrade it"
         } else {
             return Ok(());
         };
@@ -174,21 +188,21 @@ impl Distribution {
     }
 
     pub fn on_call(&mut self, context: &Context<'_>, call: SubscriberCall, out: &mut Vec<Effect>) {
-        let SubscriberCall { caller, asks } = call;
+        let SubscriberCall { caller, request } = call;
         let now = context.now;
-        let answer = match asks {
+        let answer = match request {
             SubscriberRequest::Subscribe(id, subscriber) => {
-                let room = context.stored.room();
-                let asked = self.subscribe(id, subscriber, caller, room, now);
-                asked.transpose()
+                let space = context.stored.disk_space();
+                let result = self.subscribe(id, subscriber, caller, space, now);
+                result.transpose()
             }
             SubscriberRequest::Renew(mut ids) => {
-                ids.retain(|id| self.subscribers.is_there(*id, now).is_none());
+                ids.retain(|id| self.subscribers.renew(*id, now).is_none());
                 Some(Ok(SubscriberReply::Renewed { unknown: ids }))
             }
             SubscriberRequest::Leave(id) => self.leave(id, caller).transpose(),
             SubscriberRequest::Answer(answer) => {
-                self.subscribers.hear(answer.subscriber, now);
+                self.subscribers.touch(answer.subscriber, now);
                 self.open.on_answer(answer);
                 Some(Ok(SubscriberReply::Done))
             }
@@ -196,7 +210,7 @@ impl Distribution {
                 true => None,
                 false => Some(Err(Failure::no(
                     Reason::NotFound,
-                    "no update under this request id waits for consent; its outcome tells what became of it",
+                    "no update under this request id waits for consent; look up the request's outcome",
                 ))),
             },
         };
@@ -204,39 +218,40 @@ impl Distribution {
         out.extend(answer.map(reply));
     }
 
-    /// `None`: it is answered when that is committed.
+    /// Registers a subscriber. Returns `None` if the reply is deferred until its record is committed.
     fn subscribe(
         &mut self,
         id: SubscriberId,
         subscriber: Subscriber,
         caller: Caller,
-        room: Room,
+        space: DiskSpace,
         now: Instant,
     ) -> Result<Option<SubscriberReply>, Failure> {
         subscriber.check()?;
-        let since = self.subscribers.is_there(id, now);
-        let known = self.subscribers.get(id);
-        let same_scope = known.is_some_and(|known| known.scope == subscriber.scope);
-        let asked = self.open.asks(id);
+        let since = self.subscribers.renew(id, now);
+        let registered = self.subscribers.get(id);
+        let same_scope = registered.is_some_and(|registered| registered.scope == subscriber.scope);
+        let consulted_by = self.open.consulting(id);
         if let Some(since) = since
-            && (known == Some(&subscriber) || (same_scope && asked.is_some()))
+            && (registered == Some(&subscriber) || (same_scope && consulted_by.is_some()))
         {
-            // Its record may still be on its way.
+            // The subscriber's record may not be committed yet.
             let reply = SubscriberReply::Subscribed(since);
-            self.settling.push_back((0, since, caller, reply));
+            self.replies.push_back((0, since, caller, reply));
             return Ok(None);
         }
-        if let Some(update) = asked {
-            return Err(awaits(update));
+        if let Some(update) = consulted_by {
+            return Err(awaits_consent(update));
         }
-        if let Some(failure) = refused_to_grow(room) {
+        if let Some(failure) = reject_growth(space) {
             return Err(failure);
         }
-        if known.is_none() && !self.subscribers.has_room(now) {
+        if registered.is_none() && !self.subscribers.try_admit(now) {
             let why = format!("{SUBSCRIBERS_MAX} subscribers are asked for consent, and no more");
             return Err(Failure::no(Reason::Overloaded, why));
         }
-        self.subscribers.change(id, Some(subscriber), Some(caller));
+        self.subscribers
+            .queue_change(id, Some(subscriber), Some(caller));
         Ok(None)
     }
 
@@ -245,47 +260,49 @@ impl Distribution {
         id: SubscriberId,
         caller: Caller,
     ) -> Result<Option<SubscriberReply>, Failure> {
-        if !self.subscribers.has(id) {
+        if !self.subscribers.contains(id) {
             return Ok(Some(SubscriberReply::Done));
         }
-        self.subscribers.leaves(id);
-        if let Some(update) = self.open.asks(id) {
-            // It is forgotten when that is decided, whether the caller asks again or not.
-            return Err(awaits(update));
+        self.subscribers.mark_leaving(id);
+        if let Some(update) = self.open.consulting(id) {
+            // The subscriber is removed once that update is decided, whether or not the caller retries.
+            return Err(awaits_consent(update));
         }
-        self.subscribers.change(id, None, Some(caller));
+        self.subscribers.queue_change(id, None, Some(caller));
         Ok(None)
     }
 
     // ---- updates
 
-    /// Whether the update is open already: then whoever asks waits with it.
+    /// Attaches a retried write to its open update, so that it waits for the same outcome. Returns `None` if no update
+    /// with this id is open.
     pub fn join(&mut self, write: &Write) -> Option<Result<(), Failure>> {
-        let found = self.open.find(&write.request)?;
-        if found.is_ok() {
-            let reply_to = ReplyTo::of(write);
-            self.open.wait(write.request.id, reply_to, true);
+        let result = self.open.find(&write.request)?;
+        if result.is_ok() {
+            let reply_to = ReplyTo::for_write(write);
+            // The last argument marks the caller as a retry.
+            self.open.add_caller(write.request.id, reply_to, true);
         }
-        Some(found)
+        Some(result)
     }
 
-    /// Nothing that concerns those who are asked may change meanwhile.
-    pub fn may_run(&self, write: &Write) -> Result<(), Failure> {
-        let opens = write.consent.is_some();
-        match self.open.stands_in_the_way(&write.request, opens) {
-            Some(update) => Err(awaits(update)),
+    /// Rejects a write that would interfere with an open update.
+    pub fn check_write(&self, write: &Write) -> Result<(), Failure> {
+        let needs_consent = write.consent.is_some();
+        match self.open.blocker_of(&write.request, needs_consent) {
+            Some(update) => Err(awaits_consent(update)),
             None => Ok(()),
         }
     }
 
-    /// Whether what a failover cut off has to wait until an open update is decided.
-    pub fn holds_back(&self, orphan: &Record) -> bool {
+    /// Whether an orphan must wait until an open update is decided.
+    pub fn blocks_orphan(&self, orphan: &Record) -> bool {
         let written = orphan.changes().iter().filter(|change| change.is_write());
         let written = written.map(|change| &change.key);
-        self.unreadable.is_some() || self.open.holds_back(orphan.request_id(), written)
+        self.unreadable.is_some() || self.open.blocks_orphan(orphan.request_id(), written)
     }
 
-    /// Opens an update that somebody has to consent to.
+    /// Opens the write as an update that waits for consent, if it requests consent and affects a subscriber.
     pub fn open(
         &mut self,
         local: &mut LocalCopy,
@@ -295,94 +312,102 @@ impl Distribution {
         out: &mut Vec<Effect>,
     ) -> Result<Opening, StoreError> {
         let Some(consent) = write.consent else {
-            return Ok(Opening::AsUsual);
+            return Ok(Opening::NotNeeded);
         };
-        if let Err(failure) = Distribution::check(local, context).and(check_time(consent)) {
+        if let Err(failure) =
+            Distribution::check_supported(local, context).and(check_consent_time(consent))
+        {
             return Ok(Opening::Refused(failure));
         }
-        if matches!(context.stored.room(), Room::Short { .. }) {
-            // Who comes now cannot be recorded either, and would get a deletion unasked.
-            let why = "this node's disk is nearly full: nobody can be asked for consent before there is room on it";
+        if matches!(context.stored.disk_space(), DiskSpace::Short { .. }) {
+            // Even an update that only deletes is refused. A nearly full disk cannot log new subscribers, so they would
+            // receive the update without having been consulted.
+            let why = "this node's disk is nearly full: updates with consent are rejected until space is freed";
             return Ok(Opening::Refused(Failure::no(Reason::StorageFull, why)));
         }
         self.load(local, context)?;
-        if self.subscribers.lacks_some(context.now) {
+        if self.subscribers.is_over_limit(context.now) {
             let why = format!(
-                "more than {SUBSCRIBERS_MAX} subscribers would have to be asked, and the rest would get the update without; let some subscribe without consent, or write without it"
+                "more than {SUBSCRIBERS_MAX} subscribers would have to be asked, and the rest would get the update unasked; let some subscribe without consent, or write without consent"
             );
             return Ok(Opening::Refused(Failure::no(Reason::NotAllowed, why)));
         }
         self.sweep(context.now);
         while self.subscribers.has_changes() {
-            // Who asked for another scope before is asked about that one.
+            // Log pending scope changes first, so that each subscriber is consulted by its newest scope.
             self.log_changes(local, context, log, out)?;
         }
-        let (id, pair) = (write.request.id, log.next_pair(local));
-        let (body, written) = perform(write.request.clone(), pair, |key| {
+        let (id, position) = (write.request.id, log.next_position(local));
+        let (body, written) = perform(write.request.clone(), position, |key| {
             local.newest(context, key)
         })?;
         let keys: Vec<Bytes> = written.after.iter().map(|(key, _)| key.clone()).collect();
         let applies = matches!(body.outcome, Outcome::Applied(_));
-        let asked = self.subscribers.concerned(&keys, pair);
-        let scopes: Prefixes = asked.map(|(_, subscriber)| &subscriber.scope).collect();
+        let affected = self.subscribers.affected(&keys, position);
+        let scopes: Prefixes = affected.map(|(_, subscriber)| &subscriber.scope).collect();
         if !applies || scopes.is_empty() {
-            return Ok(Opening::AsUsual);
+            return Ok(Opening::NotNeeded);
         }
         if let Some(update) = self.open.writes_in(&scopes) {
-            // Somebody came after that one was opened, and is not asked about it.
-            return Ok(Opening::Refused(awaits(update)));
+            // An affected subscriber registered after that update was opened, so the update does not consult it.
+            return Ok(Opening::Refused(awaits_consent(update)));
         }
         if self.open.len() >= OPEN_UPDATES_MAX {
-            let why = "as many updates wait for consent as may; ask again";
+            let why = "too many updates are waiting for consent; retry";
             return Ok(Opening::Refused(Failure::no(Reason::Overloaded, why)));
         }
         let update = OpenUpdate::new(&write.request, consent, &written);
-        if !fits_a_record(local, context, &update, id, pair)? {
-            let why = "the update is too large to wait for consent: its record bears old, new and offered values; split it";
+        if !outcome_fits(local, context, &update, id, position)? {
+            let why = "the update is too large to wait for consent: its record would hold old, new and offered values; split it";
             return Ok(Opening::Refused(Failure::no(Reason::TooLarge, why)));
         }
         let (key, value) = (open_key(id), update.encode());
-        if let Err(failure) = log_own(local, context, log, vec![Op::Put { key, value }], out)? {
+        if let Err(failure) = log_internal(local, context, log, vec![Op::Put { key, value }], out)?
+        {
             return Ok(Opening::Refused(failure));
         }
-        self.add_open((id, pair), &update, context.now);
-        self.open.wait(id, ReplyTo::of(write), false);
+        self.add_open((id, position), &update, context.now);
+        // The last argument marks the caller as the first attempt, not a retry.
+        self.open.add_caller(id, ReplyTo::for_write(write), false);
         Ok(Opening::Opened)
     }
 
-    // ---- what is due
+    // ---- decisions and periodic work
 
-    /// Logs the outcome of the next update that is decided by now, and gives the answers to it. The primary may write: it has its
-    /// lease, and something can commit. `None`: there is none.
+    /// Logs the outcome of the next decided update, and returns the responses for its callers. Returns `None` if no
+    /// update is decided. The primary must hold its lease and be able to commit.
     pub fn decide(
         &mut self,
         local: &mut LocalCopy,
         context: &Context<'_>,
         log: &mut Log,
         out: &mut Vec<Effect>,
-    ) -> Result<Option<Outcomes>, StoreError> {
-        let room = context.stored.room();
-        while let Some(decided) = self.open.next_decided(&self.subscribers, room, context.now) {
+    ) -> Result<Option<DecidedUpdate>, StoreError> {
+        let space = context.stored.disk_space();
+        while let Some(decided) = self
+            .open
+            .next_decided(&self.subscribers, space, context.now)
+        {
             let (update, is_accepted) = (decided.update, decided.declined.is_none());
-            let (body, written) = match outcome(local, context, log, decided) {
+            let (body, written) = match build_outcome(local, context, log, decided) {
                 Err(error) if is_accepted => {
-                    local.endures(error)?;
-                    self.open.set_aside(update);
+                    local.ignore_if_damaged(error)?;
+                    self.open.mark_unreadable(update);
                     continue;
                 }
                 outcome => outcome?,
             };
-            if let Room::Short { left } = room {
-                let needs = room_for_outcome(&body).unwrap_or(u64::MAX);
-                if needs > left {
-                    // The shard goes to a node with room, where it is decided.
-                    self.open.put_off(update, needs);
+            if let DiskSpace::Short { left } = space {
+                let needed = space_for_outcome(&body).unwrap_or(u64::MAX);
+                if needed > left {
+                    // The shard will move to a node with free space, which then decides the update.
+                    self.open.defer(update, needed);
                     continue;
                 }
             }
             let answer = WriteAnswer {
                 outcome: body.outcome.clone(),
-                pair: log.next_pair(local),
+                pair: log.next_position(local),
                 duplicate: false,
                 copies_durable: 0,
                 conflict: false,
@@ -393,11 +418,11 @@ impl Distribution {
             let waiting = self.open.close(update);
             for caller in waiting.cancelled_by {
                 let reply = SubscriberReply::Done;
-                self.settling.push_back((batch, answer.pair, caller, reply));
+                self.replies.push_back((batch, answer.pair, caller, reply));
             }
-            let answers = waiting.callers.into_iter().map(|(reply_to, again)| {
+            let answers = waiting.callers.into_iter().map(|(reply_to, is_retry)| {
                 let answer = WriteAnswer {
-                    duplicate: again,
+                    duplicate: is_retry,
                     ..answer.clone()
                 };
                 (reply_to, LoggedAnswer { batch, answer })
@@ -407,7 +432,7 @@ impl Distribution {
         Ok(None)
     }
 
-    /// Once in a while, so that many come into one record.
+    /// Logs the pending subscriber changes. Called periodically, so that many changes share one record.
     pub fn log_subscribers(
         &mut self,
         local: &mut LocalCopy,
@@ -421,7 +446,8 @@ impl Distribution {
 
     fn sweep(&mut self, now: Instant) {
         let open = &self.open;
-        self.subscribers.sweep(now, |id| open.asks(id).is_some());
+        self.subscribers
+            .sweep(now, |id| open.consulting(id).is_some());
     }
 
     fn log_changes(
@@ -435,14 +461,16 @@ impl Distribution {
         if changes.is_empty() {
             return Ok(());
         }
-        let ops = changes.iter().map(|(id, to, _)| op_of(*id, to.as_ref()));
-        let logged = log_own(local, context, log, ops.collect(), out);
+        let ops = changes
+            .iter()
+            .map(|(id, to, _)| change_to_op(*id, to.as_ref()));
+        let logged = log_internal(local, context, log, ops.collect(), out);
         let logged = logged.inspect_err(|error| {
             let callers = changes.iter().flat_map(|(_, _, callers)| callers);
-            callers.for_each(|caller| refuse(*caller, not_logged(error), out));
+            callers.for_each(|caller| refuse(*caller, unknown_outcome(error), out));
         })?;
         for (id, to, callers) in changes {
-            let (batch, pair) = match &logged {
+            let (batch, position) = match &logged {
                 Ok(at) => *at,
                 Err(failure) => {
                     let callers = callers.into_iter();
@@ -451,24 +479,24 @@ impl Distribution {
                 }
             };
             let reply = match &to {
-                Some(_) => SubscriberReply::Subscribed(pair),
+                Some(_) => SubscriberReply::Subscribed(position),
                 None => SubscriberReply::Done,
             };
-            self.subscribers.is_logged(id, to, pair, context.now);
+            self.subscribers.on_logged(id, to, position, context.now);
             let callers = callers.into_iter();
-            self.settling
-                .extend(callers.map(|caller| (batch, pair, caller, reply.clone())));
+            self.replies
+                .extend(callers.map(|caller| (batch, position, caller, reply.clone())));
         }
         Ok(())
     }
 
-    /// Gives the replies whose records are committed; the lease holds.
-    pub fn answer(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
-        let settled = |(batch, pair, ..): &(u64, LogPosition, Caller, SubscriberReply)| {
-            local.is_settled(*batch, *pair)
+    /// Sends the replies whose records are committed. The caller must hold the lease.
+    pub fn send_ready(&mut self, local: &LocalCopy, out: &mut Vec<Effect>) {
+        let settled = |(batch, position, ..): &(u64, LogPosition, Caller, SubscriberReply)| {
+            local.is_settled(*batch, *position)
         };
-        while self.settling.front().is_some_and(settled) {
-            let (_, _, caller, reply) = self.settling.pop_front().expect("it has a front");
+        while self.replies.front().is_some_and(settled) {
+            let (_, _, caller, reply) = self.replies.pop_front().expect("the queue is not empty");
             out.push(Effect::SubscriberAnswered {
                 caller,
                 answer: Ok(reply),
@@ -480,17 +508,18 @@ impl Distribution {
         self.open.expire(now, out);
     }
 
-    /// The role ends: whoever waits asks the next primary, which goes on with what is open.
-    pub fn dismiss(mut self, out: &mut Vec<Effect>) {
+    /// Fails all waiting callers, because the primary is stepping down. They retry at the next primary, which resumes
+    /// the open updates.
+    pub fn abort(mut self, out: &mut Vec<Effect>) {
         let failure = || {
-            let why = "the primary was replaced; ask again under the same id";
+            let why = "the primary was replaced; retry with the same request id";
             Failure::unknown(Reason::NoLease, why)
         };
         let (writers, cancelled_by) = self.open.take_callers();
         for reply_to in writers {
             reply_to.refuse(failure(), out);
         }
-        let settling = self.settling.into_iter().map(|(_, _, caller, _)| caller);
+        let settling = self.replies.into_iter().map(|(_, _, caller, _)| caller);
         let callers = self.subscribers.take_callers().chain(settling);
         for caller in callers.chain(cancelled_by) {
             refuse(caller, failure(), out);
@@ -503,20 +532,21 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
     out.push(Effect::SubscriberAnswered { caller, answer });
 }
 
-/// The copy cannot go on: whoever is primary next knows.
-fn not_logged(error: &StoreError) -> Failure {
+/// Returns the error for a subscriber change during which the replica failed. Only the next primary knows its outcome.
+fn unknown_outcome(error: &StoreError) -> Failure {
     Failure {
         applied: Applied::Unknown,
         ..storage_failure(error)
     }
 }
 
-fn awaits(update: RequestId) -> Failure {
-    let why = "an update that concerns the same subscribers or objects waits for their consent; ask again";
+fn awaits_consent(update: RequestId) -> Failure {
+    let why =
+        "an update that concerns the same subscribers or objects waits for their consent; retry";
     Failure::no(Reason::AwaitsConsent, why).with("update", update.to_string())
 }
 
-fn check_time(consent: Consent) -> Result<(), Failure> {
+fn check_consent_time(consent: Consent) -> Result<(), Failure> {
     match consent.time {
         Duration::ZERO => Err(Failure::field("consent_ms", "at least 1")),
         time if time.as_millis() > CONSENT_MS_MAX => Err(Failure::field(

@@ -1,6 +1,7 @@
-//! Updates that wait for consent: who is asked, what they said, and what may not be written meanwhile.
+//! Tracks the *open updates*, which wait for the consent of subscribers: which subscribers each one consults, their
+//! votes, and which writes must wait meanwhile.
 //!
-//! Answers are soft: a new primary asks again, and gives the time for consent once more.
+//! Votes are kept only in memory. A new primary collects them again, and restarts the timeout.
 
 use super::prefixes::Prefixes;
 use super::subscribers::Subscribers;
@@ -11,7 +12,7 @@ use crate::request::{Op, Precondition, Request};
 use crate::shard::effect::{Caller, Effect};
 use crate::shard::primary::answers::ReplyTo;
 use crate::shard::subscriber_call::{ConsentAnswer, OpenReport};
-use crate::store::Room;
+use crate::store::DiskSpace;
 use crate::time::Instant;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,43 +28,44 @@ struct Open {
     opened: LogPosition,
     fingerprint: u64,
     consent: Consent,
-    until: Instant,
-    /// What it reads, tests or writes.
+    deadline: Instant,
+    /// The keys that the update reads, tests or writes.
     keys: BTreeSet<Bytes>,
     writes: BTreeSet<Bytes>,
-    /// Of all who are asked.
+    /// The scopes of all consulted subscribers.
     scopes: Prefixes,
-    /// What each of them said; `None`: nothing yet.
-    answers: BTreeMap<SubscriberId, Option<Word>>,
+    /// The vote of each consulted subscriber, or `None` if it has not responded yet.
+    votes: BTreeMap<SubscriberId, Option<Vote>>,
     accepted: usize,
     refused: usize,
     cancelled: bool,
-    /// So much has to be left on a nearly full disk for its outcome, as far as that was tried; `u64::MAX`: there has to be room.
-    needs: u64,
-    /// It cannot take effect here, for something that it needs is damaged.
-    set_aside: bool,
-    /// Who waits for the outcome, and whether it asked for the update again.
+    /// The free space that the outcome needs on a nearly full disk, as found by the last attempt to log it. `u64::MAX`
+    /// if a nearly full disk cannot accept it at all.
+    space_needed: u64,
+    /// Whether this primary cannot apply the update, because data that it needs are damaged.
+    unreadable: bool,
+    /// The callers that wait for the outcome, each with a flag for a retry.
     callers: Vec<(ReplyTo, bool)>,
-    /// Who cancelled it.
+    /// The callers that cancelled the update.
     cancelled_by: Vec<Caller>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Word {
+enum Vote {
     Accepted,
     Refused(String),
 }
 
-/// An update that is decided, and open until that is logged.
+/// An update that is decided, but stays open until its outcome is logged.
 pub struct Decided {
     pub update: RequestId,
-    /// `None`: it takes effect.
+    /// `None` if the update was accepted.
     pub declined: Option<Declined>,
 }
 
-/// Who waits for an outcome.
-pub struct Waiting {
-    /// Whether it asked for the update again.
+/// The callers that wait for an update's outcome.
+pub struct Waiters {
+    /// The writers, each with a flag for a retry.
     pub callers: Vec<(ReplyTo, bool)>,
     pub cancelled_by: Vec<Caller>,
 }
@@ -77,7 +79,8 @@ impl OpenUpdates {
         self.0.len()
     }
 
-    /// Takes in an update that the log opened with that record. `written`: the keys that it changes, in their order.
+    /// Adds an update that was opened by the record at `opened`. `written` lists the keys that it changes, in sorted
+    /// order.
     pub fn add(
         &mut self,
         (id, opened): (RequestId, LogPosition),
@@ -87,8 +90,8 @@ impl OpenUpdates {
         now: Instant,
     ) {
         let mut scopes = Prefixes::default();
-        let concerned = subscribers.concerned(written, opened);
-        let answers = concerned.map(|(id, subscriber)| {
+        let affected = subscribers.affected(written, opened);
+        let votes = affected.map(|(id, subscriber)| {
             scopes.add(&subscriber.scope);
             (id, None)
         });
@@ -96,25 +99,25 @@ impl OpenUpdates {
             opened,
             fingerprint: update.fingerprint,
             consent: update.consent,
-            until: now + update.consent.time,
+            deadline: now + update.consent.time,
             keys: update.keys().cloned().collect(),
             writes: written.iter().cloned().collect(),
-            answers: answers.collect(),
+            votes: votes.collect(),
             scopes,
             accepted: 0,
             refused: 0,
             cancelled: false,
-            needs: 0,
-            set_aside: false,
+            space_needed: 0,
+            unreadable: false,
             callers: Vec::new(),
             cancelled_by: Vec::new(),
         };
         self.0.insert(id, open);
     }
 
-    // ---- what it keeps from being written
+    // ---- blocking other writes
 
-    /// Whether the request is the one that an open update is about: `Err`, it has other content.
+    /// Looks up the open update with the request's id. Returns an error if that update has different content.
     pub fn find(&self, request: &Request) -> Option<Result<(), Failure>> {
         let open = self.0.get(&request.id)?;
         if open.fingerprint == request.fingerprint {
@@ -126,8 +129,8 @@ impl OpenUpdates {
         Some(Err(failure.with("first_pair", open.opened.to_string())))
     }
 
-    /// The open update that the request has to wait for. `opens`: it is to be opened itself.
-    pub fn stands_in_the_way(&self, request: &Request, opens: bool) -> Option<RequestId> {
+    /// Returns an open update for which the request must wait.
+    pub fn blocker_of(&self, request: &Request, needs_consent: bool) -> Option<RequestId> {
         if self.0.is_empty() {
             return None;
         }
@@ -136,51 +139,52 @@ impl OpenUpdates {
         let tested = request.preconditions.iter().map(Precondition::key);
         let keys: Vec<&Bytes> = request.ops.iter().map(Op::key).chain(tested).collect();
         let collides = |open: &Open| {
-            // A conflict is in nobody's scope, but an open update may resolve it.
-            let written = |key: &&Bytes| open.keys.contains(*key) || open.scopes.holds(key);
+            // A conflict's key is in no scope, but an open update may resolve the conflict.
+            let written = |key: &&Bytes| open.keys.contains(*key) || open.scopes.contains_key(key);
             let changed = |key: &&Bytes| open.writes.contains(*key);
-            writes.iter().any(written) || (opens && keys.iter().any(changed))
+            writes.iter().any(written) || (needs_consent && keys.iter().any(changed))
         };
         let mut open = self.0.iter();
-        let found = open.find(|(_, open)| collides(open))?;
-        Some(*found.0)
+        let blocker = open.find(|(_, open)| collides(open))?;
+        Some(*blocker.0)
     }
 
-    /// The open update that would change something in these scopes.
+    /// Returns an open update that writes in one of these scopes.
     pub fn writes_in(&self, scopes: &Prefixes) -> Option<RequestId> {
         let mut open = self.0.iter();
-        let writes = |open: &Open| open.writes.iter().any(|key| scopes.holds(key));
+        let writes = |open: &Open| open.writes.iter().any(|key| scopes.contains_key(key));
         Some(*open.find(|(_, open)| writes(open))?.0)
     }
 
-    /// Whether that request may not be recorded now: it is open, or writes what may not change, or may become a conflict that an open
-    /// update resolves.
-    pub fn holds_back<'a>(
+    /// Whether an orphan must wait: its request is open, it writes a blocked key, or it may become a conflict that an
+    /// open update resolves.
+    pub fn blocks_orphan<'a>(
         &self,
         request: Option<RequestId>,
         mut written: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
         let collides = |key: &Bytes| {
             let mut open = self.0.values();
-            open.any(|open| open.keys.contains(key) || open.scopes.holds(key))
+            open.any(|open| open.keys.contains(key) || open.scopes.contains_key(key))
         };
-        let waits = |id| self.0.contains_key(&id) || self.0.values().any(|open| open.resolves(id));
-        request.is_some_and(waits) || written.any(collides)
+        let must_wait =
+            |id| self.0.contains_key(&id) || self.0.values().any(|open| open.resolves(id));
+        request.is_some_and(must_wait) || written.any(collides)
     }
 
-    /// The open update about which the subscriber is asked.
-    pub fn asks(&self, subscriber: SubscriberId) -> Option<RequestId> {
+    /// Returns an open update that consults this subscriber.
+    pub fn consulting(&self, subscriber: SubscriberId) -> Option<RequestId> {
         let mut open = self.0.iter();
-        let found = open.find(|(_, open)| open.answers.contains_key(&subscriber))?;
-        Some(*found.0)
+        let update = open.find(|(_, open)| open.votes.contains_key(&subscriber))?;
+        Some(*update.0)
     }
 
-    // ---- what is said
+    // ---- callers and votes
 
-    /// The caller waits for the outcome.
-    pub fn wait(&mut self, update: RequestId, reply_to: ReplyTo, again: bool) {
-        let open = self.0.get_mut(&update).expect("it was just found");
-        open.callers.push((reply_to, again));
+    /// Adds a caller that waits for the update's outcome.
+    pub fn add_caller(&mut self, update: RequestId, reply_to: ReplyTo, is_retry: bool) {
+        let open = self.0.get_mut(&update).expect("the update is open");
+        open.callers.push((reply_to, is_retry));
     }
 
     pub fn waiting(&self) -> usize {
@@ -188,61 +192,62 @@ impl OpenUpdates {
         self.0.values().map(callers).sum()
     }
 
-    /// An answer to what is not open any more, or of somebody who is not asked, changes nothing: the log tells the outcome.
+    /// Records a subscriber's vote. The vote is ignored if the update is no longer open or does not consult this
+    /// subscriber, which learns the outcome from the log.
     pub fn on_answer(&mut self, answer: ConsentAnswer) {
         let open = self
             .0
             .iter_mut()
             .find(|(update, open)| **update == answer.update && open.opened == answer.opened);
         let Some((_, open)) = open else { return };
-        let Some(known) = open.answers.get_mut(&answer.subscriber) else {
+        let Some(slot) = open.votes.get_mut(&answer.subscriber) else {
             return;
         };
-        let word = match answer.refusal {
-            None => Word::Accepted,
-            Some(reason) => Word::Refused(cut(reason)),
+        let vote = match answer.refusal {
+            None => Vote::Accepted,
+            Some(reason) => Vote::Refused(normalize_reason(reason)),
         };
-        match known.replace(word) {
-            Some(Word::Accepted) => open.accepted -= 1,
-            Some(Word::Refused(_)) => open.refused -= 1,
+        match slot.replace(vote) {
+            Some(Vote::Accepted) => open.accepted -= 1,
+            Some(Vote::Refused(_)) => open.refused -= 1,
             None => {}
         }
-        match known {
-            Some(Word::Refused(_)) => open.refused += 1,
+        match slot {
+            Some(Vote::Refused(_)) => open.refused += 1,
             _ => open.accepted += 1,
         }
-        open.needs = 0;
+        open.space_needed = 0;
     }
 
-    /// False: there is no such update.
+    /// Cancels an update. Returns false if it is not open.
     pub fn cancel(&mut self, update: RequestId, caller: Caller) -> bool {
         let Some(open) = self.0.get_mut(&update) else {
             return false;
         };
         open.cancelled = true;
-        open.needs = 0;
+        open.space_needed = 0;
         open.cancelled_by.push(caller);
         true
     }
 
-    // ---- what comes of it
+    // ---- outcomes
 
-    /// The next update that is decided by now, but for those whose outcomes had no room and still have none.
+    /// Returns the next decided update, skipping those whose outcome still does not fit on the disk.
     pub fn next_decided(
         &self,
         subscribers: &Subscribers,
-        room: Room,
+        space: DiskSpace,
         now: Instant,
     ) -> Option<Decided> {
-        let has_room = |open: &Open| match room {
-            Room::Short { left } => open.needs <= left,
-            Room::Enough | Room::Tight => true,
+        let fits = |open: &Open| match space {
+            DiskSpace::Short { left } => open.space_needed <= left,
+            DiskSpace::Enough | DiskSpace::Tight => true,
         };
-        let mut open = self.0.iter().filter(|(_, open)| has_room(open));
+        let mut open = self.0.iter().filter(|(_, open)| fits(open));
         open.find_map(|(update, open)| {
             let verdict = open
                 .verdict(now)
-                .filter(|it| it.is_err() || !open.set_aside)?;
+                .filter(|it| it.is_err() || !open.unreadable)?;
             Some(Decided {
                 update: *update,
                 declined: verdict.err().map(|cause| open.declined(cause, subscribers)),
@@ -250,49 +255,53 @@ impl OpenUpdates {
         })
     }
 
-    /// Its outcome has to wait until so much is left on the disk.
-    pub fn put_off(&mut self, update: RequestId, needs: u64) {
-        let open = self.0.get_mut(&update).expect("it was just decided");
-        open.needs = needs;
+    /// Defers the update's outcome until `needed` bytes are free on the disk.
+    pub fn defer(&mut self, update: RequestId, needed: u64) {
+        let open = self.0.get_mut(&update).expect("the update is open");
+        open.space_needed = needed;
     }
 
-    /// It cannot take effect at this primary.
-    pub fn set_aside(&mut self, update: RequestId) {
-        let open = self.0.get_mut(&update).expect("it was just decided");
-        open.set_aside = true;
+    /// Records that this primary cannot apply the update, because of damaged data.
+    pub fn mark_unreadable(&mut self, update: RequestId) {
+        let open = self.0.get_mut(&update).expect("the update is open");
+        open.unreadable = true;
     }
 
-    /// Its outcome is logged.
-    pub fn close(&mut self, update: RequestId) -> Waiting {
-        let open = self.0.remove(&update).expect("it was just decided");
-        Waiting {
+    /// Removes an update whose outcome has been logged, and returns its callers.
+    pub fn close(&mut self, update: RequestId) -> Waiters {
+        let open = self.0.remove(&update).expect("the update is open");
+        Waiters {
             callers: open.callers,
             cancelled_by: open.cancelled_by,
         }
     }
 
-    /// Tells those whose time is over that the update still waits.
+    /// Responds to the callers whose deadline has passed that the update is still waiting.
     pub fn expire(&mut self, now: Instant, out: &mut Vec<Effect>) {
         for open in self.0.values_mut() {
-            let (asked, missing, needs) = (open.answers.len(), open.missing(), open.needs);
+            let (consulted, missing, needed) =
+                (open.votes.len(), open.missing(), open.space_needed);
             open.callers.retain(|(reply_to, _)| {
                 let failure = || {
-                    let why = match needs {
-                        _ if open.set_aside => {
+                    let why = match needed {
+                        _ if open.unreadable => {
                             "the update waits for a copy that is not damaged".to_string()
                         }
-                        0 => format!("the update still waits for {missing} of {asked} subscribers"),
-                        _ => "the update waits for room on the primary's disk".to_string(),
+                        0 => format!(
+                            "the update still waits for {missing} of {consulted} subscribers"
+                        ),
+                        _ => "the update waits for free space on the primary's disk".to_string(),
                     };
-                    let why = format!("{why}; ask again under the same id");
+                    let why = format!("{why}; retry with the same request id");
                     Failure::unknown(Reason::DeadlinePassed, why)
                 };
-                reply_to.keep_until(now, failure, out)
+                reply_to.keep_or_expire(now, failure, out)
             });
         }
     }
 
-    /// The role ends: whoever is primary next goes on with it.
+    /// Removes all updates and returns their callers, when the primary steps down. The next primary resumes the
+    /// updates.
     pub fn take_callers(&mut self) -> (Vec<ReplyTo>, Vec<Caller>) {
         let (mut callers, mut cancelled_by) = (Vec::new(), Vec::new());
         for open in std::mem::take(&mut self.0).into_values() {
@@ -304,19 +313,19 @@ impl OpenUpdates {
 
     pub fn report(&self, now: Instant) -> Vec<OpenReport> {
         let report = |(id, open): (&RequestId, &Open)| {
-            let answers = || open.answers.iter();
-            let refused = answers().filter_map(|(id, word)| match word {
-                Some(Word::Refused(reason)) => Some((*id, reason.clone())),
+            let votes = || open.votes.iter();
+            let refused = votes().filter_map(|(id, vote)| match vote {
+                Some(Vote::Refused(reason)) => Some((*id, reason.clone())),
                 _ => None,
             });
-            let missing = answers().filter(|(_, word)| word.is_none());
+            let missing = votes().filter(|(_, vote)| vote.is_none());
             OpenReport {
                 update: *id,
                 opened: open.opened,
                 consent: open.consent,
                 writes: open.writes.iter().cloned().collect(),
-                left: open.until.since(now),
-                asked: open.answers.len(),
+                time_left: open.deadline.since(now),
+                consulted: open.votes.len(),
                 accepted: open.accepted,
                 refused: refused.collect(),
                 waits_for: missing.map(|(id, _)| *id).collect(),
@@ -327,21 +336,21 @@ impl OpenUpdates {
 }
 
 impl Open {
-    /// Whether it decides a conflict about that request.
+    /// Whether the update resolves a conflict of this request.
     fn resolves(&self, request: RequestId) -> bool {
         let mut keys = self.keys.range(conflict_key(request, LogPosition::ZERO)..);
         let conflict = keys.next().and_then(|key| parse_conflict_key(key));
         conflict.is_some_and(|(about, _)| about == request)
     }
 
-    /// How many have not answered.
+    /// Returns the number of consulted subscribers that have not voted.
     fn missing(&self) -> usize {
-        self.answers.len() - self.accepted - self.refused
+        self.votes.len() - self.accepted - self.refused
     }
 
-    /// `None`: it goes on waiting.
+    /// Returns the decision, or `None` if the update must keep waiting.
     fn verdict(&self, now: Instant) -> Option<Result<(), DeclineCause>> {
-        let (missing, is_over) = (self.missing(), now >= self.until);
+        let (missing, is_over) = (self.missing(), now >= self.deadline);
         if self.cancelled {
             return Some(Err(DeclineCause::Cancelled));
         }
@@ -362,12 +371,12 @@ impl Open {
         }
     }
 
-    /// Who stood in the way.
+    /// Builds the outcome of a declined update, which lists the subscribers that refused or timed out.
     fn declined(&self, cause: DeclineCause, subscribers: &Subscribers) -> Declined {
-        let refusal = |(id, word): (&SubscriberId, &Option<Word>)| {
-            let reason = match word {
-                Some(Word::Accepted) => return None,
-                Some(Word::Refused(reason)) => reason.clone(),
+        let refusal = |(id, vote): (&SubscriberId, &Option<Vote>)| {
+            let reason = match vote {
+                Some(Vote::Accepted) => return None,
+                Some(Vote::Refused(reason)) => reason.clone(),
                 None if cause == DeclineCause::TimeOver => String::new(),
                 None => return None,
             };
@@ -378,17 +387,17 @@ impl Open {
                 reason,
             })
         };
-        let mut refusals = self.answers.iter().filter_map(refusal);
+        let mut refusals = self.votes.iter().filter_map(refusal);
         Declined {
             cause,
             subscribers: refusals.by_ref().take(REFUSALS_TOLD_MAX).collect(),
-            more: refusals.count() as u64,
+            unlisted: refusals.count() as u64,
         }
     }
 }
 
-/// A reason that says nothing would be taken for no answer.
-fn cut(mut reason: String) -> String {
+/// Truncates a refusal reason to the size limit. Replaces an empty reason, which would be read as a missing response.
+fn normalize_reason(mut reason: String) -> String {
     if reason.is_empty() {
         return "without a reason".to_string();
     }

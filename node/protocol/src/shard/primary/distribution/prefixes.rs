@@ -1,4 +1,4 @@
-//! Key prefixes of many scopes together, to tell at once whether a key is in one of them.
+//! The union of the key prefixes of many subscriber scopes, for a fast test of whether any scope contains a key.
 
 use crate::record::conflict::is_reserved;
 use bytes::Bytes;
@@ -34,25 +34,25 @@ impl Prefixes {
         }
     }
 
-    pub fn holds(&self, key: &[u8]) -> bool {
+    pub fn contains_key(&self, key: &[u8]) -> bool {
         let mut lengths = self.lengths.range(..=key.len());
-        is_shown(key) && lengths.any(|at| self.prefixes.contains(&key[..*at]))
+        is_subscribable(key) && lengths.any(|at| self.prefixes.contains(&key[..*at]))
     }
 }
 
-/// Conflicts and parts of large files are in nobody's scope.
-fn is_shown(key: &[u8]) -> bool {
+/// Whether a key can be in a scope. Conflicts and parts of large files are in no scope.
+fn is_subscribable(key: &[u8]) -> bool {
     !is_reserved(key) && !is_apart(key)
 }
 
-/// Whether one of the keys, which are in their order, is in the scope.
-pub fn concerns(keys: &[Bytes], scope: &Scope) -> bool {
+/// Whether the scope contains any of the keys, which must be sorted.
+pub fn any_in_scope(keys: &[Bytes], scope: &Scope) -> bool {
     scope.prefixes().iter().any(|prefix| {
         let first = keys.partition_point(|key| key < prefix);
         let mut within = keys[first..]
             .iter()
             .take_while(|key| key.starts_with(prefix));
-        within.any(|key| is_shown(key))
+        within.any(|key| is_subscribable(key))
     })
 }
 
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_tell_what_a_scope_says() {
+    fn union_and_sorted_search_agree_with_the_scopes() {
         let scope = |prefixes: &[&'static str]| {
             Scope::new(prefixes.iter().map(|prefix| Bytes::from(*prefix))).unwrap()
         };
@@ -72,22 +72,22 @@ mod tests {
             "all/x", "all/", "all", "host/a/1", "host/b", "host/bc", "host/c", "",
         ] {
             let key = Bytes::from(key);
-            let wanted = scopes.iter().any(|scope| scope.holds(&key));
-            assert_eq!(all.holds(&key), wanted, "{key:?}");
+            let expected = scopes.iter().any(|scope| scope.holds(&key));
+            assert_eq!(all.contains_key(&key), expected, "{key:?}");
             let keys = [Bytes::from("0"), key.clone(), Bytes::from("zz")];
             if key.is_empty() {
                 continue;
             }
-            let concerned = scopes.iter().any(|scope| concerns(&keys, scope));
-            assert_eq!(concerned, wanted, "{key:?}");
+            let concerned = scopes.iter().any(|scope| any_in_scope(&keys, scope));
+            assert_eq!(concerned, expected, "{key:?}");
         }
-        assert!(concerns(&[Bytes::from("any")], &scope(&[""])));
-        assert!(!concerns(&[], &scope(&[""])));
-        // Parts of large files are nobody's by themselves.
+        assert!(any_in_scope(&[Bytes::from("any")], &scope(&[""])));
+        assert!(!any_in_scope(&[], &scope(&[""])));
+        // Parts of large files are in no scope.
         let part = Bytes::from(".understudy/parts/x");
         all.add(&scope(&[""]));
-        assert!(!all.holds(&part) && all.holds(b"x"));
-        assert!(!concerns(std::slice::from_ref(&part), &scope(&[""])));
-        assert!(concerns(&[part, Bytes::from("x")], &scope(&[""])));
+        assert!(!all.contains_key(&part) && all.contains_key(b"x"));
+        assert!(!any_in_scope(std::slice::from_ref(&part), &scope(&[""])));
+        assert!(any_in_scope(&[part, Bytes::from("x")], &scope(&[""])));
     }
 }

@@ -1,4 +1,6 @@
-//! Records about subscribers and their consent: those that a primary writes for itself, and the outcomes of updates.
+//! Builds the log records of the consent protocol: the primary's own records about subscribers and open updates, and
+//! the outcomes of updates. An *open update* is a write that still waits for the subscribers' consent. Until it is
+//! decided, it is stored as an internal object, whose key `open_key` returns.
 
 use super::open_updates::Decided;
 use crate::consent::{OpenUpdate, open_key};
@@ -6,90 +8,97 @@ use crate::evaluate::{Written, perform};
 use crate::object::LastWrite;
 use crate::outcome::Outcome;
 use crate::record::{Body, RequestBody};
-use crate::request::{Op, own_request};
+use crate::request::{Op, internal_request};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalCopy;
-use crate::shard::local::disk_space::refused_for_room;
+use crate::shard::local::disk_space::reject_if_no_space;
 use crate::shard::primary::log::Log;
 use crate::store::StoreError;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{LogPosition, RequestId};
 
-/// The heads of positions in a record may grow by so much until it is decided.
-const GROWTH: usize = 1_024;
+/// Spare bytes in the size check. The real record is written later, when its log positions may take more bytes to
+/// encode.
+const GROWTH_MARGIN: usize = 1_024;
 
-/// The record with which the update takes effect bears what was offered once more, and old values. It has to fit.
-pub fn fits_a_record(
+/// Whether the update would apply now, and the record that applies it would fit the size limit. That record can be
+/// larger than the one that opens the update, because it holds the old values as well as the new ones.
+pub fn outcome_fits(
     local: &LocalCopy,
     context: &Context<'_>,
     update: &OpenUpdate,
     id: RequestId,
-    pair: LogPosition,
+    position: LogPosition,
 ) -> Result<bool, StoreError> {
     let key = open_key(id);
-    let last = LastWrite { pair, request: id };
+    let last = LastWrite {
+        pair: position,
+        request: id,
+    };
     let object = update.to_object(last);
-    let (body, _) = perform(update.request(id), pair, |looked_up| {
-        match *looked_up == key {
+    let (body, _) = perform(update.request(id), position, |read_key| {
+        match *read_key == key {
             true => Ok(Some(object.clone())),
-            false => local.newest(context, looked_up),
+            false => local.newest(context, read_key),
         }
     })?;
     if !matches!(body.outcome, Outcome::Applied(_)) {
         return Ok(false);
     }
-    let record = local.form(context, pair.epoch, Body::Request(Box::new(body)));
-    Ok(record.encode().bytes.len() + GROWTH <= RECORD_BYTES_MAX)
+    let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
+    Ok(record.encode().bytes.len() + GROWTH_MARGIN <= RECORD_BYTES_MAX)
 }
 
-/// Logs something for the primary itself: its batch and its record.
-pub fn log_own(
+/// Logs operations on the primary's own behalf. Returns the record's batch and position.
+pub fn log_internal(
     local: &mut LocalCopy,
     context: &Context<'_>,
     log: &mut Log,
     ops: Vec<Op>,
     out: &mut Vec<Effect>,
 ) -> Result<Result<(u64, LogPosition), Failure>, StoreError> {
-    let pair = log.next_pair(local);
-    let performed = perform(own_request(pair, ops), pair, |key| {
+    let position = log.next_position(local);
+    let performed = perform(internal_request(position, ops), position, |key| {
         local.newest(context, key)
     });
     let (body, written) = performed?;
     assert!(
         matches!(body.outcome, Outcome::Applied(_)),
-        "{}: what a primary records for itself applies",
+        "{}: a primary's own operations must apply",
         local.shard()
     );
-    if let Some(failure) = refused_for_room(context.stored.room(), &body) {
+    if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
         return Ok(Err(failure));
     }
     let batch = append(local, context, log, body, written, out);
-    Ok(Ok((batch, pair)))
+    Ok(Ok((batch, position)))
 }
 
-/// What became of an update, under its own request id.
-pub fn outcome(
+/// Builds the outcome record of a decided update, under the update's request id. An accepted update must still apply as
+/// it did when it was opened. If it does not, the objects on which it depends have changed, which is reported as
+/// corruption.
+pub fn build_outcome(
     local: &LocalCopy,
     context: &Context<'_>,
     log: &Log,
     decided: Decided,
 ) -> Result<(RequestBody, Written), StoreError> {
     let id = decided.update;
-    let (pair, key) = (log.next_pair(local), open_key(id));
+    let (position, key) = (log.next_position(local), open_key(id));
     let corrupt = |why: &str| StoreError::Corrupt(format!("{}: {id} {why}", local.shard()));
     let object = local.newest(context, &key)?;
-    let object = object.ok_or_else(|| corrupt("is open, and is not kept"))?;
+    let object = object.ok_or_else(|| corrupt("is open, but its object is missing"))?;
     let (_, update) = OpenUpdate::of_object(&key, &object).map_err(|error| corrupt(error.0))?;
     if let Some(declined) = decided.declined {
         let outcome = Outcome::Declined(Box::new(declined));
         return Ok(update.decline(id, object, outcome));
     }
     let request = update.request(id);
-    let performed = perform(request, pair, |key| local.newest(context, key))?;
+    let performed = perform(request, position, |key| local.newest(context, key))?;
     match performed.0.outcome {
         Outcome::Applied(_) => Ok(performed),
-        // No record changes what an open update found.
+        // No record may change the objects on which an open update depends.
         _ => Err(corrupt("does not find what it was opened upon")),
     }
 }
@@ -102,6 +111,6 @@ pub fn append(
     written: Written,
     out: &mut Vec<Effect>,
 ) -> u64 {
-    let record = local.form(context, log.epoch(), Body::Request(Box::new(body)));
+    let record = local.build_record(context, log.epoch(), Body::Request(Box::new(body)));
     log.append(local, context, record, written, out)
 }

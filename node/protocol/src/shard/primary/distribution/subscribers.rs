@@ -1,6 +1,7 @@
-//! Who subscribes, as the log has it. Changes are logged together, a little later; who is silent for too long is forgotten.
+//! Tracks the logged subscribers of a distribution. Changes are batched and logged a little later. A subscriber that
+//! stays silent too long is removed.
 
-use super::prefixes::concerns;
+use super::prefixes::any_in_scope;
 use crate::consent::{Subscriber, subscriber_key};
 use crate::request::Op;
 use crate::shard::effect::Caller;
@@ -11,46 +12,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::limits::{OPS_PER_REQUEST_MAX, SUBSCRIBERS_MAX};
 use understudy_proto::{LogPosition, SubscriberId};
 
-/// How often silent ones are looked for.
+/// The interval between checks for silent subscribers.
 const SWEEP_EVERY: Duration = Duration::from_millis(1_000);
-/// With a later look the time since the last one does not count as silence.
+/// If a check is at least this late, the delay does not count as the subscribers' silence.
 const LATE: Duration = Duration::from_millis(250);
-/// Of subscribers in one record.
+/// The approximate maximum size of the subscriber changes in one record.
 const RECORD_BYTES: usize = 1024 * 1024;
-/// Who was turned away comes again well within this time.
-const COMES_AGAIN: Duration = Duration::from_millis(10_000);
+/// A rejected subscriber retries well within this time.
+const RETRY_WINDOW: Duration = Duration::from_millis(10_000);
 
 #[derive(Debug, Default)]
 pub struct Subscribers {
-    known: BTreeMap<SubscriberId, SubscriberEntry>,
-    /// To be logged.
+    registered: BTreeMap<SubscriberId, SubscriberEntry>,
+    /// The changes that have not been logged yet.
     changes: BTreeMap<SubscriberId, Change>,
-    /// How many callers wait for that.
+    /// The number of callers that wait for these changes.
     waiting: usize,
-    /// They ended for good. Who is asked stays until it is asked no more.
+    /// The subscribers that have left. Each is removed once no open update consults it.
     leaving: BTreeSet<SubscriberId>,
-    /// When somebody came last for whom there is no room.
-    turned_away: Option<Instant>,
+    /// The last time at which a subscriber was rejected because the limit was reached.
+    rejected_at: Option<Instant>,
     next_sweep: Instant,
 }
 
 #[derive(Debug)]
 struct SubscriberEntry {
     subscriber: Subscriber,
-    /// The record that says so.
+    /// The record that registered the subscriber.
     since: LogPosition,
-    heard: Instant,
+    last_seen: Instant,
 }
 
 #[derive(Debug)]
 struct Change {
-    /// `None`: it goes.
+    /// The new registration, or `None` for a removal.
     to: Option<Subscriber>,
     callers: Vec<Caller>,
 }
 
 impl Subscribers {
-    /// One that the log has.
+    /// Adds a subscriber that is already in the log.
     pub fn add(
         &mut self,
         id: SubscriberId,
@@ -58,69 +59,76 @@ impl Subscribers {
         since: LogPosition,
         now: Instant,
     ) {
-        let known = SubscriberEntry {
+        let entry = SubscriberEntry {
             subscriber,
             since,
-            heard: now,
+            last_seen: now,
         };
-        self.known.insert(id, known);
+        self.registered.insert(id, entry);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.known.is_empty()
+        self.registered.is_empty()
     }
 
-    /// Whether there is room for one more. If not, that is remembered for a while.
-    pub fn has_room(&mut self, now: Instant) -> bool {
+    /// Returns whether one more subscriber fits within the limit. If not, records the rejection for `is_over_limit`.
+    pub fn try_admit(&mut self, now: Instant) -> bool {
         let is_new = |(id, change): &(&SubscriberId, &Change)| {
-            change.to.is_some() && !self.known.contains_key(id)
+            change.to.is_some() && !self.registered.contains_key(id)
         };
-        let known = self.known.len();
-        let has_room = known + self.changes.len() < SUBSCRIBERS_MAX
-            || known + self.changes.iter().filter(is_new).count() < SUBSCRIBERS_MAX;
-        if !has_room {
-            self.turned_away = Some(now);
+        let count = self.registered.len();
+        let fits = count + self.changes.len() < SUBSCRIBERS_MAX
+            || count + self.changes.iter().filter(is_new).count() < SUBSCRIBERS_MAX;
+        if !fits {
+            self.rejected_at = Some(now);
         }
-        has_room
+        fits
     }
 
-    /// Somebody is there who would not be asked.
-    pub fn lacks_some(&self, now: Instant) -> bool {
-        let turned_away = self.turned_away;
-        turned_away.is_some_and(|at| now.since(at) < COMES_AGAIN)
+    /// Whether a subscriber was recently rejected because of the limit. Such a subscriber exists, but would not be
+    /// consulted.
+    pub fn is_over_limit(&self, now: Instant) -> bool {
+        let rejected_at = self.rejected_at;
+        rejected_at.is_some_and(|at| now.since(at) < RETRY_WINDOW)
     }
 
     pub fn get(&self, id: SubscriberId) -> Option<&Subscriber> {
-        self.known.get(&id).map(|known| &known.subscriber)
+        self.registered.get(&id).map(|entry| &entry.subscriber)
     }
 
-    /// Whether the log has it, or soon will.
-    pub fn has(&self, id: SubscriberId) -> bool {
-        self.known.contains_key(&id) || self.changes.contains_key(&id)
+    /// Whether the subscriber is logged, or has a pending change.
+    pub fn contains(&self, id: SubscriberId) -> bool {
+        self.registered.contains_key(&id) || self.changes.contains_key(&id)
     }
 
-    /// It was heard of.
-    pub fn hear(&mut self, id: SubscriberId, now: Instant) {
-        if let Some(known) = self.known.get_mut(&id) {
-            known.heard = now;
+    /// Records that the subscriber is alive.
+    pub fn touch(&mut self, id: SubscriberId, now: Instant) {
+        if let Some(entry) = self.registered.get_mut(&id) {
+            entry.last_seen = now;
         }
     }
 
-    /// It is there, also if it left before. Since which record it is known, if it is, and nothing about it is to be logged.
-    pub fn is_there(&mut self, id: SubscriberId, now: Instant) -> Option<LogPosition> {
+    /// Records that the subscriber is alive, and cancels an earlier leave. Returns the position of its registration, or
+    /// `None` if it is unknown or has a pending change.
+    pub fn renew(&mut self, id: SubscriberId, now: Instant) -> Option<LogPosition> {
         self.leaving.remove(&id);
-        self.hear(id, now);
-        let known = self.known.get(&id)?;
-        (!self.changes.contains_key(&id)).then_some(known.since)
+        self.touch(id, now);
+        let entry = self.registered.get(&id)?;
+        (!self.changes.contains_key(&id)).then_some(entry.since)
     }
 
-    /// It ended for good.
-    pub fn leaves(&mut self, id: SubscriberId) {
+    /// Records that the subscriber has left.
+    pub fn mark_leaving(&mut self, id: SubscriberId) {
         self.leaving.insert(id);
     }
 
-    /// The caller waits until that is logged.
-    pub fn change(&mut self, id: SubscriberId, to: Option<Subscriber>, caller: Option<Caller>) {
+    /// Queues a change to be logged. The caller, if any, waits for it.
+    pub fn queue_change(
+        &mut self,
+        id: SubscriberId,
+        to: Option<Subscriber>,
+        caller: Option<Caller>,
+    ) {
         let change = self.changes.entry(id).or_insert(Change {
             to: None,
             callers: Vec::new(),
@@ -134,41 +142,42 @@ impl Subscribers {
         self.waiting
     }
 
-    /// Whom a change of these keys, which are in their order, concerns; of those that were known before a record.
-    pub fn concerned<'a>(
+    /// Returns the subscribers that registered before `before`, and whose scope contains any of the sorted `keys`.
+    pub fn affected<'a>(
         &'a self,
         keys: &'a [Bytes],
         before: LogPosition,
     ) -> impl Iterator<Item = (SubscriberId, &'a Subscriber)> {
-        let known = self.known.iter();
+        let known = self.registered.iter();
         let known = known.filter(move |(_, known)| known.since < before);
         known
             .map(|(id, known)| (*id, &known.subscriber))
-            .filter(|(_, subscriber)| concerns(keys, &subscriber.scope))
+            .filter(|(_, subscriber)| any_in_scope(keys, &subscriber.scope))
     }
 
-    // ---- the log
+    // ---- logging and removal
 
     pub fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 
-    /// Somebody has to be forgotten, now or when it is asked no more.
+    /// Whether a subscriber must be removed, now or once no open update consults it.
     pub fn has_leaving(&self) -> bool {
         !self.leaving.is_empty()
     }
 
-    /// When silent ones are looked for again.
+    /// Returns the time of the next check for silent subscribers.
     pub fn next_sweep(&self) -> Instant {
-        match self.known.is_empty() {
+        match self.registered.is_empty() {
             true => Instant(u64::MAX),
             false => self.next_sweep,
         }
     }
 
-    /// Lets those go that left, or were silent for too long, but for who is asked.
-    pub fn sweep(&mut self, now: Instant, is_asked: impl Fn(SubscriberId) -> bool) {
-        let free = self.leaving.iter().filter(|id| !is_asked(**id));
+    /// Queues the removal of subscribers that left or stayed silent too long, except those that an open update
+    /// consults.
+    pub fn sweep(&mut self, now: Instant, is_consulted: impl Fn(SubscriberId) -> bool) {
+        let free = self.leaving.iter().filter(|id| !is_consulted(**id));
         for id in free.copied().collect::<Vec<_>>() {
             self.forget(id);
         }
@@ -177,17 +186,17 @@ impl Subscribers {
         }
         let late = now.since(self.next_sweep);
         if late >= LATE {
-            // The primary stood still or had no lease: it could hear of nobody.
-            for known in self.known.values_mut() {
-                known.heard = now.min(known.heard + late);
+            // The primary stalled or had no lease, so it could not have heard from any subscriber.
+            for entry in self.registered.values_mut() {
+                entry.last_seen = now.min(entry.last_seen + late);
             }
         }
         self.next_sweep = now + SWEEP_EVERY;
-        let is_silent = |(id, known): &(&SubscriberId, &SubscriberEntry)| {
-            now.since(known.heard) >= known.subscriber.keep && !is_asked(**id)
+        let is_silent = |(id, entry): &(&SubscriberId, &SubscriberEntry)| {
+            now.since(entry.last_seen) >= entry.subscriber.keep && !is_consulted(**id)
         };
         let silent: Vec<_> = self
-            .known
+            .registered
             .iter()
             .filter(is_silent)
             .map(|(id, _)| *id)
@@ -199,11 +208,11 @@ impl Subscribers {
 
     fn forget(&mut self, id: SubscriberId) {
         if !self.changes.contains_key(&id) {
-            self.change(id, None, None);
+            self.queue_change(id, None, None);
         }
     }
 
-    /// As many changes as one record takes, each with who waits for it.
+    /// Removes and returns as many pending changes as fit into one record, each with its waiting callers.
     pub fn take_changes(&mut self) -> Vec<(SubscriberId, Option<Subscriber>, Vec<Caller>)> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while taken.len() < OPS_PER_REQUEST_MAX && bytes < RECORD_BYTES {
@@ -219,8 +228,8 @@ impl Subscribers {
         taken
     }
 
-    /// The change is in the log.
-    pub fn is_logged(
+    /// Applies a change that has been logged at `record`.
+    pub fn on_logged(
         &mut self,
         id: SubscriberId,
         to: Option<Subscriber>,
@@ -230,13 +239,13 @@ impl Subscribers {
         match to {
             Some(subscriber) => self.add(id, subscriber, record, now),
             None => {
-                self.known.remove(&id);
+                self.registered.remove(&id);
                 self.leaving.remove(&id);
             }
         }
     }
 
-    /// Who waits for what is not logged yet.
+    /// Drops all pending changes, and returns their callers.
     pub fn take_callers(&mut self) -> impl Iterator<Item = Caller> + use<> {
         self.waiting = 0;
         let changes = std::mem::take(&mut self.changes).into_values();
@@ -244,7 +253,7 @@ impl Subscribers {
     }
 
     pub fn report(&self) -> Vec<KnownSubscriber> {
-        let known = self.known.iter();
+        let known = self.registered.iter();
         let report = known.map(|(id, known)| KnownSubscriber {
             id: *id,
             subscriber: known.subscriber.clone(),
@@ -254,8 +263,8 @@ impl Subscribers {
     }
 }
 
-/// The operation that logs it.
-pub fn op_of(id: SubscriberId, to: Option<&Subscriber>) -> Op {
+/// Returns the operation that logs a subscriber change.
+pub fn change_to_op(id: SubscriberId, to: Option<&Subscriber>) -> Op {
     let key = subscriber_key(id);
     match to {
         Some(subscriber) => Op::Put {
@@ -280,22 +289,22 @@ mod tests {
     }
 
     #[test]
-    fn each_takes_one_place_and_who_finds_none_is_remembered_for_a_while() {
+    fn limit_counts_each_subscriber_once_and_a_rejection_is_remembered_briefly() {
         let (mut subscribers, at) = (Subscribers::default(), LogPosition::new(1, 2));
         let (now, id) = (Instant(1), |number: usize| SubscriberId(number as u128));
         for number in 1..SUBSCRIBERS_MAX {
             subscribers.add(id(number), subscriber("a/"), at, now);
         }
-        // Another scope is no other subscriber.
-        subscribers.change(id(1), Some(subscriber("b/")), None);
-        subscribers.change(id(2), None, None);
-        assert!(subscribers.has_room(now) && !subscribers.lacks_some(now));
-        subscribers.change(id(0), Some(subscriber("a/")), None);
-        assert!(!subscribers.has_room(now) && subscribers.lacks_some(now));
-        assert!(!subscribers.lacks_some(now + COMES_AGAIN));
+        // A changed scope does not count as another subscriber.
+        subscribers.queue_change(id(1), Some(subscriber("b/")), None);
+        subscribers.queue_change(id(2), None, None);
+        assert!(subscribers.try_admit(now) && !subscribers.is_over_limit(now));
+        subscribers.queue_change(id(0), Some(subscriber("a/")), None);
+        assert!(!subscribers.try_admit(now) && subscribers.is_over_limit(now));
+        assert!(!subscribers.is_over_limit(now + RETRY_WINDOW));
         for (id, to, _) in subscribers.take_changes() {
-            subscribers.is_logged(id, to, at, now);
+            subscribers.on_logged(id, to, at, now);
         }
-        assert!(subscribers.has_room(now), "one left");
+        assert!(subscribers.try_admit(now), "one left");
     }
 }

@@ -1,9 +1,9 @@
-//! Who may still go by older tables.
+//! Tests which nodes count as possibly still using older tables.
 
 use super::*;
 
 #[test]
-fn a_node_is_behind_until_it_says_that_it_follows_or_has_ended() {
+fn node_is_behind_until_it_reports_the_revision_or_exits() {
     let mut harness = LeaderHarness::new();
     let revision = harness.tables.revision();
     let follows = |harness: &mut LeaderHarness, n, follows| {
@@ -28,7 +28,7 @@ fn a_node_is_behind_until_it_says_that_it_follows_or_has_ended() {
     follows(&mut harness, 1, revision);
     follows(&mut harness, 2, Revision(revision.0 + 7));
     assert_eq!(behind(&harness), [3]);
-    // A silent one may run all the same; an agent that saw it end knows better.
+    // A silent node may still be running. Only an agent's exit report rules that out.
     let ended = harness.process(3);
     harness.apply(Command::ReportExit {
         node: ended.node,

@@ -1,9 +1,10 @@
-//! The tables' clock keeps time, and sessions end as fast as they begin.
+//! Tests that the tables' clock keeps time, and that sessions expire as fast as they are created.
 
 use super::*;
+use crate::builders::raise_clock;
 use understudy_proto::limits::SESSION_HORIZON_MS as DAY;
 
-/// A leader that ticks, hears its nodes and has its proposals carried out at once.
+/// The leader ticks, receives heartbeats, and has its proposals applied at once.
 #[test]
 fn the_tables_clock_keeps_time_while_one_manager_leads() {
     let mut harness = LeaderHarness::new();
@@ -26,7 +27,7 @@ fn the_tables_clock_keeps_time_while_one_manager_leads() {
     assert!(behind < 2_000, "{behind} ms after an hour");
 }
 
-/// Commands may take long: what one takes is not lost, and the clock never runs ahead of what was measured.
+/// If commands are applied late, the delay is not lost, and the clock never runs ahead of the measured time.
 #[test]
 fn a_late_raise_of_the_clock_costs_no_time() {
     let mut harness = LeaderHarness::new();
@@ -35,10 +36,10 @@ fn a_late_raise_of_the_clock_costs_no_time() {
     let mut late: Vec<Command> = Vec::new();
     for tick in 1..=6_000_u64 {
         harness.now = harness.now + Duration::from_millis(20);
-        let (mut out, tick_of) = (Vec::new(), Input::Tick { wall_ms: 0 });
+        let (mut out, input) = (Vec::new(), Input::Tick { wall_ms: 0 });
         harness
             .controller
-            .step(harness.now, &harness.tables, tick_of, &mut out);
+            .step(harness.now, &harness.tables, input, &mut out);
         late.extend(out.into_iter().filter_map(|action| match action {
             Action::Propose(command @ Command::RaiseClock { .. }) => Some(command),
             _ => None,
@@ -55,22 +56,18 @@ fn a_late_raise_of_the_clock_costs_no_time() {
     assert!(measured - harness.tables.clock_ms() < 3_000);
 }
 
-/// A hundred programs a second that write once, such as commands in scripts, are 6,000 client ids a minute.
+/// A hundred one-shot programs a second, such as commands in scripts, create 6,000 client ids a minute.
 #[test]
 fn sessions_end_as_fast_as_they_begin() {
     let mut harness = LeaderHarness::new();
-    let raise = |from_ms, to_ms| Command::RaiseClock {
-        from_ms,
-        to_ms,
-        step: false,
-    };
+    let raise = |from_ms, to_ms| raise_clock(from_ms, to_ms, false);
     harness.apply(raise(0, DAY));
     for n in 0..10 * 6_000 {
         let client = ClientId::from_parts(DAY, n);
         let registered = harness.apply(Command::RegisterSession { client });
         registered.answer.unwrap();
     }
-    // All of them are silent for longer than a day. Ten minutes' worth has ten minutes to end.
+    // All clients are idle for over a day. Ten minutes' worth of sessions must end within ten minutes.
     harness.apply(raise(DAY, 3 * DAY));
     for _ in 0..10 * 60 {
         harness.now = harness.now + Duration::from_millis(1_000);
@@ -88,21 +85,17 @@ fn sessions_end_as_fast_as_they_begin() {
 }
 
 #[test]
-fn a_new_leader_ends_sessions_when_every_node_told_all_its_activity() {
+fn new_leader_ends_sessions_only_after_every_node_reported_all_activity() {
     let mut harness = LeaderHarness::new();
     let day = understudy_proto::limits::SESSION_HORIZON_MS;
-    let raise = |from_ms, to_ms| Command::RaiseClock {
-        from_ms,
-        to_ms,
-        step: false,
-    };
+    let raise = |from_ms, to_ms| raise_clock(from_ms, to_ms, false);
     harness.apply(raise(0, day));
     let [silent, active] = [1, 2].map(|n| ClientId::from_parts(day, n));
     for client in [silent, active] {
         harness.apply(Command::RegisterSession { client });
     }
     harness.apply(raise(day, 3 * day));
-    harness.lead();
+    harness.elect();
     let state = |harness: &LeaderHarness, client| harness.tables.session(client).unwrap().state;
     let beat = |harness: &mut LeaderHarness, n, active: Vec<ClientId>| {
         let mut request = harness.heartbeat(n);

@@ -1,64 +1,51 @@
-//! The rule by which a failover begins, which copy it promotes, and what becomes of the others.
+//! Tests when a failover begins, which replica it promotes, and what happens to the others.
 
 use super::*;
+use crate::builders::claim_of;
 
 #[test]
 fn an_exit_report_ends_the_wait_for_that_process_only() {
     let mut harness = LeaderHarness::new();
-    harness.pass(2_000, &[1, 2, 3]);
+    harness.run(2_000, &[1, 2, 3]);
     let node = NodeId(harness.primary(S1));
     let launch = harness.tables.node(node).unwrap().launch.clone();
-    let wrong = ExitReport {
-        process: Some((node, Incarnation(9))),
-        launch: launch.clone(),
-    };
-    harness.step(Input::ExitReport(wrong));
+    harness.report_exit(launch.clone(), Some((node, Incarnation(9))));
     assert_eq!(
-        harness.entry(S1).begun,
+        harness.row(S1).begun,
         None,
         "another incarnation is ignored"
     );
-    harness.step(Input::ExitReport(ExitReport {
-        process: Some((node, Incarnation(1))),
-        launch,
-    }));
+    harness.report_exit(launch, Some((node, Incarnation(1))));
     assert_eq!(harness.tables.node(node).unwrap().state, NodeState::Down);
-    for n in harness.others(S1) {
-        harness.seal(n, S1, LogPosition::new(1, 5));
-    }
-    assert_eq!(harness.entry(S1).epoch, Epoch(2), "no wait is left");
+    harness.seal_secondaries(S1, LogPosition::new(1, 5));
+    assert_eq!(harness.row(S1).epoch, Epoch(2), "no wait is left");
 }
 
 #[test]
-fn a_process_whose_store_failed_is_followed_at_once_and_gets_nothing() {
+fn primary_with_a_failed_store_is_replaced_at_once_and_gets_no_lease() {
     let mut harness = LeaderHarness::new();
-    harness.pass(2_000, &[1, 2, 3]);
+    harness.run(2_000, &[1, 2, 3]);
     let failed = harness.primary(S1);
-    let claim = Claim {
-        shard: S1,
-        epoch: Epoch(1),
-    };
+    let claim = claim_of(S1, Epoch(1));
     let mut request = harness.heartbeat(failed);
     request.condition = Condition::StoreFailed;
     let Some(Grants::AllClaimed { except }) = harness.grants(request) else {
         panic!("no answer");
     };
     assert!(except.contains(&claim), "no lease for what it gave up");
-    for n in harness.others(S1) {
-        harness.seal(n, S1, LogPosition::new(1, 5));
-    }
-    assert_eq!(harness.entry(S1).epoch, Epoch(2), "no wait is left");
+    harness.seal_secondaries(S1, LogPosition::new(1, 5));
+    assert_eq!(harness.row(S1).epoch, Epoch(2), "no wait is left");
     assert_ne!(harness.primary(S1), failed);
-    let cut = &harness.entry(S1).open_cuts[0].stores;
+    let cut = &harness.row(S1).open_cuts[0].stores;
     assert_eq!(cut.first().map(|copy| copy.node.0), Some(failed));
     let state = harness.tables.node(NodeId(failed)).unwrap().state;
     assert_eq!(state, NodeState::Up, "it still answers reads");
 }
 
 #[test]
-fn what_was_said_before_does_not_take_back_that_the_store_failed() {
+fn stale_heartbeat_does_not_undo_a_store_failure() {
     let mut harness = LeaderHarness::new();
-    harness.pass(2_000, &[1, 2, 3]);
+    harness.run(2_000, &[1, 2, 3]);
     let failed = harness.primary(S1);
     let late = harness.heartbeat(failed);
     let mut request = harness.heartbeat(failed);
@@ -69,79 +56,75 @@ fn what_was_said_before_does_not_take_back_that_the_store_failed() {
         answer,
         Some(HeartbeatOutcome::Refused(HeartbeatRefusal::Stale))
     );
-    // A new leader that hears the older one first grants nothing: the failover is in the row.
-    harness.lead();
+    // A new leader that receives the stale heartbeat first grants nothing, because the failover is recorded in the row.
+    harness.elect();
     let Some(Grants::AllClaimed { except }) = harness.grants(late) else {
         panic!("no answer");
     };
     assert!(except.iter().any(|claim| claim.shard == S1));
-    assert!(harness.entry(S1).begun.is_some());
+    assert!(harness.row(S1).begun.is_some());
 }
 
 #[test]
-fn a_restarted_primary_asks_for_no_wait_and_may_be_promoted_itself() {
+fn restarted_primary_needs_no_lease_wait_and_may_be_promoted() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
     harness.register(primary);
-    harness.pass(10, &[1, 2, 3]);
-    for n in harness.others(S1) {
-        harness.seal(n, S1, LogPosition::new(1, 5));
-    }
+    harness.run(10, &[1, 2, 3]);
+    harness.seal_secondaries(S1, LogPosition::new(1, 5));
     harness.seal(primary, S1, LogPosition::new(1, 6));
-    assert_eq!(harness.entry(S1).epoch, Epoch(2));
-    assert_eq!(harness.entry(S1).primary, Some(harness.process(primary)));
+    assert_eq!(harness.row(S1).epoch, Epoch(2));
+    assert_eq!(harness.row(S1).primary, Some(harness.process(primary)));
 }
 
 #[test]
 fn the_most_advanced_sealed_copy_is_promoted_epoch_first() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
-    let others = harness.others(S1);
-    harness.ask_new_epoch(S1);
+    let others = harness.secondaries(S1);
+    harness.request_new_epoch(S1);
     harness.seal(others[0], S1, LogPosition::new(0, 99));
     harness.seal(others[1], S1, LogPosition::new(1, 2));
     harness.seal(primary, S1, LogPosition::new(1, 1));
     assert_eq!(harness.primary(S1), others[1]);
-    assert_eq!(harness.entry(S1).open_cuts, Vec::new(), "all were sealed");
+    assert_eq!(harness.row(S1).open_cuts, Vec::new(), "all were sealed");
 }
 
 #[test]
 fn slower_candidates_are_waited_for_a_little() {
     let mut harness = LeaderHarness::new();
-    let (primary, others) = (harness.primary(S1), harness.others(S1));
-    harness.ask_new_epoch(S1);
+    let (primary, others) = (harness.primary(S1), harness.secondaries(S1));
+    harness.request_new_epoch(S1);
     harness.seal(primary, S1, LogPosition::new(1, 1));
-    harness.pass(90, &[1, 2, 3]);
-    assert_eq!(harness.entry(S1).epoch, Epoch(1));
-    harness.pass(10, &[1, 2, 3]);
+    harness.run(90, &[1, 2, 3]);
+    assert_eq!(harness.row(S1).epoch, Epoch(1));
+    harness.run(10, &[1, 2, 3]);
     assert_eq!(harness.primary(S1), primary);
-    let cut = &harness.entry(S1).open_cuts[0];
+    let cut = &harness.row(S1).open_cuts[0];
     let away: BTreeSet<u64> = cut.stores.iter().map(|c| c.node.0).collect();
     assert_eq!(away, others.into_iter().collect());
     assert_eq!(cut.cut, LogPosition::new(1, 1));
 }
 
 #[test]
-fn a_sealed_copy_that_was_made_joining_is_not_promoted_and_nothing_makes_it_so_meanwhile() {
+fn replica_is_not_marked_joining_during_a_failover_and_not_promoted_if_it_was() {
     let mut harness = LeaderHarness::new();
-    let (primary, others) = (harness.primary(S1), harness.others(S1));
-    harness.ask_new_epoch(S1);
+    let (primary, others) = (harness.primary(S1), harness.secondaries(S1));
+    harness.request_new_epoch(S1);
     harness.seal(others[0], S1, LogPosition::new(1, 5));
-    // The primary, which does not know of the failover, takes it for silent.
+    // The primary, unaware of the failover, considers the sealed replica silent.
     let copy = harness.process(others[0]).copy();
     let epoch = Epoch(1);
-    let mut request = harness.heartbeat(primary);
-    request.asks = vec![Ask::MarkJoining {
+    let request = AssignmentRequest::MarkJoining {
         shard: S1,
         epoch,
         revision: Revision::ZERO,
         copy,
-    }];
-    harness.send(request);
-    harness.step(Input::TablesChanged);
-    assert!(harness.entry(S1).is_secondary(copy), "not in a failover");
-    // What was under way when it began may come through all the same.
-    let revision = harness.entry(S1).revision;
+    };
+    harness.send_request(S1, request);
+    assert!(harness.row(S1).is_secondary(copy), "not in a failover");
+    // A command that was in flight when the failover began may still be applied.
+    let revision = harness.row(S1).revision;
     let op = RowOp::MarkJoining { copy };
     harness.apply(Command::ChangeRows(vec![RowChange {
         shard: S1,
@@ -149,58 +132,55 @@ fn a_sealed_copy_that_was_made_joining_is_not_promoted_and_nothing_makes_it_so_m
         op,
     }]));
     harness.seal(primary, S1, LogPosition::new(1, 3));
-    harness.pass(100, &[1, 2, 3]);
+    harness.run(100, &[1, 2, 3]);
     assert_eq!(harness.primary(S1), primary);
-    assert_eq!(harness.entry(S1).epoch, Epoch(2));
-    let away = &harness.entry(S1).open_cuts[0].stores;
+    assert_eq!(harness.row(S1).epoch, Epoch(2));
+    let away = &harness.row(S1).open_cuts[0].stores;
     assert!(away.contains(&copy), "it has what was cut off");
 }
 
 #[test]
 fn a_promise_above_the_row_is_a_failover_to_be_finished() {
     let mut harness = LeaderHarness::new();
-    let other = harness.others(S1)[0];
+    let other = harness.secondaries(S1)[0];
     harness.report(other, S1, Epoch(1), Epoch(7), 0);
-    assert_eq!(harness.entry(S1).begun.map(|b| b.epoch), Some(Epoch(7)));
+    assert_eq!(harness.row(S1).begun.map(|b| b.epoch), Some(Epoch(7)));
     let from = harness.process(other);
-    let seal = Claim {
-        shard: S1,
-        epoch: Epoch(7),
-    };
+    let seal = claim_of(S1, Epoch(7));
     let seals = vec![(seal, SealOutcome::PromisedHigher { epoch: Epoch(8) })];
     harness.step(Input::SealAnswer(SealAnswer { from, seals }));
-    assert_eq!(harness.entry(S1).begun.map(|b| b.epoch), Some(Epoch(8)));
+    assert_eq!(harness.row(S1).begun.map(|b| b.epoch), Some(Epoch(8)));
 }
 
 #[test]
 fn an_open_cut_closes_when_each_store_came_back_without_orphans() {
     let mut harness = LeaderHarness::new();
-    let (primary, others) = (harness.primary(S1), harness.others(S1));
-    harness.ask_new_epoch(S1);
+    let (primary, others) = (harness.primary(S1), harness.secondaries(S1));
+    harness.request_new_epoch(S1);
     harness.seal(others[0], S1, LogPosition::new(1, 1));
     harness.seal(others[1], S1, LogPosition::new(1, 1));
-    harness.pass(1_400, &[1, 2, 3]);
-    assert_eq!(harness.entry(S1).open_cuts.len(), 1);
+    harness.run(1_400, &[1, 2, 3]);
+    assert_eq!(harness.row(S1).open_cuts.len(), 1);
     harness.report(primary, S1, Epoch(1), Epoch(2), 0);
     harness.report(primary, S1, Epoch(2), Epoch(2), 3);
-    assert_eq!(harness.entry(S1).open_cuts.len(), 1, "it has orphans still");
+    assert_eq!(harness.row(S1).open_cuts.len(), 1, "it has orphans still");
     harness.report(primary, S1, Epoch(2), Epoch(2), 0);
-    assert_eq!(harness.entry(S1).open_cuts.len(), 0);
+    assert_eq!(harness.row(S1).open_cuts.len(), 0);
 }
 
 #[test]
-fn a_copy_that_is_no_longer_named_gives_its_orphans_before_it_goes() {
+fn unassigned_replica_resubmits_its_orphans_before_it_is_deleted() {
     let mut harness = LeaderHarness::new();
     harness.register(4);
     harness.beat(4);
     harness.step(Input::TablesChanged);
     let stray = harness.process(4).copy();
     harness.report(4, S1, Epoch(0), Epoch(0), 0);
-    assert!(harness.entry(S1).leaving.contains(&stray));
+    assert!(harness.row(S1).leaving.contains(&stray));
     harness.report(4, S1, Epoch(1), Epoch(1), 2);
-    assert!(harness.entry(S1).leaving.contains(&stray));
+    assert!(harness.row(S1).leaving.contains(&stray));
     harness.report(4, S1, Epoch(1), Epoch(1), 0);
-    assert!(!harness.entry(S1).names(stray));
+    assert!(!harness.row(S1).has_copy(stray));
     let Some(HeartbeatOutcome::Taken(taken)) = harness.beat(4) else {
         panic!("no answer");
     };

@@ -1,6 +1,7 @@
-//! The rule by which a leader grants leases, and how long it waits for those that may still hold.
+//! Tests when a leader grants leases, and how long it waits for those that may still be valid.
 
 use super::*;
+use crate::builders::{claim_of, lease_change};
 
 fn all() -> Grants {
     let except = Vec::new();
@@ -48,7 +49,7 @@ fn nothing_is_answered_from_before_a_transfer_until_elected_again() {
     harness.step(Input::TransferringLeadership);
     harness.step(Input::QuorumAcked { sent: harness.now });
     assert_eq!(harness.beat(1), None);
-    harness.lead();
+    harness.elect();
     assert!(harness.beat(1).is_some());
 }
 
@@ -65,11 +66,8 @@ fn a_manager_that_does_not_lead_names_the_leader() {
 fn no_lease_for_a_latched_shard() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
-    let claim = Claim {
-        shard: S1,
-        epoch: Epoch(1),
-    };
-    let Some(HeartbeatOutcome::Taken(taken)) = harness.ask_new_epoch(S1) else {
+    let claim = claim_of(S1, Epoch(1));
+    let Some(HeartbeatOutcome::Taken(taken)) = harness.request_new_epoch(S1) else {
         panic!("no answer");
     };
     let except = vec![claim];
@@ -81,22 +79,11 @@ fn no_lease_for_a_latched_shard() {
     );
     let request = harness.heartbeat(primary);
     assert_eq!(harness.grants(request), Some(Grants::AllClaimed { except }));
-    harness.lead();
+    harness.elect();
     let mut request = harness.heartbeat(primary);
-    request.claims = ClaimDigest::from_iter([
-        claim,
-        Claim {
-            shard: S2,
-            epoch: Epoch(9),
-        },
-    ]);
-    request.claim_list = Some(vec![
-        claim,
-        Claim {
-            shard: S2,
-            epoch: Epoch(9),
-        },
-    ]);
+    let other = claim_of(S2, Epoch(9));
+    request.claims = ClaimDigest::from_iter([claim, other]);
+    request.claim_list = Some(vec![claim, other]);
     let granted = harness.grants(request);
     assert_eq!(
         granted,
@@ -109,14 +96,8 @@ fn no_lease_for_a_latched_shard() {
 fn claims_that_differ_are_granted_one_by_one_from_their_list() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
-    let good = Claim {
-        shard: S1,
-        epoch: Epoch(1),
-    };
-    let bad = Claim {
-        shard: ShardId(77),
-        epoch: Epoch(1),
-    };
+    let good = claim_of(S1, Epoch(1));
+    let bad = claim_of(ShardId(77), Epoch(1));
     let mut request = harness.heartbeat(primary);
     request.claims = ClaimDigest::from_iter([good, bad]);
     let Some(HeartbeatOutcome::Taken(taken)) = harness.send(request.clone()) else {
@@ -150,18 +131,16 @@ fn only_the_newest_process_of_a_node_is_answered() {
 #[test]
 fn a_leader_waits_the_longest_lease_since_it_last_answered() {
     let mut harness = LeaderHarness::new();
-    harness.pass(2_000, &[1, 2, 3]);
+    harness.run(2_000, &[1, 2, 3]);
     let primary = harness.primary(S1);
-    harness.ask_new_epoch(S1);
+    harness.request_new_epoch(S1);
     let answered = harness.now;
-    for n in harness.others(S1) {
-        harness.seal(n, S1, LogPosition::new(1, 5));
-    }
-    // The primary goes on to be heard and answered, for its other shards.
-    harness.pass(990, &[1, 2, 3]);
-    assert_eq!(harness.entry(S1).epoch, Epoch(1));
-    harness.pass(10, &[1, 2, 3]);
-    assert_eq!(harness.entry(S1).epoch, Epoch(2), "since {answered:?}");
+    harness.seal_secondaries(S1, LogPosition::new(1, 5));
+    // The primary keeps sending heartbeats and getting responses, for its other shards.
+    harness.run(990, &[1, 2, 3]);
+    assert_eq!(harness.row(S1).epoch, Epoch(1));
+    harness.run(10, &[1, 2, 3]);
+    assert_eq!(harness.row(S1).epoch, Epoch(2), "since {answered:?}");
     assert_ne!(harness.primary(S1), primary);
 }
 
@@ -169,46 +148,40 @@ fn a_leader_waits_the_longest_lease_since_it_last_answered() {
 fn a_new_leader_waits_election_timeout_plus_lease() {
     let mut harness = LeaderHarness::new();
     let primary = harness.primary(S1);
-    let others = harness.others(S1);
-    harness.ask_new_epoch(S1);
-    harness.pass(3_000, &others);
-    harness.lead();
+    let others = harness.secondaries(S1);
+    harness.request_new_epoch(S1);
+    harness.run(3_000, &others);
+    harness.elect();
     others.iter().for_each(|n| {
         harness.seal(*n, S1, LogPosition::new(1, 5));
     });
-    harness.pass(1_290, &others);
+    harness.run(1_290, &others);
     assert_eq!(harness.primary(S1), primary);
-    harness.pass(10, &others);
+    harness.run(10, &others);
     assert_ne!(
         harness.primary(S1),
         primary,
         "the begun failover is finished by a later leader"
     );
-    assert_eq!(harness.entry(S1).begun, None);
+    assert_eq!(harness.row(S1).begun, None);
 }
 
 #[test]
 fn a_shorter_lease_is_waited_out_only_after_the_longer_has_passed() {
     let mut harness = LeaderHarness::new();
-    let set = |lease| {
-        let lease = Some(Duration::from_millis(lease));
-        Command::SetSettings(SettingsChange {
-            lease,
-            ..SettingsChange::default()
-        })
-    };
+    let set = |lease| Command::SetSettings(lease_change(lease));
     harness.apply(set(5_000));
     harness.apply(set(900));
     assert_eq!(
         harness.tables.settings().lease_longest,
         Duration::from_millis(5_000)
     );
-    harness.pass(5_000, &[1, 2, 3]);
+    harness.run(5_000, &[1, 2, 3]);
     assert_eq!(
         harness.tables.settings().lease_longest,
         Duration::from_millis(5_000)
     );
-    harness.pass(400, &[1, 2, 3]);
+    harness.run(400, &[1, 2, 3]);
     assert_eq!(
         harness.tables.settings().lease_longest,
         Duration::from_millis(900)

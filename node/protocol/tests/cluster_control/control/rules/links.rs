@@ -1,6 +1,8 @@
-//! Broken links between nodes that all reach the managers: which copies are degraded, and when a primary is replaced.
+//! Tests broken links between nodes that all reach the managers: which replicas are degraded, and when a primary is
+//! replaced.
 
 use super::*;
+use crate::builders::{complete_request, drop_request, lease_change, with_mode};
 use understudy_protocol::control::DegradationCause::{self, LinkBroken, NoProgress};
 use understudy_protocol::policy::ConflictPolicy;
 
@@ -8,7 +10,7 @@ use understudy_protocol::policy::ConflictPolicy;
 struct Cluster {
     harness: LeaderHarness,
     nodes: Vec<u64>,
-    /// From and to.
+    /// The broken links, as (from, to).
     broken: BTreeSet<(u64, u64)>,
     /// Links that a large message occupies.
     slow: BTreeSet<(u64, u64)>,
@@ -27,8 +29,8 @@ struct Cluster {
     staging: BTreeSet<u64>,
     writes: bool,
     logs: BTreeMap<(u64, ShardId), LogPosition>,
-    /// The broken links of each node, as the leader's last response had them.
-    told: BTreeMap<u64, Vec<Link>>,
+    /// The broken links of each node, from the leader's last response.
+    notified: BTreeMap<u64, Vec<Link>>,
     hand_overs: Vec<HandOver>,
 }
 
@@ -44,7 +46,7 @@ impl Cluster {
     fn with(nodes: u64, shards: u32, settings: NamespaceSettings) -> Cluster {
         let mut harness = LeaderHarness::empty(ControlSettings::default(), FeatureLevel::KNOWN);
         (1..=nodes).for_each(|n| harness.register(n));
-        harness.lead();
+        harness.elect();
         let mut cluster = Cluster {
             harness,
             nodes: (1..=nodes).collect(),
@@ -59,23 +61,14 @@ impl Cluster {
             staging: BTreeSet::new(),
             writes: false,
             logs: BTreeMap::new(),
-            told: BTreeMap::new(),
+            notified: BTreeMap::new(),
             hand_overs: Vec::new(),
         };
         cluster.run(1);
-        cluster.create("main", shards, settings);
+        cluster.harness.create("main", shards, settings);
         cluster.run(3);
         assert_eq!(cluster.degraded(), []);
         cluster
-    }
-
-    fn create(&mut self, name: &str, shards: u32, settings: NamespaceSettings) {
-        let name = name.to_string();
-        self.harness.apply(Command::CreateNamespace {
-            name,
-            shards,
-            settings,
-        });
     }
 
     /// A firewall in front of the node's internal port.
@@ -91,10 +84,7 @@ impl Cluster {
     }
 
     fn set_lease(&mut self, ms: u64) {
-        self.harness.apply(Command::SetSettings(SettingsChange {
-            lease: Some(Duration::from_millis(ms)),
-            ..SettingsChange::default()
-        }));
+        self.harness.apply(Command::SetSettings(lease_change(ms)));
         self.run(1);
     }
 
@@ -122,7 +112,8 @@ impl Cluster {
         }
     }
 
-    /// Primaries send pulses and records, and copies respond to what arrives. Returns the links that delivered something.
+    /// Primaries send replication heartbeats (pulses) and records, and replicas respond. Returns the links that
+    /// delivered something.
     fn replicate(&mut self) -> BTreeSet<(u64, u64)> {
         let mut traffic = BTreeSet::new();
         for (shard, row) in self.harness.tables.shards() {
@@ -135,7 +126,7 @@ impl Cluster {
             }
             let head = *head;
             for copy in row.copies().skip(1).map(|copy| copy.node.0) {
-                // A node opens a copy as soon as the row names it.
+                // A node opens a replica as soon as the row names it.
                 self.logs.entry((copy, *shard)).or_default();
                 let (there, back) = ((primary, copy), (copy, primary));
                 if self.broken.contains(&there) || !self.nodes.contains(&copy) {
@@ -181,22 +172,19 @@ impl Cluster {
         self.deliver(Input::Heartbeat(request));
     }
 
-    /// The node's requests to make secondaries of joining copies that have caught up.
-    fn completions(&self, node: u64) -> Vec<Ask> {
-        let mut asks = Vec::new();
+    /// The node's requests to make secondaries of joining replicas that have caught up.
+    fn completions(&self, node: u64) -> Vec<AssignmentRequest> {
+        let mut requests = Vec::new();
         for (shard, row) in self.harness.tables.shards() {
             let has_all = |copy: &&CopyId| {
                 self.logs.get(&(copy.node.0, *shard)) == self.logs.get(&(node, *shard))
             };
             let complete = row.joining.iter().filter(has_all);
-            asks.extend(complete.map(|copy| Ask::Complete {
-                shard: *shard,
-                epoch: row.epoch,
-                revision: row.revision,
-                copy: *copy,
-            }));
+            requests.extend(
+                complete.map(|copy| complete_request(*shard, row.epoch, row.revision, *copy)),
+            );
         }
-        asks
+        requests
     }
 
     fn deliver(&mut self, input: Input) {
@@ -212,7 +200,7 @@ impl Cluster {
                     process,
                     outcome: HeartbeatOutcome::Taken(taken),
                     ..
-                }) => drop(self.told.insert(process.node.0, taken.broken_links)),
+                }) => drop(self.notified.insert(process.node.0, taken.broken_links)),
                 _ => {}
             }
         }
@@ -233,7 +221,7 @@ impl Cluster {
         self.deliver(Input::SealAnswer(SealAnswer { from, seals }));
     }
 
-    /// From, to and cause.
+    /// Returns the degraded links as (from, to, cause).
     fn degraded(&self) -> Vec<(u64, u64, DegradationCause)> {
         let harness = &self.harness;
         let found = harness
@@ -246,7 +234,7 @@ impl Cluster {
     }
 
     fn row(&self) -> &ShardRow {
-        self.harness.entry(S1)
+        self.harness.row(S1)
     }
 
     fn primaries(&self) -> BTreeSet<u64> {
@@ -259,7 +247,10 @@ impl Cluster {
     }
 
     fn copies(&self) -> BTreeSet<u64> {
-        self.row().full_copies().map(|copy| copy.node.0).collect()
+        self.row()
+            .complete_copies()
+            .map(|copy| copy.node.0)
+            .collect()
     }
 }
 
@@ -277,13 +268,13 @@ fn a_break_in_either_direction_is_reported_in_an_idle_shard_until_it_is_repaired
             from: NodeId(from),
             to: NodeId(to),
         };
-        let told = [1, 2, 3].map(|node| cluster.told[&node].clone());
-        assert_eq!(told, [vec![link], vec![link], vec![]]);
+        let notified = [1, 2, 3].map(|node| cluster.notified[&node].clone());
+        assert_eq!(notified, [vec![link], vec![link], vec![]]);
         cluster.assert_no_failover();
         cluster.repair();
         cluster.run(1);
         assert_eq!(cluster.degraded(), []);
-        assert!(cluster.told.values().all(Vec::is_empty));
+        assert!(cluster.notified.values().all(Vec::is_empty));
     }
 }
 
@@ -299,7 +290,7 @@ fn an_isolated_primary_is_replaced_and_an_open_cut_waits_for_its_tail() {
         assert_eq!(cluster.row().epoch, Epoch(2), "exactly one failover");
         assert_ne!(cluster.harness.primary(S1), 1);
         let old = cluster.harness.process(1).copy();
-        assert!(cluster.row().cut_lists(old) && cluster.row().names(old));
+        assert!(cluster.row().is_in_open_cut(old) && cluster.row().has_copy(old));
         assert_eq!(cluster.degraded().len(), 1);
         cluster.repair();
         cluster.run(2);
@@ -314,11 +305,13 @@ fn no_primary_moves_to_an_unreachable_node_until_it_is_reachable_again() {
     cluster.block_port(3);
     cluster.run(10);
     assert_eq!(cluster.primaries(), [1, 2].into());
-    cluster.create("later", 3, NamespaceSettings::default());
+    cluster
+        .harness
+        .create("later", 3, NamespaceSettings::default());
     cluster.run(1);
     assert_eq!(cluster.primaries(), [1, 2].into());
     let (shard, target) = (S1, cluster.harness.process(3).copy());
-    cluster.deliver(Input::TransferWanted { shard, target });
+    cluster.deliver(Input::TransferRequested { shard, target });
     cluster.run(90);
     assert_eq!(cluster.hand_overs, []);
     cluster.repair();
@@ -327,7 +320,7 @@ fn no_primary_moves_to_an_unreachable_node_until_it_is_reachable_again() {
 }
 
 #[test]
-fn primaries_do_not_take_turns_when_no_node_reaches_another() {
+fn primaries_do_not_flap_when_no_node_reaches_another() {
     for (shards, epochs) in [(1, 2), (3, 1)] {
         let mut cluster = Cluster::new(3, shards, 3);
         (1..=3).for_each(|node| cluster.block_outgoing(node));
@@ -373,7 +366,7 @@ fn a_new_leader_keeps_the_primary_while_the_position_of_a_secondary_is_unknown()
     cluster.broken.extend([(1, 2), (1, 3)]);
     cluster.run(10);
     cluster.nodes = vec![1, 2, 3];
-    cluster.harness.lead();
+    cluster.harness.elect();
     cluster.run(20);
     cluster.assert_no_failover();
 }
@@ -426,7 +419,7 @@ fn the_replaced_store_of_a_secondary_does_not_keep_an_isolated_primary() {
         ..Registration::default()
     });
     assert_eq!(cluster.harness.process(4).copy().store, StoreId(44));
-    cluster.harness.lead();
+    cluster.harness.elect();
     cluster.run(20);
     assert_eq!(cluster.row().epoch, Epoch(2));
 }
@@ -552,31 +545,28 @@ fn an_unreachable_copy_is_replaced_as_late_as_one_whose_node_is_down() {
     let mut cluster = Cluster::new(4, 1, 3);
     cluster.block_port(3);
     cluster.run(25);
-    assert!(!cluster.row().names(cluster.harness.process(4).copy()));
+    assert!(!cluster.row().has_copy(cluster.harness.process(4).copy()));
     cluster.run(10);
     assert_eq!(cluster.copies(), [1, 2, 4].into());
 }
 
 #[test]
 fn an_in_sync_primary_that_commits_nothing_stays_while_its_copies_catch_up() {
-    let settings = NamespaceSettings {
-        mode: ReplicationMode::InSync,
-        ..NamespaceSettings::default()
-    };
+    let settings = with_mode(ReplicationMode::InSync);
     let mut cluster = Cluster::with(3, 1, settings);
     cluster.writes = true;
     cluster.slow.extend([(1, 2), (1, 3)]);
     for node in [2, 3] {
         let mut request = cluster.harness.heartbeat(1);
-        request.asks = vec![Ask::DropInSync {
-            shard: S1,
-            epoch: Epoch(1),
-            revision: cluster.row().revision,
-            copy: cluster.harness.process(node).copy(),
-        }];
+        request.asks = vec![drop_request(
+            S1,
+            Epoch(1),
+            cluster.row().revision,
+            cluster.harness.process(node).copy(),
+        )];
         cluster.deliver(Input::Heartbeat(request));
     }
-    assert!(!cluster.row().commits());
+    assert!(!cluster.row().can_commit());
     cluster.run(30);
     cluster.assert_no_failover();
     cluster.slow.clear();

@@ -1,9 +1,10 @@
-//! A node whose store was declared lost, and that lives, is in nobody's way, hears of it, and may come back.
+//! Tests a live node whose store was declared lost: it blocks nothing, is notified, and can be readmitted.
 
 use super::*;
+use crate::builders::force_promotion;
 
 impl LeaderHarness {
-    /// Of three nodes the one that has no primary is cut off for long, and a person gives its store up.
+    /// Partitions the node that has no primary, declares its store lost, and heals the partition.
     fn with_a_lost_node_that_lives() -> (LeaderHarness, u64) {
         let mut harness = LeaderHarness::new();
         let primaries = [harness.primary(S1), harness.primary(S2)];
@@ -13,20 +14,20 @@ impl LeaderHarness {
             harness.report(*n, S1, Epoch(1), Epoch(1), 0);
             harness.report(*n, S2, Epoch(1), Epoch(1), 0);
         }
-        harness.pass(2_000, &others);
+        harness.run(2_000, &others);
         let node = harness.tables.node(NodeId(cut_off)).unwrap();
         assert_eq!(node.state, NodeState::Down);
         let copy = node.copy();
         let declared = harness.apply(Command::DeclareStoreLost { copy });
         declared.answer.unwrap();
-        harness.pass(1_000, &others);
-        assert!(!harness.entry(S1).names(copy) && !harness.entry(S2).names(copy));
-        // Its network is mended. The process never ended, so it does not register again.
-        harness.pass(1_000, &[1, 2, 3]);
+        harness.run(1_000, &others);
+        assert!(!harness.row(S1).has_copy(copy) && !harness.row(S2).has_copy(copy));
+        // The partition heals. The process never exited, so it does not register again.
+        harness.run(1_000, &[1, 2, 3]);
         (harness, cut_off)
     }
 
-    fn hears_that_it_is_lost(&mut self, n: u64) -> bool {
+    fn is_notified_as_lost(&mut self, n: u64) -> bool {
         match self.beat(n) {
             Some(HeartbeatOutcome::Taken(taken)) => taken.store_lost,
             other => panic!("{other:?}"),
@@ -35,32 +36,28 @@ impl LeaderHarness {
 }
 
 #[test]
-fn it_keeps_no_new_namespace_from_its_place() {
+fn lost_node_does_not_block_placing_a_new_namespace() {
     let (mut harness, lost) = LeaderHarness::with_a_lost_node_that_lives();
-    assert!(harness.hears_that_it_is_lost(lost));
+    assert!(harness.is_notified_as_lost(lost));
     assert!(
         (1..=3)
-            .filter(|n| harness.hears_that_it_is_lost(*n))
+            .filter(|n| harness.is_notified_as_lost(*n))
             .eq([lost])
     );
-    harness.apply(Command::CreateNamespace {
-        name: "later".to_string(),
-        shards: 1,
-        settings: NamespaceSettings::default(),
-    });
-    harness.pass(5_000, &[1, 2, 3]);
-    assert_eq!(harness.entry(ShardId(3)).epoch, Epoch(1));
-    assert!(!harness.others(ShardId(3)).contains(&lost));
+    harness.create("later", 1, NamespaceSettings::default());
+    harness.run(5_000, &[1, 2, 3]);
+    assert_eq!(harness.row(ShardId(3)).epoch, Epoch(1));
+    assert!(!harness.secondaries(ShardId(3)).contains(&lost));
 }
 
 #[test]
-fn it_keeps_no_shard_from_its_third_copy() {
+fn lost_node_does_not_block_a_third_replica() {
     let (mut harness, lost) = LeaderHarness::with_a_lost_node_that_lives();
     harness.register(4);
-    harness.pass(5_000, &[1, 2, 3, 4]);
+    harness.run(5_000, &[1, 2, 3, 4]);
     for shard in [S1, S2] {
         let copies: Vec<u64> = harness
-            .entry(shard)
+            .row(shard)
             .copies()
             .map(|copy| copy.node.0)
             .collect();
@@ -73,56 +70,53 @@ fn a_primary_that_was_declared_lost_and_lives_loses_its_shards() {
     let mut harness = LeaderHarness::new();
     let lost = harness.primary(S1);
     let others: Vec<u64> = (1..=3).filter(|n| *n != lost).collect();
-    harness.pass(2_000, &others);
+    harness.run(2_000, &others);
     let copy = harness.process(lost).copy();
     let declared = harness.apply(Command::DeclareStoreLost { copy });
     declared.answer.unwrap();
-    harness.lead();
-    harness.pass(3_000, &[1, 2, 3]);
+    harness.elect();
+    harness.run(3_000, &[1, 2, 3]);
     for n in &others {
         harness.seal(*n, S1, LogPosition::new(1, 5));
     }
-    harness.pass(1_000, &[1, 2, 3]);
+    harness.run(1_000, &[1, 2, 3]);
     assert_ne!(harness.primary(S1), lost);
-    let row = harness.entry(S1);
-    assert!(!row.names(copy) && !row.cut_lists(copy), "{row:?}");
+    let row = harness.row(S1);
+    assert!(!row.has_copy(copy) && !row.is_in_open_cut(copy), "{row:?}");
 }
 
 #[test]
-fn what_a_store_that_is_taken_back_holds_is_given_to_the_others() {
+fn readmitted_store_rejoins_to_resubmit_its_orphans() {
     let (mut harness, lost) = LeaderHarness::with_a_lost_node_that_lives();
     harness.report(lost, S1, Epoch(1), Epoch(1), 3);
     let copy = harness.process(lost).copy();
     assert!(
-        !harness.entry(S1).names(copy),
+        !harness.row(S1).has_copy(copy),
         "it is asked for nothing while it is lost"
     );
     harness.apply(Command::TakeStoreBack { copy });
-    harness.pass(1_000, &[1, 2, 3]);
-    assert!(!harness.hears_that_it_is_lost(lost));
-    assert!(harness.entry(S1).joining.contains(&copy));
+    harness.run(1_000, &[1, 2, 3]);
+    assert!(!harness.is_notified_as_lost(lost));
+    assert!(harness.row(S1).joining.contains(&copy));
 }
 
-/// All complete copies are gone. One that no row names any more is there still, and says up to which epoch it followed.
-fn choose_what_is_left(mut harness: LeaderHarness, left: u64, up: &[u64], followed: Epoch) {
+/// All complete replicas are gone. Forces the promotion of an unassigned replica that reports having followed epoch
+/// `followed`.
+fn promote_leftover(mut harness: LeaderHarness, left: u64, up: &[u64], followed: Epoch) {
     let copy = harness.process(left).copy();
-    harness.pass(3_000, up);
+    harness.run(3_000, up);
     harness.apply(Command::TakeStoreBack { copy });
-    harness.pass(100, up);
+    harness.run(100, up);
     let forced = Forced {
         copy,
         least: LogPosition::new(1, 5),
-        // Its witnesses are gone as well.
-        stopped: harness.entry(S1).primary,
+        // The witnesses of the old primary are gone too.
+        stopped: harness.row(S1).primary,
     };
     let choose = |harness: &mut LeaderHarness| {
-        let revision = harness.entry(S1).revision;
+        let revision = harness.row(S1).revision;
         let shard = S1;
-        let choice = Command::ForcePromotion {
-            shard,
-            revision,
-            forced,
-        };
+        let choice = force_promotion(shard, revision, forced);
         harness.apply(choice).answer
     };
     assert!(
@@ -131,31 +125,31 @@ fn choose_what_is_left(mut harness: LeaderHarness, left: u64, up: &[u64], follow
     );
     harness.report(left, S1, followed, Epoch(1), 0);
     choose(&mut harness).unwrap();
-    harness.pass(100, up);
+    harness.run(100, up);
     harness.seal(left, S1, forced.least);
     assert_eq!(harness.primary(S1), left);
 }
 
 #[test]
-fn a_copy_that_made_room_for_others_can_be_chosen_when_these_are_gone() {
+fn replaced_replica_can_be_promoted_when_all_others_are_gone() {
     let (harness, left) = LeaderHarness::with_a_lost_node_that_lives();
-    choose_what_is_left(harness, left, &[left], Epoch::ZERO);
+    promote_leftover(harness, left, &[left], Epoch::ZERO);
 }
 
-/// Its process lives on, and followed the last primary.
+/// The replica's process is still alive, and followed the last primary.
 #[test]
-fn a_copy_that_has_given_all_can_be_chosen_when_the_others_are_gone() {
+fn replica_without_orphans_can_be_promoted_when_all_others_are_gone() {
     let (harness, left) = LeaderHarness::with_a_lost_node_that_lives();
-    choose_what_is_left(harness, left, &[left], Epoch(1));
+    promote_leftover(harness, left, &[left], Epoch(1));
 }
 
-/// The one that joins in its place has nothing whole.
+/// The replacement is still joining, so it has no complete data.
 #[test]
-fn a_copy_that_made_room_can_be_chosen_while_its_successor_joins() {
+fn replaced_replica_can_be_promoted_while_its_successor_joins() {
     let (mut harness, left) = LeaderHarness::with_a_lost_node_that_lives();
     harness.register(4);
-    harness.pass(1_000, &[1, 2, 3, 4]);
+    harness.run(1_000, &[1, 2, 3, 4]);
     let successor = harness.process(4).copy();
-    assert!(harness.entry(S1).joining.contains(&successor));
-    choose_what_is_left(harness, left, &[left, 4], Epoch::ZERO);
+    assert!(harness.row(S1).joining.contains(&successor));
+    promote_leftover(harness, left, &[left, 4], Epoch::ZERO);
 }

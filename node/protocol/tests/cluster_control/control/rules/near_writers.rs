@@ -1,6 +1,8 @@
-//! The rules by which a primary follows its writers: only after a site led for long, not again for long, and after all else.
+//! Tests moving a primary to its writers' site: only after that site has led for long, not again soon, and with the
+//! lowest priority.
 
 use super::*;
+use crate::builders::{alter_namespace, drop_request, in_sync_with_minimum};
 use understudy_protocol::writers::WriterShares;
 
 const ALL: [u64; 4] = [1, 2, 3, 4];
@@ -17,7 +19,7 @@ fn site(n: u64) -> &'static str {
 }
 
 impl LeaderHarness {
-    /// One shard that follows its writers, with a copy at each site.
+    /// One shard whose primary follows its writers, with a replica at each site.
     fn near_writers() -> LeaderHarness {
         LeaderHarness::near_writers_with(NamespaceSettings::default())
     }
@@ -25,7 +27,7 @@ impl LeaderHarness {
     fn near_writers_with(settings: NamespaceSettings) -> LeaderHarness {
         let control = ControlSettings {
             near_writers_after: Duration::from_millis(AFTER),
-            near_writers_calm: Duration::from_millis(CALM),
+            near_writers_cooldown: Duration::from_millis(CALM),
             balance_after: Duration::ZERO,
             ..ControlSettings::default()
         };
@@ -40,15 +42,12 @@ impl LeaderHarness {
                 ..Registration::default()
             });
         }
-        harness.apply(Command::CreateNamespace {
-            name: "near".to_string(),
-            shards: 1,
-            settings: NamespaceSettings {
-                primary_near_writers: true,
-                ..settings
-            },
-        });
-        harness.lead();
+        let settings = NamespaceSettings {
+            primary_near_writers: true,
+            ..settings
+        };
+        harness.create("near", 1, settings);
+        harness.elect();
         ALL.iter().for_each(|n| drop(harness.beat(*n)));
         harness.step(Input::TablesChanged);
         assert_eq!(harness.primary_site(), "a");
@@ -61,13 +60,13 @@ impl LeaderHarness {
     }
 
     fn everyone_follows(&mut self) {
-        let epoch = self.entry(S1).epoch;
-        for n in self.others(S1) {
+        let epoch = self.row(S1).epoch;
+        for n in self.secondaries(S1) {
             self.report(n, S1, epoch, epoch, 0);
         }
     }
 
-    /// Time passes, in which the updates come from these sites; up to the first hand-over.
+    /// Advances time while the sites have these shares of the writes. Stops at the first hand-over and returns it.
     fn write(&mut self, ms: u64, shares: &[(&str, u32)]) -> Vec<HandOver> {
         self.write_with(ms, shares, &ALL)
     }
@@ -78,30 +77,30 @@ impl LeaderHarness {
             let sites = shares.iter().map(|(site, of)| (site.to_string(), *of));
             request.writers = vec![WriterShares {
                 shard: S1,
-                epoch: self.entry(S1).epoch,
+                epoch: self.row(S1).epoch,
                 sites: sites.collect(),
             }];
             self.send(request);
-            let asked = handed_over(&self.pass(500, alive));
-            if !asked.is_empty() {
-                return asked;
+            let requests = handed_over(&self.run(500, alive));
+            if !requests.is_empty() {
+                return requests;
             }
         }
         Vec::new()
     }
 
     fn answer(&mut self, hand_over: HandOver, outcome: HandOverOutcome) {
-        let from = self.entry(S1).primary.unwrap();
+        let from = self.row(S1).primary.unwrap();
         let hand_overs = vec![(hand_over, outcome)];
         self.step(Input::HandOverAnswer(HandOverAnswer { from, hand_overs }));
     }
 
     fn carry_out(&mut self, hand_over: HandOver) {
         let last = LogPosition::new(hand_over.epoch.0, 5);
-        let others = self.others(S1);
+        let others = self.secondaries(S1);
         self.answer(hand_over, HandOverOutcome::Promised { last });
         for n in others {
-            if self.entry(S1).begun.is_some() {
+            if self.row(S1).begun.is_some() {
                 self.seal(n, S1, last);
             }
         }
@@ -113,22 +112,22 @@ impl LeaderHarness {
 #[test]
 fn the_primary_goes_to_the_site_that_led_for_long_once() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     let b = [("a", 200), ("b", 800)];
     assert!(harness.write(AFTER - 500, &b).is_empty(), "not at once");
-    let asked = harness.write(1_000, &b);
-    assert_eq!(asked[0].target.node, NodeId(2));
-    harness.carry_out(asked[0]);
+    let requests = harness.write(1_000, &b);
+    assert_eq!(requests[0].target.node, NodeId(2));
+    harness.carry_out(requests[0]);
     assert!(harness.write(3 * CALM, &b).is_empty(), "it is there");
-    // And after the next one.
-    let asked = harness.write(2 * AFTER, &[("b", 100), ("c", 900)]);
-    assert_eq!(asked[0].target.node, NodeId(3));
+    // The primary follows the writers again when they move.
+    let requests = harness.write(2 * AFTER, &[("b", 100), ("c", 900)]);
+    assert_eq!(requests[0].target.node, NodeId(3));
 }
 
 #[test]
 fn neither_a_burst_nor_an_even_load_nor_too_small_a_margin_moves_it() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     for _ in 0..10 {
         assert!(
             harness
@@ -142,7 +141,7 @@ fn neither_a_burst_nor_an_even_load_nor_too_small_a_margin_moves_it() {
             .write(3 * AFTER, &[("a", 450), ("b", 550)])
             .is_empty()
     );
-    // Enough, but for the margin.
+    // The share is large enough, but the margin is not.
     assert!(
         harness
             .write(3 * AFTER, &[("a", 410), ("b", 590)])
@@ -153,7 +152,7 @@ fn neither_a_burst_nor_an_even_load_nor_too_small_a_margin_moves_it() {
             .write(3 * AFTER, &[("a", 600), ("b", 400)])
             .is_empty()
     );
-    // Two sites in turn: each has to lead without a break.
+    // Two sites alternate. A site must lead without interruption.
     for _ in 0..10 {
         assert!(harness.write(AFTER - 1_000, &[("b", 900)]).is_empty());
         assert!(harness.write(AFTER - 1_000, &[("c", 900)]).is_empty());
@@ -161,25 +160,25 @@ fn neither_a_burst_nor_an_even_load_nor_too_small_a_margin_moves_it() {
 }
 
 #[test]
-fn it_stays_for_the_calm_time_wherever_it_was_moved_and_by_whom() {
+fn primary_stays_for_the_calm_time_after_any_move() {
     let mut harness = LeaderHarness::near_writers();
     let b = [("b", 950)];
-    // A leader that is new knows of no earlier move, and waits.
+    // A new leader does not know of earlier moves, so it waits.
     assert!(harness.write(CALM - 1_000, &b).is_empty());
-    let asked = harness.write(2_000, &b);
-    harness.carry_out(asked[0]);
-    // A person moves it away from its writers.
-    let row = harness.entry(S1).clone();
+    let requests = harness.write(2_000, &b);
+    harness.carry_out(requests[0]);
+    // The operator moves the primary away from its writers.
+    let row = harness.row(S1).clone();
     let target = *row.secondaries.iter().find(|c| c.node.0 == 3).unwrap();
-    let wanted = Input::TransferWanted { shard: S1, target };
-    let asked = handed_over(&harness.step(wanted));
-    assert_eq!(asked[0].target, target);
-    harness.carry_out(asked[0]);
+    let transfer = Input::TransferRequested { shard: S1, target };
+    let requests = handed_over(&harness.step(transfer));
+    assert_eq!(requests[0].target, target);
+    harness.carry_out(requests[0]);
     assert!(harness.write(CALM - 1_000, &b).is_empty());
-    let asked = harness.write(2_000, &b);
-    assert_eq!(asked[0].target.node, NodeId(2));
+    let requests = harness.write(2_000, &b);
+    assert_eq!(requests[0].target.node, NodeId(2));
     // And the next leader waits again.
-    harness.lead();
+    harness.elect();
     ALL.iter().for_each(|n| drop(harness.beat(*n)));
     harness.everyone_follows();
     assert!(harness.write(CALM - 1_000, &b).is_empty());
@@ -187,37 +186,37 @@ fn it_stays_for_the_calm_time_wherever_it_was_moved_and_by_whom() {
 }
 
 #[test]
-fn where_no_copy_is_nothing_is_moved() {
+fn primary_does_not_move_to_a_site_without_a_replica() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     assert!(harness.write(3 * AFTER, &[("d", 1_000)]).is_empty());
-    assert_eq!(harness.entry(S1).copies().count(), 3);
+    assert_eq!(harness.row(S1).copies().count(), 3);
 }
 
 #[test]
-fn a_copy_that_drains_is_silent_or_has_orphans_takes_nothing() {
+fn draining_silent_or_orphan_holding_replica_is_not_a_target() {
     let b = [("b", 1_000)];
     let drain = |drain| Command::DrainNode {
         node: NodeId(2),
         drain,
     };
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     harness.apply(drain(true));
     assert!(harness.write(3 * AFTER, &b).is_empty(), "it drains");
     harness.apply(drain(false));
     assert_eq!(harness.write(1_000, &b)[0].target.node, NodeId(2));
 
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     assert!(harness.write(AFTER - 1_000, &b).is_empty());
     let silent = harness.write_with(2_000, &b, &[1, 3, 4]);
     assert!(silent.is_empty(), "it is silent");
     assert_eq!(harness.write(2_000, &b)[0].target.node, NodeId(2));
 
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
-    let epoch = harness.entry(S1).epoch;
+    harness.run(CALM, &ALL);
+    let epoch = harness.row(S1).epoch;
     harness.report(2, S1, epoch, epoch, 7);
     assert!(harness.write(2 * AFTER, &b).is_empty(), "it has orphans");
     harness.report(2, S1, epoch, epoch, 0);
@@ -225,55 +224,44 @@ fn a_copy_that_drains_is_silent_or_has_orphans_takes_nothing() {
 }
 
 #[test]
-fn of_an_in_sync_shard_only_a_member_takes_it() {
-    let mut harness = LeaderHarness::near_writers_with(NamespaceSettings {
-        mode: ReplicationMode::InSync,
-        min_in_sync: 1,
-        ..NamespaceSettings::default()
-    });
-    let (revision, epoch) = (harness.entry(S1).revision, harness.entry(S1).epoch);
+fn in_sync_shard_moves_only_to_a_member_of_the_set() {
+    let mut harness = LeaderHarness::near_writers_with(in_sync_with_minimum(1));
+    let (revision, epoch) = (harness.row(S1).revision, harness.row(S1).epoch);
     let copy = CopyId {
         node: NodeId(2),
         store: StoreId(2),
     };
-    let mut request = harness.heartbeat(harness.primary(S1));
-    request.asks = vec![Ask::DropInSync {
-        shard: S1,
-        epoch,
-        revision,
-        copy,
-    }];
-    harness.send(request);
-    harness.step(Input::TablesChanged);
-    assert!(!harness.entry(S1).in_sync.contains(&copy));
-    harness.pass(CALM, &ALL);
+    let request = drop_request(S1, epoch, revision, copy);
+    harness.send_request(S1, request);
+    assert!(!harness.row(S1).in_sync.contains(&copy));
+    harness.run(CALM, &ALL);
     assert!(harness.write(2 * AFTER, &[("b", 900)]).is_empty());
-    let asked = harness.write(2 * AFTER, &[("c", 900)]);
-    assert_eq!(asked[0].target.node, NodeId(3));
+    let requests = harness.write(2 * AFTER, &[("c", 900)]);
+    assert_eq!(requests[0].target.node, NodeId(3));
 }
 
 #[test]
 fn a_hand_over_that_failed_waits_as_long_as_the_first() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     let b = [("b", 1_000)];
-    let asked = harness.write(2 * AFTER, &b);
-    harness.answer(asked[0], HandOverOutcome::Failed);
+    let requests = harness.write(2 * AFTER, &b);
+    harness.answer(requests[0], HandOverOutcome::Failed);
     assert!(harness.write(AFTER - 500, &b).is_empty());
     assert!(!harness.write(1_500, &b).is_empty());
 }
 
 #[test]
-fn what_is_told_no_more_is_forgotten_and_counts_only_from_the_primary() {
+fn shares_expire_and_count_only_from_the_current_primary() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     let b = [("b", 1_000)];
     harness.write(AFTER - 1_000, &b);
-    // Nobody writes any more.
+    // The writes stop.
     assert!(harness.write(500, &[]).is_empty());
     assert!(harness.write(AFTER - 500, &b).is_empty());
     harness.write(500, &[]);
-    // Of another process, and of another epoch.
+    // Shares from another process, and for another epoch.
     for (n, epoch) in [(2, Epoch(1)), (harness.primary(S1), Epoch(2))] {
         let mut request = harness.heartbeat(n);
         let sites = [("b".to_string(), 1_000)].into();
@@ -284,31 +272,27 @@ fn what_is_told_no_more_is_forgotten_and_counts_only_from_the_primary() {
             sites,
         }];
         harness.send(request);
-        assert!(handed_over(&harness.pass(2 * AFTER, &ALL)).is_empty());
+        assert!(handed_over(&harness.run(2 * AFTER, &ALL)).is_empty());
     }
 }
 
 #[test]
-fn without_the_option_nothing_follows_anybody() {
+fn without_the_option_the_primary_does_not_move() {
     let mut harness = LeaderHarness::near_writers();
-    harness.pass(CALM, &ALL);
+    harness.run(CALM, &ALL);
     let b = [("b", 1_000)];
     harness.write(AFTER - 1_000, &b);
-    harness.apply(Command::AlterNamespace {
-        name: "near".to_string(),
-        revision: None,
-        settings: NamespaceSettings::default(),
-    });
+    harness.apply(alter_namespace("near", NamespaceSettings::default()));
     assert!(harness.write(3 * AFTER, &b).is_empty());
 }
 
-/// To whom a drained primary goes when the writers at `c` paused for so long.
+/// Returns the hand-over target of a drained primary after the writers at `c` have paused for `pause` ms.
 fn drained_after(pause: u64) -> NodeId {
     let mut harness = LeaderHarness::near_writers();
     harness.write(1_000, &[("a", 200), ("c", 800)]);
     if pause > 0 {
         harness.write(500, &[]);
-        harness.pass(pause, &ALL);
+        harness.run(pause, &ALL);
     }
     drained(harness)
 }
@@ -317,28 +301,28 @@ fn drained(mut harness: LeaderHarness) -> NodeId {
     let node = NodeId(harness.primary(S1));
     harness.apply(Command::DrainNode { node, drain: true });
     let mut actions = harness.step(Input::TablesChanged);
-    actions.extend(harness.pass(300, &ALL));
+    actions.extend(harness.run(300, &ALL));
     handed_over(&actions)[0].target.node
 }
 
 #[test]
-fn a_drained_node_gives_it_to_the_site_of_its_writers_also_while_they_pause() {
+fn drained_primary_moves_to_its_writers_site_even_while_they_pause() {
     assert_eq!(drained_after(0), NodeId(3));
     assert_eq!(drained_after(CALM / 2), NodeId(3));
     assert_eq!(drained_after(2 * CALM), NodeId(2), "they are forgotten");
 }
 
 #[test]
-fn a_primary_that_has_just_begun_to_count_makes_nobody_forget_its_writers() {
-    let told_after = |shares: &[(&str, u32)]| {
+fn incomplete_shares_do_not_replace_the_known_writers() {
+    let target_after = |shares: &[(&str, u32)]| {
         let mut harness = LeaderHarness::near_writers();
         harness.write(1_000, &[("a", 200), ("c", 800)]);
         harness.write(500, shares);
         drained(harness)
     };
-    assert_eq!(told_after(&[("c", 250)]), NodeId(3));
+    assert_eq!(target_after(&[("c", 250)]), NodeId(3));
     assert_eq!(
-        told_after(&[("a", 480), ("c", 480)]),
+        target_after(&[("a", 480), ("c", 480)]),
         NodeId(2),
         "half each"
     );

@@ -1,19 +1,21 @@
-//! Copies that made room for others while their nodes were away: they stay until those are complete.
+//! Tests replicas that were replaced while their nodes were away. They are kept until their replacements are complete.
 
 use super::*;
+use crate::builders::complete_request;
 use understudy_protocol::tables::recovery::recover;
 
-/// A node was away for so long that a fourth one joins in its place. Now it is back, and says what it has.
+/// A node was away for so long that a fourth node is joining in its place. Now the node is back and has reported its
+/// replica.
 fn with_a_copy_that_was_replaced() -> (LeaderHarness, u64) {
     let mut harness = LeaderHarness::new();
     harness.register(4);
-    harness.pass(100, &[1, 2, 3, 4]);
-    let old = harness.others(S1)[0];
+    harness.run(100, &[1, 2, 3, 4]);
+    let old = harness.secondaries(S1)[0];
     let copy = harness.process(old).copy();
-    let row = harness.entry(S1).clone();
-    harness.ask(
+    let row = harness.row(S1).clone();
+    harness.send_request(
         S1,
-        Ask::MarkJoining {
+        AssignmentRequest::MarkJoining {
             shard: S1,
             epoch: row.epoch,
             revision: row.revision,
@@ -21,11 +23,11 @@ fn with_a_copy_that_was_replaced() -> (LeaderHarness, u64) {
         },
     );
     let others: Vec<u64> = (1..=4).filter(|n| *n != old).collect();
-    harness.pass(32_000, &others);
-    let row = harness.entry(S1);
+    harness.run(32_000, &others);
+    let row = harness.row(S1);
     let successor = harness.process(4).copy();
     assert!(row.joining.iter().eq([&successor]), "{row:?}");
-    harness.pass(100, &[1, 2, 3, 4]);
+    harness.run(100, &[1, 2, 3, 4]);
     harness.report(old, S1, Epoch(1), Epoch(1), 0);
     (harness, old)
 }
@@ -45,50 +47,43 @@ impl LeaderHarness {
 fn a_copy_that_was_replaced_stays_until_its_successor_is_complete() {
     let (mut harness, old) = with_a_copy_that_was_replaced();
     assert!(!harness.may_delete(old, Condition::Serving));
-    let row = harness.entry(S1).clone();
-    harness.ask(
+    let row = harness.row(S1).clone();
+    harness.send_request(
         S1,
-        Ask::Complete {
-            shard: S1,
-            epoch: row.epoch,
-            revision: row.revision,
-            copy: harness.process(4).copy(),
-        },
+        complete_request(S1, row.epoch, row.revision, harness.process(4).copy()),
     );
     assert!(harness.may_delete(old, Condition::Serving));
 }
 
-/// Else two shards could wait for each other's room.
+/// Otherwise two shards could each wait for the disk space of the other.
 #[test]
-fn a_copy_that_was_replaced_goes_where_the_disk_is_full() {
+fn replaced_replica_is_deleted_if_its_disk_is_full() {
     let (mut harness, old) = with_a_copy_that_was_replaced();
     harness.may_delete(old, Condition::StoreUnwell);
     assert!(harness.may_delete(old, Condition::StoreUnwell));
 }
 
-/// A namespace is made for a site that has no node. The managers are recovered from a folder of that time, and nobody answers who knows
-/// that a person corrected it. Then n1 starts with a copy and a full disk. Since its start it has followed nobody.
+/// A namespace is created for a site without nodes. The managers are recovered from a directory of that time, and no
+/// responding node knows that the operator corrected the site. Then n1 starts with a replica and a full disk, and has
+/// followed no primary.
 #[test]
-fn no_copy_goes_of_a_shard_that_a_recovery_left_to_be_placed() {
+fn no_replica_is_deleted_of_a_shard_that_a_recovery_left_unplaced() {
     let mut harness = LeaderHarness::empty(ControlSettings::default(), FeatureLevel::KNOWN);
     let cluster = ClusterId(7);
     harness.apply(Command::Found { cluster });
     (1..=3).for_each(|n| harness.register(n));
-    harness.apply(Command::CreateNamespace {
-        name: "main".to_string(),
-        shards: 1,
-        settings: NamespaceSettings {
-            sites: vec!["ue".to_string()],
-            ..NamespaceSettings::default()
-        },
-    });
+    let settings = NamespaceSettings {
+        sites: vec!["ue".to_string()],
+        ..NamespaceSettings::default()
+    };
+    harness.create("main", 1, settings);
     let recovered = recover(harness.tables.clone(), &[], "managers", 1_795_365_000_000);
     harness.tables = recovered.unwrap().tables;
     harness.register(1);
-    harness.lead();
-    harness.pass(100, &[1]);
+    harness.elect();
+    harness.run(100, &[1]);
     harness.report(1, S1, Epoch::ZERO, Epoch(1), 0);
-    assert_eq!(harness.entry(S1).epoch, Epoch::ZERO);
+    assert_eq!(harness.row(S1).epoch, Epoch::ZERO);
     harness.may_delete(1, Condition::StoreUnwell);
     assert!(!harness.may_delete(1, Condition::StoreUnwell));
 }

@@ -1,6 +1,7 @@
-//! Sites whose managers were recovered without each other, and that meet again: the later recovery goes on.
+//! Tests sites whose managers were recovered independently and that meet again. The later recovery wins.
 
 use super::*;
+use crate::builders::create_namespace;
 use understudy_protocol::tables::recovery::{HeldCopy, Inventory, recover};
 
 const NOW: u64 = 1_795_365_000_000;
@@ -9,8 +10,8 @@ const LAST: LogPosition = LogPosition {
     version: Version(9),
 };
 
-/// Only that node answers.
-fn recovered_at(n: u64, folder: &Tables, now_ms: u64) -> Tables {
+/// Recovers the tables with only node `n` responding.
+fn recovered_at(n: u64, dir: &Tables, now_ms: u64) -> Tables {
     let found = Inventory {
         node: Some(NodeId(n)),
         store: StoreId(n.into()),
@@ -24,7 +25,7 @@ fn recovered_at(n: u64, folder: &Tables, now_ms: u64) -> Tables {
         }],
         ..Inventory::default()
     };
-    let recovered = recover(folder.clone(), &[found], "managers", now_ms);
+    let recovered = recover(dir.clone(), &[found], "managers", now_ms);
     recovered.unwrap().tables
 }
 
@@ -39,9 +40,9 @@ fn founded() -> LeaderHarness {
     harness
 }
 
-/// Somebody ran the command twice at the site of n1, whose primary then wrote in the epoch `theirs`.
+/// The operator ran the recovery twice at n1's site, whose primary then wrote in the epoch `theirs`.
 #[test]
-fn a_later_recovery_gives_no_epoch_that_two_earlier_ones_led_to() {
+fn later_recovery_reuses_no_epoch_of_two_earlier_ones() {
     let mut harness = founded();
     let once = recovered_at(1, &harness.tables, NOW);
     let twice = recovered_at(1, &once, NOW + 60_000);
@@ -52,25 +53,25 @@ fn a_later_recovery_gives_no_epoch_that_two_earlier_ones_led_to() {
     assert!(harness.tables.version() > twice.version());
     harness.controller = Controller::new(ControlSettings::default());
     harness.register(2);
-    harness.lead();
-    harness.pass(100, &[2]);
+    harness.elect();
+    harness.run(100, &[2]);
     harness.seal(2, S1, LAST);
-    harness.pass(2_000, &[2]);
-    let ours = harness.entry(S1).epoch;
-    assert_eq!((harness.primary(S1), harness.entry(S1).begun), (2, None));
+    harness.run(2_000, &[2]);
+    let ours = harness.row(S1).epoch;
+    assert_eq!((harness.primary(S1), harness.row(S1).begun), (2, None));
 
     harness.register(1);
     harness.report(1, S1, theirs, theirs, 0);
-    if harness.entry(S1).begun.is_some() {
+    if harness.row(S1).begun.is_some() {
         harness.seal(2, S1, LogPosition::new(ours.0, 10));
-        harness.pass(2_000, &[1, 2]);
+        harness.run(2_000, &[1, 2]);
     }
-    assert_ne!(harness.entry(S1).epoch, theirs, "it has two primaries");
+    assert_ne!(harness.row(S1).epoch, theirs, "it has two primaries");
     assert!(ours.0 > theirs.0 + 3_000, "{ours} after {theirs}");
 }
 
 #[test]
-fn a_recovery_whose_clock_is_behind_goes_on_far_above_the_one_before() {
+fn recovery_with_a_slow_clock_starts_far_above_the_previous_one() {
     let once = recovered_at(1, &founded().tables, NOW);
     let twice = recovered_at(1, &once, NOW - 3_600_000);
     assert!(begun(&twice).0 > begun(&once).0 + 1_000_000);
@@ -78,13 +79,13 @@ fn a_recovery_whose_clock_is_behind_goes_on_far_above_the_one_before() {
 
 /// Three recoveries, with clocks that disagree in every way. Whichever site wins, its epochs are the higher ones.
 #[test]
-fn the_recovery_that_wins_has_the_higher_epochs_whatever_the_clocks_say() {
-    let folder = founded().tables;
-    let first = recovered_at(1, &folder, NOW);
+fn winning_recovery_has_the_higher_epochs_despite_clock_skew() {
+    let dir = founded().tables;
+    let first = recovered_at(1, &dir, NOW);
     let times = [NOW - 7_000_000, NOW - 60_000, NOW + 500, NOW + 600_000];
     for (here, there) in times.iter().flat_map(|a| times.map(|b| (*a, b + 20_000))) {
         let ours = recovered_at(1, &first, here);
-        for known_there in [&folder, &first] {
+        for known_there in [&dir, &first] {
             let theirs = recovered_at(2, known_there, there);
             let order = ours.version().recovery.cmp(&theirs.version().recovery);
             assert!(order.is_ne(), "one number at {here} and {there}");
@@ -93,30 +94,31 @@ fn the_recovery_that_wins_has_the_higher_epochs_whatever_the_clocks_say() {
     }
 }
 
-/// A shard runs no new request by tables of a lower revision than those by which it forgot a session. It may have the only copy.
+/// A shard runs no new request under tables older than those by which it dropped a session, and its replica may be the
+/// only one.
 #[test]
 fn a_later_recovery_begins_above_the_revisions_that_earlier_ones_led_to() {
-    let folder = founded().tables;
-    let once = recovered_at(1, &folder, NOW);
+    let dir = founded().tables;
+    let once = recovered_at(1, &dir, NOW);
     let twice = recovered_at(1, &once, NOW + 60_000);
-    let later = recovered_at(2, &folder, NOW + 600_000);
-    // The managers gave a thousand a second meanwhile.
+    let later = recovered_at(2, &dir, NOW + 600_000);
+    // Allow for the earlier managers having used a thousand revisions a second.
     assert!(twice.revision().0 > once.revision().0 + 60_000);
     assert!(later.revision().0 > twice.revision().0 + 540_000);
 }
 
-/// Copies of two namespaces would pass for copies of one shard.
+/// Otherwise replicas of two namespaces would be mistaken for replicas of one shard.
 #[test]
 fn the_largest_namespaces_of_two_sites_have_no_shard_in_common() {
     let mut harness = founded();
-    let folder = harness.tables.clone();
+    let dir = harness.tables.clone();
     let [earlier, later] = [(1, NOW), (2, NOW + 60_000)].map(|(n, now_ms)| {
-        harness.tables = recovered_at(n, &folder, now_ms);
-        harness.apply(Command::CreateNamespace {
-            name: format!("of{n}"),
-            shards: understudy_proto::limits::SHARDS_PER_NAMESPACE_MAX,
-            settings: NamespaceSettings::default(),
-        });
+        harness.tables = recovered_at(n, &dir, now_ms);
+        harness.apply(create_namespace(
+            &format!("of{n}"),
+            understudy_proto::limits::SHARDS_PER_NAMESPACE_MAX,
+            NamespaceSettings::default(),
+        ));
         let made = harness.tables.namespace_by_name(&format!("of{n}"));
         made.unwrap().clone()
     });

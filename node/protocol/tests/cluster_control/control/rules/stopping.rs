@@ -1,9 +1,9 @@
-//! What the leader does while all nodes stop, and a secondary is slow.
+//! Tests the leader while all nodes are stopping and a secondary is slow.
 
 use super::*;
 use understudy_protocol::control::NodeControl;
 
-/// A failover would seal it and its secondaries, and then they get nothing more.
+/// A failover would seal the primary and its secondaries, which would then receive no more records.
 #[test]
 fn a_primary_that_writes_no_more_is_not_sealed_while_it_sends_its_log() {
     let mut harness = LeaderHarness::new();
@@ -18,14 +18,14 @@ fn a_primary_that_writes_no_more_is_not_sealed_while_it_sends_its_log() {
             if let Some((_, request)) = node.next_heartbeat(harness.now, 0, true) {
                 harness.send(request);
             }
-            harness.pass(10, &[]);
+            harness.run(10, &[]);
         }
     };
     pass(&mut harness, &mut node, 4_000);
-    assert_eq!(harness.entry(S1).begun, None);
+    assert_eq!(harness.row(S1).begun, None);
     assert!(!node.holds(S1, Epoch(1), harness.now));
 
-    node.fall_silent();
+    node.stop_heartbeats();
     pass(&mut harness, &mut node, 1_500);
-    assert!(harness.entry(S1).begun.is_some());
+    assert!(harness.row(S1).begun.is_some());
 }

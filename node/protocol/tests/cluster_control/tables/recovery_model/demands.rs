@@ -1,13 +1,21 @@
-//! What has to hold, by what the stores really have and not by what they tell.
+//! The invariants of the model. The checks use the stores' actual contents, not their reports. An open cut lists the
+//! stores that may still have orphans from a failover.
 //!
-//! (a) An acknowledged write is in the primary's log, or on a store that an open cut lists from before it, or its shard is unknown. While a
-//!     failover is under way that is put off until its end, also where a person chooses.
-//! (b) No copy that lacks an acknowledged write of an in_sync shard can be promoted without a person.
-//! (c) No shard with an acknowledged write counts as deleted, unless a person deleted it.
-//! (d) No epoch has two primaries, no process' number and no node's id is given twice, nor the ids of a namespace that has left a copy.
-//! (e) An ordinary recovery needs no person.
-//! (f) A primary that answers with a lease is waited for.
-//! (g) A recovery gives no copy to a site that the namespace excludes.
+//! (a) An acknowledged write is in the primary's log, or on a store that is listed by an open cut before the write, or
+//! its shard is unknown. During a failover, even a forced one, the check waits until the failover ends.
+//!
+//! (b) No replica that lacks an acknowledged write of an `in_sync` shard can be promoted without the operator.
+//!
+//! (c) No shard with an acknowledged write counts as deleted, unless the operator deleted it.
+//!
+//! (d) No epoch has two primaries. No incarnation or node id is reused, nor the ids of a namespace that still has a
+//! replica.
+//!
+//! (e) An ordinary recovery needs no operator decision.
+//!
+//! (f) The recovered tables wait for the lease of a primary that responds and still has one.
+//!
+//! (g) A recovery places no replica at a site that the namespace excludes.
 
 use super::loss::Loss;
 use super::store::{Life, Store, index};
@@ -17,35 +25,36 @@ use understudy_proto::ids::*;
 use understudy_protocol::tables::recovery::*;
 use understudy_protocol::tables::*;
 
-/// A write that was acknowledged, in a namespace that nobody has deleted since.
+/// An acknowledged write in a namespace that has not been deleted since.
 #[derive(Clone, Copy)]
 pub struct Write {
     pub id: usize,
     pub shard: ShardId,
-    /// (a) holds for it: no person gave it up with a store.
-    pub is_owed: bool,
-    /// (b) holds for it: no person chose a copy that lacks it.
-    pub is_firm: bool,
+    /// Whether (a) applies: the operator has not given up the write by declaring a store lost.
+    pub must_survive: bool,
+    /// Whether (b) applies: the operator has not chosen a replica that lacks the write.
+    pub must_be_on_primary: bool,
 }
 
+/// The ground truth that the invariants are checked against.
 #[derive(Default)]
 pub struct Truth {
     pub writes: Vec<Write>,
-    /// Shards whose failover ends by a person's choice.
+    /// Shards whose failover ends with a promotion that the operator forced.
     pub chosen: BTreeSet<ShardId>,
     /// The store that began each epoch.
     pub epochs: BTreeMap<(ShardId, Epoch), usize>,
-    /// The last tables in which a row had each minimum.
+    /// For each shard and value of `min_in_sync`, the last version of the tables that had this value.
     pub minimums: BTreeMap<(ShardId, u32), TablesVersion>,
     namespaces: BTreeMap<ShardId, NamespaceId>,
     pub processes: BTreeSet<ProcessId>,
-    written: usize,
+    write_count: usize,
 }
 
 impl Truth {
     pub fn next_write(&mut self) -> usize {
-        self.written += 1;
-        self.written
+        self.write_count += 1;
+        self.write_count
     }
 
     pub fn note_minimums(&mut self, tables: &Tables) {
@@ -57,10 +66,11 @@ impl Truth {
         }
     }
 
-    /// A person deleted it. If a recovery knows nothing of that, it comes back with what is left of it (docs/limits.md).
+    /// Forgets a shard that the operator deleted. A recovery that does not know of the deletion brings back whatever
+    /// remains of the shard (docs/limits.md).
     pub fn forget(&mut self, shard: ShardId) {
         self.writes.retain(|write| write.shard != shard);
-        self.epochs.retain(|(of, _), _| *of != shard);
+        self.epochs.retain(|(id, _), _| *id != shard);
     }
 }
 
@@ -77,7 +87,7 @@ impl Store {
 
 impl World {
     pub fn acknowledge(&mut self, id: usize, p: usize, shard: ShardId, is_in_sync: bool) {
-        // A primary that is cut off may not know yet that its namespace was deleted, or its store given up.
+        // A partitioned primary may not know yet that its namespace was deleted, or that its store was declared lost.
         if self.tables().shard(shard).is_none() {
             return;
         }
@@ -85,14 +95,14 @@ impl World {
         let write = Write {
             id,
             shard,
-            is_owed: !self.stores[p].copy().is_some_and(is_lost),
-            is_firm: is_in_sync,
+            must_survive: !self.stores[p].copy().is_some_and(is_lost),
+            must_be_on_primary: is_in_sync,
         };
         self.truth.writes.push(write);
     }
 
-    /// With a store a person gives up what the shard may need it for.
-    pub fn give_up(&mut self, lost: CopyId) {
+    /// Exempts from (a) the writes for which the shard may need the store that the operator declared lost.
+    pub fn on_store_lost(&mut self, lost: CopyId) {
         let mut writes = std::mem::take(&mut self.truth.writes);
         for write in &mut writes {
             let is_elsewhere = self.tables().shard(write.shard).is_some_and(|row| {
@@ -100,11 +110,12 @@ impl World {
                 let primary = primary.filter(|it| *it != lost && row.begun.is_none());
                 primary.is_some_and(|it| self.store(it).logs(write)) || self.is_listed(row, write)
             });
-            write.is_owed &= is_elsewhere || self.store(lost).position_of(write).is_none();
+            write.must_survive &= is_elsewhere || self.store(lost).position_of(write).is_none();
         }
         self.truth.writes = writes;
     }
 
+    /// Returns whether an open cut before the write lists a store that has the write.
     fn is_listed(&self, row: &ShardRow, write: &Write) -> bool {
         row.open_cuts.iter().any(|cut| {
             let mut positions = cut
@@ -115,14 +126,14 @@ impl World {
         })
     }
 
-    pub fn demand_writes(&mut self) {
+    pub fn check_writes(&mut self) {
         for write in self.truth.writes.clone() {
             let Write { id, shard, .. } = write;
             if self.tables().shard_is_deleted(shard) {
                 return self.fail("(c)", format!("shard {shard} with w{id} is deleted"));
             }
             let row = self.tables().shard(shard);
-            let Some(row) = row.filter(|row| write.is_owed && row.begun.is_none()) else {
+            let Some(row) = row.filter(|row| write.must_survive && row.begun.is_none()) else {
                 continue;
             };
             if (row.primary).is_some_and(|it| self.store(it.copy()).logs(&write)) {
@@ -135,7 +146,7 @@ impl World {
                     .filter(|it| it.position_of(&write).is_some());
                 let holders: Vec<String> = holders.map(Store::to_string).collect();
                 let why =
-                    format!("nothing tells of w{id} of shard {shard}, which {holders:?} have");
+                    format!("no open cut covers w{id} of shard {shard}, which is on {holders:?}");
                 return self.fail("(a)", why);
             }
             if self.tables().version().recovery > 0 {
@@ -144,21 +155,21 @@ impl World {
         }
     }
 
-    pub fn demand_of_promotion(&mut self, shard: ShardId) {
+    pub fn check_promotion(&mut self, shard: ShardId) {
         let primary = self.tables().shards()[&shard].primary.unwrap().copy();
         if self.truth.chosen.remove(&shard) {
             self.reached.insert("a person's choice is promoted");
             for write in self.truth.writes.iter_mut().filter(|it| it.shard == shard) {
-                write.is_firm &= self.stores[index(primary)].logs(write);
+                write.must_be_on_primary &= self.stores[index(primary)].logs(write);
             }
         }
-        self.demand_firm_writes(shard, primary);
-        self.demand_writes();
+        self.check_has_in_sync_writes(shard, primary);
+        self.check_writes();
     }
 
-    fn demand_firm_writes(&mut self, shard: ShardId, copy: CopyId) {
+    fn check_has_in_sync_writes(&mut self, shard: ShardId, copy: CopyId) {
         let mut writes = self.truth.writes.iter().filter(|it| it.shard == shard);
-        if let Some(write) = writes.find(|it| it.is_firm && !self.store(copy).logs(it)) {
+        if let Some(write) = writes.find(|it| it.must_be_on_primary && !self.store(copy).logs(it)) {
             let why = format!(
                 "{} leads shard {shard} without w{}",
                 self.store(copy),
@@ -168,12 +179,12 @@ impl World {
         }
     }
 
-    /// Those that are or may become primary without a person.
-    pub fn may_lead(&self, shard: ShardId) -> Vec<CopyId> {
+    /// Returns the replicas that are primary, or may become primary without the operator.
+    pub fn possible_primaries(&self, shard: ShardId) -> Vec<CopyId> {
         let row = self
             .tables()
             .shard(shard)
-            .filter(|it| !it.awaits_a_person());
+            .filter(|it| !it.awaits_operator());
         row.into_iter().flat_map(ShardRow::promotable).collect()
     }
 
@@ -181,19 +192,19 @@ impl World {
         !self.store(copy).logs(write)
     }
 
-    pub fn demand_of_recovery(&mut self, loss: &Loss, report: &RecoveryReport) {
-        self.demand_writes();
+    pub fn check_recovery(&mut self, loss: &Loss, report: &RecoveryReport) {
+        self.check_writes();
         for found in &report.shards {
-            for copy in self.may_lead(found.shard) {
-                self.demand_firm_writes(found.shard, copy);
+            for copy in self.possible_primaries(found.shard) {
+                self.check_has_in_sync_writes(found.shard, copy);
             }
-            self.demand_no_person(loss, found);
-            self.demand_leases(loss, found.shard);
-            self.demand_sites(loss, found.shard);
+            self.check_needs_no_operator(loss, found);
+            self.check_leases(loss, found.shard);
+            self.check_sites(loss, found.shard);
         }
     }
 
-    fn demand_no_person(&mut self, loss: &Loss, found: &ShardFound) {
+    fn check_needs_no_operator(&mut self, loss: &Loss, found: &ShardFound) {
         let shard = found.shard;
         let names: BTreeSet<&str> = self.stores.iter().map(|it| it.name.as_str()).collect();
         let Some(row) = loss
@@ -223,18 +234,18 @@ impl World {
             _ => return,
         };
         self.reached.insert(ordinary);
-        if found.action == RecoveryAction::Person {
+        if found.action == RecoveryAction::OperatorChoice {
             self.fail(
                 "(e)",
-                format!("{ordinary}, and shard {shard} needs a person"),
+                format!("{ordinary}, and shard {shard} needs the operator"),
             );
         }
     }
 
-    fn demand_leases(&mut self, loss: &Loss, shard: ShardId) {
+    fn check_leases(&mut self, loss: &Loss, shard: ShardId) {
         for s in loss.answering.iter().copied() {
             let own = self.leads(s, shard);
-            let Some(own) = own.filter(|row| self.has_lease_of_witnesses(s, shard, row)) else {
+            let Some(own) = own.filter(|row| self.has_witness_lease(s, shard, row)) else {
                 continue;
             };
             let row = &self.tables().shards()[&shard];
@@ -249,22 +260,22 @@ impl World {
         }
     }
 
-    fn demand_sites(&mut self, loss: &Loss, shard: ShardId) {
+    fn check_sites(&mut self, loss: &Loss, shard: ShardId) {
         let row = &self.tables().shards()[&shard];
         let settings = &self.tables().namespace(row.namespace).unwrap().settings;
-        let before = loss.remembered.row(shard).or(loss.folder.row(shard));
+        let old_row = loss.remembered.row(shard).or(loss.dir.row(shard));
         let is_new = |copy: &CopyId| {
             !self.store(*copy).copies.contains_key(&shard)
-                && !before.is_some_and(|row| row.names(*copy))
+                && !old_row.is_some_and(|row| row.has_copy(*copy))
         };
         let is_excluded = |copy: &CopyId| !settings.allows_site(self.store(*copy).site);
-        let found = row.copies().filter(is_new).find(is_excluded);
-        if let Some(copy) = found {
+        let misplaced = row.copies().filter(is_new).find(is_excluded);
+        if let Some(copy) = misplaced {
             self.fail("(g)", format!("{} gets shard {shard}", self.store(copy)));
         }
     }
 
-    pub fn demand_new_epoch(&mut self, p: usize, shard: ShardId, epoch: Epoch) {
+    pub fn check_new_epoch(&mut self, p: usize, shard: ShardId, epoch: Epoch) {
         if self.truth.epochs.insert((shard, epoch), p).is_some() {
             self.fail(
                 "(d)",
@@ -273,14 +284,14 @@ impl World {
         }
     }
 
-    pub fn demand_new_process(&mut self, process: ProcessId, is_new_node: bool) {
+    pub fn check_new_process(&mut self, process: ProcessId, is_new_node: bool) {
         let is_taken = is_new_node && self.stores.iter().any(|it| it.node == Some(process.node));
         if is_taken || !self.truth.processes.insert(process) {
             self.fail("(d)", format!("{process} or its node's id is given twice"));
         }
     }
 
-    pub fn demand_new_ids(&mut self, name: &str) {
+    pub fn check_new_ids(&mut self, name: &str) {
         let namespace = self.tables().namespace_by_name(name).unwrap();
         let (id, shard) = (namespace.id, namespace.first_shard);
         let held = self.stores.iter().flat_map(|it| &it.copies);

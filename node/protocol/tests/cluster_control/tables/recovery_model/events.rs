@@ -1,13 +1,14 @@
-//! The course of a history: events, the work after each, and losses of the managers.
+//! Generates a history: random events, normal operation after each, and losses of the managers.
 //!
-//! Each history has its own few kinds of events: faults that need one kind three times are too rare where all are equally likely.
+//! Each history uses only a few kinds of events. If all kinds were equally likely, bugs that need one kind three times
+//! would be hit too rarely.
 
 use super::store::Life;
 use super::world::World;
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
-/// `None`: it did not fit.
+/// An event returns `None` if it does not apply in the current state.
 type Event = fn(&mut World) -> Option<()>;
 
 const EVENTS: &[Event] = &[
@@ -15,8 +16,8 @@ const EVENTS: &[Event] = &[
     World::change_primary,
     World::change_primary,
     World::restart,
-    World::cut_off,
-    World::deafen,
+    World::partition_store,
+    World::isolate_from_managers,
     World::bring_back,
     World::join,
     World::replace,
@@ -36,19 +37,19 @@ const EVENTS: &[Event] = &[
     World::force,
 ];
 
-/// More changes than a row needs to be at rest.
+/// More changes than a shard's row needs to converge.
 pub const ALL_CHANGES: u64 = 14;
 
 impl World {
-    pub fn live(&mut self) {
+    pub fn run_history(&mut self) {
         let kinds = 2 + self.rng.below(6);
         let kinds: Vec<Event> = (0..kinds).filter_map(|_| self.pick(EVENTS)).collect();
-        self.found();
+        self.bootstrap();
         for recovery in 0..3 {
-            self.keeps_percent = self.pick(&[100, 100, 40, 5]).unwrap();
-            self.go_on(&kinds, 4);
-            self.part();
-            self.go_on(&kinds, 5);
+            self.persist_percent = self.pick(&[100, 100, 40, 5]).unwrap();
+            self.run_events(&kinds, 4);
+            self.partition();
+            self.run_events(&kinds, 5);
             if self.broken.is_some() {
                 return;
             }
@@ -62,10 +63,10 @@ impl World {
         self.end_failovers();
     }
 
-    fn found(&mut self) {
+    fn bootstrap(&mut self) {
         let cluster = ClusterId(7);
         self.run(Command::Found { cluster });
-        self.copy_folder();
+        self.snapshot_manager_dir();
         for _ in 0..self.pick(&[3, 3, 4, 4, 5]).unwrap() {
             self.join();
         }
@@ -74,8 +75,8 @@ impl World {
         self.work(ALL_CHANGES);
     }
 
-    /// With fewer events than that.
-    fn go_on(&mut self, kinds: &[Event], events: u64) {
+    /// Runs a random number of events, fewer than `events`.
+    fn run_events(&mut self, kinds: &[Event], events: u64) {
         for _ in 0..self.rng.below(events) {
             let event = self.pick(kinds).unwrap();
             if event(self).is_some() && self.broken.is_none() {
@@ -86,18 +87,18 @@ impl World {
                 }
             }
             if self.rng.percent(15) {
-                self.copy_folder();
+                self.snapshot_manager_dir();
             }
         }
     }
 
-    /// The leader changes rows, most processes hear of it, and clients write.
+    /// Runs normal operation: the leader changes rows, most processes get the new tables, and clients write.
     pub fn work(&mut self, changes: u64) {
         if changes > 0 {
             self.lead(changes);
         }
         if changes == ALL_CHANGES && self.rng.percent(25) {
-            self.help_out();
+            self.unblock_shards();
         }
         for s in 0..self.stores.len() {
             if self.rng.percent(75) {
@@ -112,25 +113,26 @@ impl World {
                 }
             }
         }
-        self.demand_writes();
+        self.check_writes();
     }
 
-    /// Some nodes may be cut off, perhaps with the manager whose folder is left. The others go on, and may not keep what they follow.
-    fn part(&mut self) {
+    /// Partitions some nodes, possibly together with the manager whose directory will survive. The other nodes
+    /// continue, and may not persist the tables that they follow.
+    fn partition(&mut self) {
         for _ in 0..self.pick(&[0, 0, 1, 1, 2, 2, 3]).unwrap() {
-            self.cut_off();
+            self.partition_store();
         }
-        self.copy_folder();
-        self.keeps_percent = self.pick(&[100, 20, 0, 0, 0]).unwrap();
+        self.snapshot_manager_dir();
+        self.persist_percent = self.pick(&[100, 20, 0, 0, 0]).unwrap();
         if self.rng.percent(60) {
             self.work(ALL_CHANGES);
         }
     }
 
-    /// Those that have been started go on, and a person chooses where the rules cannot.
+    /// Lets started processes register and failovers finish. The operator chooses a replica where the rules cannot.
     fn end_failovers(&mut self) {
         for s in 0..self.stores.len() {
-            if self.stores[s].life == Life::Waits {
+            if self.stores[s].life == Life::Registering {
                 self.start(s);
             }
         }
@@ -139,14 +141,15 @@ impl World {
             self.choose(shard);
         }
         self.lead(ALL_CHANGES / 2);
-        self.demand_writes();
+        self.check_writes();
     }
 
-    /// A person gets going what stands still: by a choice, or by a lower minimum.
-    fn help_out(&mut self) {
+    /// Lets the operator unblock stalled shards, by forcing a promotion or by lowering `min_in_sync`.
+    fn unblock_shards(&mut self) {
         for namespace in self.tables().namespaces().cloned().collect::<Vec<_>>() {
             self.choose(namespace.first_shard);
-            if !self.tables().shards()[&namespace.first_shard].commits() && self.rng.percent(50) {
+            if !self.tables().shards()[&namespace.first_shard].can_commit() && self.rng.percent(50)
+            {
                 let change = NamespaceChange {
                     min_in_sync: Some(1),
                     ..NamespaceChange::default()
@@ -158,7 +161,7 @@ impl World {
         self.lead(ALL_CHANGES);
     }
 
-    pub fn copy_folder(&mut self) {
-        self.folders.push(self.tables().clone());
+    pub fn snapshot_manager_dir(&mut self) {
+        self.dirs.push(self.tables().clone());
     }
 }

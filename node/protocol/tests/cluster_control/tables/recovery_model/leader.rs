@@ -1,4 +1,5 @@
-//! The leader's next change of a row, by the conditions of `control/plan.rs`, `grant.rs` and `promotion.rs`, but without time.
+//! Models how the control leader picks the next change of a shard's row. The conditions are those of `control/plan.rs`,
+//! `grant.rs` and `promotion.rs`, without time.
 
 use super::store::{Replica, Store, index};
 use super::world::World;
@@ -6,57 +7,59 @@ use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
+/// The leader's assessment of a replica's store.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Here,
-    Away,
+enum Availability {
+    Up,
+    Down,
     Gone,
     Unwanted,
 }
 
-/// One look at a shard.
-struct Look {
+/// The inputs of one planning step for a shard.
+struct ShardView {
     shard: ShardId,
     row: ShardRow,
     settings: NamespaceSettings,
-    /// Nodes that are down have been so for long.
-    gives_up: bool,
+    /// Whether nodes that are down have been down for long enough to be replaced.
+    replaces_down: bool,
 }
 
 impl World {
-    /// At most so many changes of each row.
+    /// Applies at most `changes` changes to each shard's row.
     pub fn lead(&mut self, changes: u64) {
-        self.hear();
-        let gives_up = self.rng.percent(60);
+        self.process_heartbeats();
+        let replaces_down = self.rng.percent(60);
         for shard in self.shards() {
             for _ in 0..changes {
                 let row = self.tables().shards()[&shard].clone();
                 let namespace = self.tables().namespace(row.namespace);
                 let settings = namespace.unwrap().settings.clone();
-                let look = Look {
+                let view = ShardView {
                     shard,
                     row,
                     settings,
-                    gives_up,
+                    replaces_down,
                 };
-                if self.broken.is_some() || self.step(&look).is_none() {
+                if self.broken.is_some() || self.step(&view).is_none() {
                     break;
                 }
             }
         }
     }
 
-    /// `None`: there is nothing to do.
-    fn step(&mut self, look: &Look) -> Option<()> {
-        let Look { shard, row, .. } = look;
+    /// Applies the next change. Returns `None` if there is nothing to do.
+    fn step(&mut self, view: &ShardView) -> Option<()> {
+        let ShardView { shard, row, .. } = view;
         let op = match row.primary {
-            None => self.place(look),
-            Some(_) if row.begun.is_some() => self.fail_over(look),
+            None => self.place(view),
+            Some(_) if row.begun.is_some() => self.fail_over(view),
             Some(primary) => self
-                .begin(look, primary)
-                .or_else(|| self.plan(look, primary)),
+                .begin_failover(view, primary)
+                .or_else(|| self.plan(view, primary)),
         }?;
-        // A primary demands the answers of a copy before it asks for its entry, and gives up a lease before it lets the last witness go.
+        // For these changes the primary acts first. It waits for a replica's acks before it requests the replica's
+        // addition, and drops its lease before it releases the last witness.
         let is_primary_ahead = matches!(
             op,
             RowOp::AddInSync { .. } | RowOp::AddWitness { .. } | RowOp::DropLastWitness { .. }
@@ -67,16 +70,16 @@ impl World {
             self.follow(index(row.primary?.copy()));
         }
         if is_promotion {
-            self.demand_of_promotion(*shard);
+            self.check_promotion(*shard);
         }
         Some(())
     }
 
-    fn place(&mut self, look: &Look) -> Option<RowOp> {
-        let mut usable = self.usable(look);
-        let mut chosen = Vec::from_iter(self.newcomer(look));
+    fn place(&mut self, view: &ShardView) -> Option<RowOp> {
+        let mut usable = self.usable(view);
+        let mut chosen = Vec::from_iter(self.newcomer(view));
         usable.retain(|copy| !chosen.contains(copy));
-        while chosen.len() < look.settings.copies as usize
+        while chosen.len() < view.settings.copies as usize
             && let Some(copy) = self.pick(&usable)
         {
             usable.retain(|it| *it != copy);
@@ -89,29 +92,29 @@ impl World {
         })
     }
 
-    fn begin(&self, look: &Look, primary: ProcessId) -> Option<RowOp> {
-        let Look { shard, row, .. } = look;
-        let heard = row.full_copies().filter(|copy| self.is_heard(*copy));
-        let promised = heard.map(|copy| self.store(copy).promise(*shard)).max();
+    fn begin_failover(&self, view: &ShardView, primary: ProcessId) -> Option<RowOp> {
+        let ShardView { shard, row, .. } = view;
+        let alive = row.complete_copies().filter(|copy| self.is_alive(*copy));
+        let promised = alive.map(|copy| self.store(copy).promise(*shard)).max();
         let promised = promised.unwrap_or_default();
         let old = primary.copy();
-        let stays = self.is_here(old) && self.store(old).process() == Some(primary);
-        let is_wanted = |copy: &CopyId| self.standing(look, *copy) == Standing::Here;
+        let stays = self.is_eligible(old) && self.store(old).process() == Some(primary);
+        let is_wanted = |copy: &CopyId| self.availability(view, *copy) == Availability::Up;
         let preferred = row
             .candidates()
             .find(is_wanted)
             .filter(|_| !is_wanted(&old));
-        let newcomer = self.newcomer(look).filter(|copy| *copy != old);
+        let newcomer = self.newcomer(view).filter(|copy| *copy != old);
         let preferred = preferred.or(row.candidates().find(|copy| Some(*copy) == newcomer));
         let epoch = promised.max(row.epoch.next());
         let begins = !stays || promised > row.epoch || preferred.is_some();
         begins.then_some(RowOp::BeginFailover { epoch, preferred })
     }
 
-    fn fail_over(&mut self, look: &Look) -> Option<RowOp> {
-        let Look { shard, row, .. } = look;
+    fn fail_over(&mut self, view: &ShardView) -> Option<RowOp> {
+        let ShardView { shard, row, .. } = view;
         let (
-            Begun {
+            PendingFailover {
                 epoch, preferred, ..
             },
             old,
@@ -123,13 +126,16 @@ impl World {
             let epoch = epoch.next();
             return Some(RowOp::BeginFailover { epoch, preferred });
         }
-        if !row.full_copies().any(|copy| self.is_here(copy))
-            && let Some(copy) = self.strays(look).into_iter().find(|it| self.is_here(*it))
+        if !row.complete_copies().any(|copy| self.is_eligible(copy))
+            && let Some(copy) = self
+                .unassigned(view)
+                .into_iter()
+                .find(|it| self.is_eligible(*it))
         {
             let leaving = true;
             return Some(RowOp::AddJoining { copy, leaving });
         }
-        let promised = match self.seal(look, epoch) {
+        let promised = match self.seal(view, epoch) {
             Ok(promised) => promised,
             Err(epoch) => return Some(RowOp::BeginFailover { epoch, preferred }),
         };
@@ -138,20 +144,23 @@ impl World {
             || row.primary_is_stopped()
             || row.witnesses.is_empty()
             || !row.witnesses.is_disjoint(&promised);
-        let living = promised.iter().filter(|copy| self.is_here(**copy));
-        let living = living.map(|copy| (*copy, &self.store(*copy).copies[shard]));
-        let whole = living.filter(|(_, it)| it.is_whole() && it.last().epoch < epoch);
-        let whole: BTreeMap<CopyId, LogPosition> = whole.map(|(c, it)| (c, it.last())).collect();
+        let eligible = promised.iter().filter(|copy| self.is_eligible(**copy));
+        let living = eligible.map(|copy| (*copy, &self.store(*copy).copies[shard]));
+        let intact = living.filter(|(_, it)| it.is_intact() && it.last().epoch < epoch);
+        let intact: BTreeMap<CopyId, LogPosition> = intact.map(|(c, it)| (c, it.last())).collect();
         let mut sealed: BTreeSet<CopyId> = row.promotable().collect();
-        sealed.retain(|copy| whole.contains_key(copy));
-        let rank = |copy: &&CopyId| (whole[*copy], Some(**copy) == preferred);
+        sealed.retain(|copy| intact.contains_key(copy));
+        let rank = |copy: &&CopyId| (intact[*copy], Some(**copy) == preferred);
         let best = *sealed.iter().max_by_key(rank)?;
-        let last = whole[&best];
+        let last = intact[&best];
         if !leases_end || forced.is_some_and(|it| last < it.least) {
             return None;
         }
         if forced.is_some() {
-            sealed.extend(row.full_copies().filter(|copy| whole.contains_key(copy)));
+            sealed.extend(
+                row.complete_copies()
+                    .filter(|copy| intact.contains_key(copy)),
+            );
         }
         Some(RowOp::Promote {
             epoch,
@@ -161,20 +170,21 @@ impl World {
         })
     }
 
-    /// Gives who has promised in time, or a higher promise. A seal needs no tables, but it needs a copy.
-    fn seal(&mut self, look: &Look, epoch: Epoch) -> Result<BTreeSet<CopyId>, Epoch> {
-        let Look { shard, row, .. } = look;
-        let mut asked: BTreeSet<CopyId> = row.candidates().chain(row.promotable()).collect();
-        asked.extend(
+    /// Returns the replicas that promised in time, or `Err` with a higher promise. A store needs no current tables to
+    /// be sealed, but it needs an open replica.
+    fn seal(&mut self, view: &ShardView, epoch: Epoch) -> Result<BTreeSet<CopyId>, Epoch> {
+        let ShardView { shard, row, .. } = view;
+        let mut targets: BTreeSet<CopyId> = row.candidates().chain(row.promotable()).collect();
+        targets.extend(
             row.primary
                 .map(ProcessId::copy)
                 .iter()
                 .chain(&row.witnesses),
         );
-        asked.extend(row.full_copies().filter(|_| row.forcing().is_some()));
+        targets.extend(row.complete_copies().filter(|_| row.forcing().is_some()));
         let mut promised = BTreeSet::new();
-        for copy in asked {
-            if !self.is_heard(copy) || self.rng.percent(8) {
+        for copy in targets {
+            if !self.is_alive(copy) || self.rng.percent(8) {
                 continue;
             }
             if !self.store(copy).copies.contains_key(shard) {
@@ -190,22 +200,22 @@ impl World {
         Ok(promised)
     }
 
-    /// Beside a primary that is heard.
-    fn plan(&mut self, look: &Look, primary: ProcessId) -> Option<RowOp> {
-        let (shard, p) = (look.shard, index(primary.copy()));
+    /// Picks the next change for a shard whose primary sends heartbeats.
+    fn plan(&mut self, view: &ShardView, primary: ProcessId) -> Option<RowOp> {
+        let (shard, p) = (view.shard, index(primary.copy()));
         self.follow(p);
         let row = self.serve(p, shard)?;
         self.replicate(p, shard, &row, 85);
         if self.rng.percent(50) {
-            self.give_back(p, shard, &row);
+            self.resubmit_orphans(p, shard, &row);
         }
-        self.let_strays_go(look);
-        let mut ops = self.asked_by_primary(look, p);
-        ops.extend(self.tidy(look));
-        ops.extend(self.fill(look));
-        ops.extend(self.shed(look));
+        self.delete_unassigned(view);
+        let mut ops = self.primary_requests(view, p);
+        ops.extend(self.clean_up(view));
+        ops.extend(self.fill(view));
+        ops.extend(self.shed(view));
         Some(match self.pick(&ops)? {
-            RowOp::Remove { copy } if row.is_bound(copy) => RowOp::DropLastWitness {
+            RowOp::Remove { copy } if row.is_last_witness(copy) => RowOp::DropLastWitness {
                 epoch: row.epoch,
                 copy,
             },
@@ -214,14 +224,14 @@ impl World {
         })
     }
 
-    fn asked_by_primary(&self, look: &Look, p: usize) -> Vec<RowOp> {
-        let (Look { shard, row, .. }, epoch) = (look, look.row.epoch);
+    fn primary_requests(&self, view: &ShardView, p: usize) -> Vec<RowOp> {
+        let (ShardView { shard, row, .. }, epoch) = (view, view.row.epoch);
         let end = self.stores[p].copies[shard].last();
         let mut ops = Vec::new();
         for copy in row.copies().skip(1) {
             let store = self.store(copy);
-            let is_silent = store.process().is_none() || store.is_cut_off;
-            let replica = store.copies.get(shard).filter(|_| self.is_here(copy));
+            let is_silent = store.process().is_none() || store.is_partitioned;
+            let replica = store.copies.get(shard).filter(|_| self.is_eligible(copy));
             let has_all = replica.is_some_and(|it| it.followed == epoch && it.last() == end);
             let is_member = row.in_sync.contains(&copy);
             ops.extend(match (has_all, row.is_secondary(copy)) {
@@ -235,7 +245,7 @@ impl World {
                     Some(RowOp::AddWitness { epoch, copy })
                 }
                 _ if is_silent && is_member => Some(RowOp::DropInSync { epoch, copy }),
-                _ if is_silent && row.is_bound(copy) => {
+                _ if is_silent && row.is_last_witness(copy) => {
                     Some(RowOp::DropLastWitness { epoch, copy })
                 }
                 _ if is_silent && row.witnesses.contains(&copy) => {
@@ -247,18 +257,19 @@ impl World {
         ops
     }
 
-    /// Old copies follow and leave, cuts close, and lost stores go.
-    fn tidy(&self, look: &Look) -> Vec<RowOp> {
-        let (row, leaving) = (&look.row, true);
+    /// Returns the cleanup changes: old replicas rejoin in order to leave, open cuts close, and lost stores are
+    /// removed.
+    fn clean_up(&self, view: &ShardView) -> Vec<RowOp> {
+        let (row, leaving) = (&view.row, true);
         let mut ops = Vec::new();
-        for copy in self.strays(look) {
-            if self.is_here(copy) && !self.has_given_all(look, copy) {
+        for copy in self.unassigned(view) {
+            if self.is_eligible(copy) && !self.has_resubmitted_all(view, copy) {
                 ops.push(RowOp::AddJoining { copy, leaving });
             }
         }
         for cut in &row.open_cuts {
             for copy in cut.stores.iter().copied() {
-                let report = self.report(look, copy).filter(|it| it.orphans.is_empty());
+                let report = self.report(view, copy).filter(|it| it.orphans.is_empty());
                 if let Some(report) = report.filter(|it| it.followed >= cut.new_epoch) {
                     let followed = report.followed.min(row.epoch);
                     ops.push(RowOp::CloseCuts { copy, followed });
@@ -266,9 +277,9 @@ impl World {
             }
         }
         for copy in row.copies().skip(1) {
-            let has_left = row.leaving.contains(&copy) && self.has_given_all(look, copy);
+            let has_left = row.leaving.contains(&copy) && self.has_resubmitted_all(view, copy);
             let is_gone =
-                row.joining.contains(&copy) && self.standing(look, copy) == Standing::Gone;
+                row.joining.contains(&copy) && self.availability(view, copy) == Availability::Gone;
             if has_left || is_gone || self.tables().is_lost(copy) {
                 ops.push(RowOp::Remove { copy });
             }
@@ -276,116 +287,127 @@ impl World {
         ops
     }
 
-    fn fill(&mut self, look: &Look) -> Option<RowOp> {
-        let row = &look.row;
-        if let Some(copy) = self.newcomer(look).filter(|copy| !row.names(*copy)) {
+    /// Adds a joining replica on the newly joined store, or elsewhere if the shard has too few replicas.
+    fn fill(&mut self, view: &ShardView) -> Option<RowOp> {
+        let row = &view.row;
+        if let Some(copy) = self.newcomer(view).filter(|copy| !row.has_copy(*copy)) {
             let leaving = false;
             return Some(RowOp::AddJoining { copy, leaving });
         }
         let counts = |copy: &CopyId| {
-            let standing = self.standing(look, *copy);
-            !row.leaving.contains(copy) && matches!(standing, Standing::Here | Standing::Away)
+            let availability = self.availability(view, *copy);
+            !row.leaving.contains(copy)
+                && matches!(availability, Availability::Up | Availability::Down)
         };
-        if row.copies().filter(counts).count() >= look.settings.copies as usize {
+        if row.copies().filter(counts).count() >= view.settings.copies as usize {
             return None;
         }
-        let mut free = self.usable(look);
-        free.retain(|copy| !row.names(*copy) || row.leaving.contains(copy));
+        let mut free = self.usable(view);
+        free.retain(|copy| !row.has_copy(*copy) || row.leaving.contains(copy));
         let (copy, leaving) = (self.pick(&free)?, false);
         Some(RowOp::AddJoining { copy, leaving })
     }
 
-    fn shed(&mut self, look: &Look) -> Option<RowOp> {
-        let (row, wanted) = (&look.row, look.settings.copies as usize);
-        let is = |standing, copy: &CopyId| self.standing(look, *copy) == standing;
+    /// Removes a surplus replica or marks it as leaving, once enough other replicas are up.
+    fn shed(&mut self, view: &ShardView) -> Option<RowOp> {
+        let (row, target) = (&view.row, view.settings.copies as usize);
+        let has_state =
+            |availability, copy: &CopyId| self.availability(view, *copy) == availability;
         let counts = |copy: &CopyId| !row.is_in_sync() || row.in_sync.contains(copy);
-        let here = row.full_copies().filter(counts);
-        let here = here.filter(|copy| is(Standing::Here, copy)).count();
-        if here < wanted {
+        let up_count = row.complete_copies().filter(counts);
+        let up_count = up_count
+            .filter(|copy| has_state(Availability::Up, copy))
+            .count();
+        if up_count < target {
             return None;
         }
-        let those = |standing| -> Vec<CopyId> {
+        let secondaries_with = |availability| -> Vec<CopyId> {
             let secondaries = row.secondaries.iter().copied();
-            secondaries.filter(|copy| is(standing, copy)).collect()
+            secondaries
+                .filter(|copy| has_state(availability, copy))
+                .collect()
         };
-        if let Some(&copy) = those(Standing::Gone).first() {
+        if let Some(&copy) = secondaries_with(Availability::Gone).first() {
             return Some(RowOp::Remove { copy });
         }
-        let mut spare = those(Standing::Unwanted);
+        let mut spare = secondaries_with(Availability::Unwanted);
         spare.extend(row.joining.difference(&row.leaving));
-        if spare.is_empty() && here > wanted {
-            spare = those(Standing::Here);
+        if spare.is_empty() && up_count > target {
+            spare = secondaries_with(Availability::Up);
         }
-        spare.retain(|copy| Some(*copy) != self.newcomer(look));
+        spare.retain(|copy| Some(*copy) != self.newcomer(view));
         let copy = self.pick(&spare)?;
         Some(RowOp::MarkLeaving { copy })
     }
 
-    /// A node deletes a copy only by tables that it follows. Its promise stays.
-    fn let_strays_go(&mut self, look: &Look) {
-        let full = look.row.full_copies();
-        let full = full.filter(|copy| self.standing(look, *copy) != Standing::Gone);
-        if full.count() < look.settings.copies as usize {
+    /// Deletes unassigned replicas. A node deletes a replica only on the basis of tables that it follows, and keeps its
+    /// promise.
+    fn delete_unassigned(&mut self, view: &ShardView) {
+        let full = view.row.complete_copies();
+        let full = full.filter(|copy| self.availability(view, *copy) != Availability::Gone);
+        if full.count() < view.settings.copies as usize {
             return;
         }
-        for copy in self.strays(look) {
-            if self.has_given_all(look, copy) && self.rng.percent(60) {
-                let (s, shard) = (index(copy), look.shard);
+        for copy in self.unassigned(view) {
+            if self.has_resubmitted_all(view, copy) && self.rng.percent(60) {
+                let (s, shard) = (index(copy), view.shard);
                 self.follow(s);
                 let replica = self.replica(s, shard);
                 *replica = Replica {
                     promise: replica.promise,
                     ..Replica::default()
                 };
-                self.say_of(s, format_args!("deletes its copy of shard {shard}"));
+                self.trace_store(s, format_args!("deletes its copy of shard {shard}"));
             }
         }
     }
 
-    fn report(&self, look: &Look, copy: CopyId) -> Option<&Replica> {
-        let replica = self.store(copy).copies.get(&look.shard);
-        replica.filter(|_| self.is_heard(copy))
+    fn report(&self, view: &ShardView, copy: CopyId) -> Option<&Replica> {
+        let replica = self.store(copy).copies.get(&view.shard);
+        replica.filter(|_| self.is_alive(copy))
     }
 
-    fn has_given_all(&self, look: &Look, copy: CopyId) -> bool {
-        let has_followed = |it: &Replica| it.orphans.is_empty() && it.followed == look.row.epoch;
-        self.report(look, copy).is_some_and(has_followed) && !look.row.cut_lists(copy)
+    fn has_resubmitted_all(&self, view: &ShardView, copy: CopyId) -> bool {
+        let has_followed = |it: &Replica| it.orphans.is_empty() && it.followed == view.row.epoch;
+        self.report(view, copy).is_some_and(has_followed) && !view.row.is_in_open_cut(copy)
     }
 
-    /// Copies that are heard, and that the row does not name. A store that a cut lists opens one.
-    fn strays(&self, look: &Look) -> Vec<CopyId> {
+    /// Returns the replicas on live stores that the row does not name. A store that an open cut lists always opens a
+    /// replica.
+    fn unassigned(&self, view: &ShardView) -> Vec<CopyId> {
         let stores = self.stores.iter().filter_map(Store::copy);
         let is_open = |copy: &CopyId| {
-            let is_listed = look.row.cut_lists(*copy) && self.is_heard(*copy);
-            is_listed || self.report(look, *copy).is_some_and(Replica::is_present)
+            let is_listed = view.row.is_in_open_cut(*copy) && self.is_alive(*copy);
+            is_listed || self.report(view, *copy).is_some_and(Replica::is_present)
         };
-        let others = stores.filter(|copy| !look.row.names(*copy));
+        let others = stores.filter(|copy| !view.row.has_copy(*copy));
         others.filter(is_open).collect()
     }
 
-    fn newcomer(&self, look: &Look) -> Option<CopyId> {
+    fn newcomer(&self, view: &ShardView) -> Option<CopyId> {
         self.newcomer
-            .filter(|copy| self.standing(look, *copy) == Standing::Here)
+            .filter(|copy| self.availability(view, *copy) == Availability::Up)
     }
 
-    fn usable(&self, look: &Look) -> Vec<CopyId> {
+    /// Returns the stores on which a new replica may be placed.
+    fn usable(&self, view: &ShardView) -> Vec<CopyId> {
         let stores = self.tables().nodes().map(NodeRow::copy);
-        let is_usable = |copy: &CopyId| self.standing(look, *copy) == Standing::Here;
+        let is_usable = |copy: &CopyId| self.availability(view, *copy) == Availability::Up;
         stores.filter(is_usable).collect()
     }
 
-    fn standing(&self, look: &Look, copy: CopyId) -> Standing {
+    fn availability(&self, view: &ShardView, copy: CopyId) -> Availability {
         let node = self.tables().node(copy.node).unwrap();
-        let is_away = !self.is_heard(copy);
+        let is_away = !self.is_alive(copy);
         let is_gone = node.store != copy.store || node.state == NodeState::Removed;
-        if is_gone || self.tables().is_lost(copy) || (is_away && look.gives_up) {
-            Standing::Gone
-        } else if node.drain || !look.settings.allows_site(&node.site) {
-            Standing::Unwanted
+        if is_gone || self.tables().is_lost(copy) || (is_away && view.replaces_down) {
+            Availability::Gone
+        } else if node.drain || !view.settings.allows_site(&node.site) {
+            Availability::Unwanted
         } else if is_away {
-            Standing::Away
+            Availability::Down
         } else {
-            Standing::Here
+            Availability::Up
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Where the manual promises less than `demands` asks, because no recovery can know better. Each case is counted among the situations.
-//! It has its words in docs/limits.md, "Known limitations", or in docs/repair.md, "When the managers are lost".
+//! Exceptions to the invariants in `demands`: cases in which no recovery can have enough information, so the manual
+//! promises less. Each case counts as a reached situation, and is documented in docs/limits.md, "Known limitations", or
+//! in docs/repair.md, "When the managers are lost".
 
 use super::demands::Write;
 use super::loss::Loss;
@@ -18,22 +19,23 @@ const FORGOTTEN: &str = "limit: the tables have no row of a node";
 const UNSUSPECTED: &str = "limit: only stores that nobody knows are missing";
 
 impl World {
+    /// Exempts from the invariants whatever this recovery could not know.
     pub fn allow_for_limits(&mut self, loss: &Loss) {
         for (s, store) in self.stores.iter_mut().enumerate() {
             let came_later = store.registered > loss.remembered.known.version();
-            store.is_unheard_of = (store.is_unheard_of || came_later)
+            store.is_unknown = (store.is_unknown || came_later)
                 && !loss.answering.contains(&s)
                 && !store.copy().is_some_and(|copy| loss.remembered.names(copy));
         }
         let mut writes = std::mem::take(&mut self.truth.writes);
         for write in &mut writes {
-            self.allow_for_stores_that_no_cut_lists(loss, write);
-            self.allow_for_a_set_that_nobody_knows(loss, write);
+            self.allow_for_unlisted_stores(loss, write);
+            self.allow_for_unknown_in_sync_set(loss, write);
         }
         self.truth.writes = writes;
-        self.allow_for_numbers_beside_a_process_that_runs(loss);
-        self.allow_for_numbers_of_nodes_without_a_row();
-        self.allow_for_ids_given_again(loss);
+        self.allow_for_replaced_process(loss);
+        self.allow_for_nodes_without_row();
+        self.allow_for_reused_ids(loss);
     }
 
     fn holders(&self, write: &Write) -> Vec<&Store> {
@@ -43,38 +45,39 @@ impl World {
             .collect()
     }
 
-    /// Whether it answered, and is its node's store now.
-    fn speaks(&self, loss: &Loss, store: &Store) -> bool {
+    /// Returns whether the store responded to the recovery and is now its node's store.
+    fn represents_node(&self, loss: &Loss, store: &Store) -> bool {
         let is_the_node = |copy| self.tables().process_of(copy).is_some();
         (store.copy()).is_some_and(|copy| loss.answers(copy) && is_the_node(copy))
     }
 
-    /// (a) does not hold for a write that only such stores have.
-    fn allow_for_stores_that_no_cut_lists(&mut self, loss: &Loss, write: &mut Write) {
-        let mut views = [&loss.remembered, &loss.folder].into_iter();
+    /// Exempts a write from (a) if all stores that have it are unknown, declared lost, or at an excluded site.
+    fn allow_for_unlisted_stores(&mut self, loss: &Loss, write: &mut Write) {
+        let mut views = [&loss.remembered, &loss.dir].into_iter();
         let view = views.find(|it| it.row(write.shard).is_some());
         let view = view.unwrap_or(&loss.remembered);
         let limit = |store: &Store| {
             let copy = store.copy()?;
-            let speaks = self.speaks(loss, store);
+            let responded = self.represents_node(loss, store);
             match () {
-                () if store.is_unheard_of => Some(UNHEARD_OF),
-                () if !speaks && loss.remembered.lost.contains(&copy) => Some(LOST),
-                () if !speaks && is_excluded(view, store, write) => Some(EXCLUDED),
+                () if store.is_unknown => Some(UNHEARD_OF),
+                () if !responded && loss.remembered.lost.contains(&copy) => Some(LOST),
+                () if !responded && is_excluded(view, store, write) => Some(EXCLUDED),
                 () => None,
             }
         };
         let limits: Option<Vec<&str>> = self.holders(write).into_iter().map(limit).collect();
-        if let Some(limits) = limits.filter(|it| write.is_owed && !it.is_empty()) {
-            write.is_owed = false;
+        if let Some(limits) = limits.filter(|it| write.must_survive && !it.is_empty()) {
+            write.must_survive = false;
             self.reached.extend(limits);
         }
     }
 
-    /// (b) does not hold where the missing stores were enough to commit, and more were needed by all that anybody can know.
-    fn allow_for_a_set_that_nobody_knows(&mut self, loss: &Loss, write: &mut Write) {
-        let leaders = self.may_lead(write.shard);
-        if !write.is_firm || !leaders.iter().any(|copy| self.lacks(*copy, write)) {
+    /// Exempts a write from (b) if the missing stores were enough to commit it, although all surviving information says
+    /// that more were needed.
+    fn allow_for_unknown_in_sync_set(&mut self, loss: &Loss, write: &mut Write) {
+        let primaries = self.possible_primaries(write.shard);
+        if !write.must_be_on_primary || !primaries.iter().any(|copy| self.lacks(*copy, write)) {
             return;
         }
         let row = &self.tables().shards()[&write.shard];
@@ -89,25 +92,28 @@ impl World {
             node.is_some_and(|node| node.state == NodeState::Removed)
         };
         let limit = match () {
-            () if holders.iter().any(|it| self.speaks(loss, it)) => return,
-            () if holders.iter().any(|it| it.is_unheard_of) => UNHEARD_OF,
-            () if !write.is_owed && !holders.is_empty() && holders.iter().all(is_removed) => {
+            () if holders.iter().any(|it| self.represents_node(loss, it)) => return,
+            () if holders.iter().any(|it| it.is_unknown) => UNHEARD_OF,
+            () if !write.must_survive && !holders.is_empty() && holders.iter().all(is_removed) => {
                 REMOVED
             }
             () if was_lowered && loss.answering.iter().any(runs) => LOWERED,
             () => return,
         };
-        write.is_firm = false;
+        write.must_be_on_primary = false;
         self.reached.insert(limit);
     }
 
-    /// A process that runs keeps its number, and its node counts on from there. So (d) does not hold for the processes of a store that took
-    /// its place later.
-    fn allow_for_numbers_beside_a_process_that_runs(&mut self, loss: &Loss) {
-        let speaking = self.stores.iter().filter(|it| self.speaks(loss, it));
-        for runs in speaking.filter_map(Store::process).collect::<Vec<_>>() {
+    /// A running process keeps its incarnation, and its node counts on from there. So (d) does not hold for the
+    /// processes of a store that replaced it later.
+    fn allow_for_replaced_process(&mut self, loss: &Loss) {
+        let current = self
+            .stores
+            .iter()
+            .filter(|it| self.represents_node(loss, it));
+        for running in current.filter_map(Store::process).collect::<Vec<_>>() {
             let is_later =
-                |it: &ProcessId| it.node == runs.node && it.incarnation > runs.incarnation;
+                |it: &ProcessId| it.node == running.node && it.incarnation > running.incarnation;
             if self.truth.processes.iter().any(is_later) {
                 self.truth.processes.retain(|it| !is_later(it));
                 self.reached.insert(REPLACED);
@@ -115,26 +121,28 @@ impl World {
         }
     }
 
-    /// Such a node counts on from the same number after each recovery that does not know it. No row names its earlier processes.
-    fn allow_for_numbers_of_nodes_without_a_row(&mut self) {
+    /// A node without a row restarts from the same incarnation after each recovery that does not know the node. No row
+    /// names its earlier processes.
+    fn allow_for_nodes_without_row(&mut self) {
         let mut processes = std::mem::take(&mut self.truth.processes);
-        let before = processes.len();
+        let old_len = processes.len();
         processes.retain(|it| self.tables().node(it.node).is_some());
-        if processes.len() < before {
+        if processes.len() < old_len {
             self.reached.insert(FORGOTTEN);
         }
         self.truth.processes = processes;
     }
 
-    /// The recovery takes it that everybody has answered, so (c) and (d) do not hold for what only the others have. They stay away.
-    fn allow_for_ids_given_again(&mut self, loss: &Loss) {
+    /// If the recovery believes that all stores responded, (c) and (d) do not hold for data that only unknown stores
+    /// have. Those stores never return.
+    fn allow_for_reused_ids(&mut self, loss: &Loss) {
         let stores = self.stores.iter().filter_map(Store::copy);
         let mut silent = stores.filter(|copy| !loss.answers(*copy));
         if silent.any(|copy| loss.remembered.names(copy)) {
             return;
         }
         for (s, store) in self.stores.iter_mut().enumerate() {
-            if std::mem::take(&mut store.is_unheard_of) {
+            if std::mem::take(&mut store.is_unknown) {
                 self.reached.insert(UNSUSPECTED);
                 self.truth.epochs.retain(|_, began| *began != s);
                 store.end_process(Life::Gone);
@@ -143,7 +151,7 @@ impl World {
             }
         }
         let mut writes = std::mem::take(&mut self.truth.writes);
-        writes.retain(|it| it.is_owed || !self.holders(it).is_empty());
+        writes.retain(|it| it.must_survive || !self.holders(it).is_empty());
         self.truth.writes = writes;
     }
 }
@@ -153,6 +161,6 @@ fn is_excluded(view: &View, store: &Store, write: &Write) -> bool {
         let mut namespaces = view.known.namespaces.iter();
         let excludes =
             namespaces.any(|it| it.id == row.namespace && !it.settings.allows_site(store.site));
-        excludes && !store.copy().is_some_and(|copy| row.names(copy))
+        excludes && !store.copy().is_some_and(|copy| row.has_copy(copy))
     })
 }

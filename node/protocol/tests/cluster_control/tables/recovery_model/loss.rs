@@ -1,10 +1,11 @@
-//! The managers are lost: which folder is left, who answers and how, and the recovery itself.
+//! Models the loss of the managers: picks the surviving manager directory and the stores that respond, and runs the
+//! recovery.
 //!
-//! The person does as the manual says: no process of a store that does not answer runs any more.
+//! The operator follows the manual, and stops the process of every store that does not respond.
 
 use super::super::recovery::MANAGERS;
 use super::store::{Life, Store, View, index};
-use super::world::{World, shown};
+use super::world::{World, abbreviate};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use understudy_proto::ids::*;
@@ -13,13 +14,15 @@ use understudy_protocol::tables::*;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// What a recovery could know, and what it could not.
+/// The information that a recovery had, and the true state that it could not know.
 pub struct Loss {
+    /// The indexes of the stores that respond to the recovery.
     pub answering: BTreeSet<usize>,
-    pub folder: Rc<View>,
-    /// The newest of the folder's tables and those that were told.
+    /// The tables in the surviving manager directory.
+    pub dir: Rc<View>,
+    /// The newest tables among those in the manager's directory and those that stores reported.
     pub remembered: Rc<View>,
-    /// As the managers had them in the end.
+    /// The tables as the managers had them when they were lost.
     pub last: Rc<View>,
 }
 
@@ -31,38 +34,42 @@ impl Loss {
 
 impl World {
     pub fn lose_managers(&mut self) {
-        self.say(format_args!("THE MANAGERS ARE LOST"));
+        self.trace(format_args!("THE MANAGERS ARE LOST"));
         self.now_ms += HOUR_MS;
         let answering = self.draw_answers();
-        let folder = self.draw_folder(&answering);
-        let told = answering.iter().filter_map(|s| self.stores[*s].tells());
-        let own = self.view_of(&folder);
-        let newest = told.chain([&own]).max_by_key(|it| it.known.version());
+        let dir = self.draw_dir(&answering);
+        let reported = answering
+            .iter()
+            .filter_map(|s| self.stores[*s].reported_tables());
+        let dir_view = self.view_of(&dir);
+        let newest = reported
+            .chain([&dir_view])
+            .max_by_key(|it| it.known.version());
         let loss = Loss {
             remembered: newest.unwrap().clone(),
-            folder: own,
+            dir: dir_view,
             last: self.view_of(self.tables()),
             answering,
         };
-        let recovered = self.recover(&folder, &loss).or_else(|_| {
-            self.say(format_args!(
+        let recovered = self.recover(&dir, &loss).or_else(|_| {
+            self.trace(format_args!(
                 "it is refused, and the stopped nodes are started"
             ));
             for s in &loss.answering {
                 if self.stores[*s].life == Life::Stopped {
-                    self.stores[*s].life = Life::Waits;
+                    self.stores[*s].life = Life::Registering;
                 }
             }
-            self.recover(&folder, &loss)
+            self.recover(&dir, &loss)
         });
         let Recovered { tables, report } = match recovered {
             Ok(recovered) => recovered,
             Err(why) => return self.fail("a refusal", why),
         };
         for (shard, row) in tables.shards() {
-            self.say(format_args!(
+            self.trace(format_args!(
                 "  shard {shard}: {}",
-                shown(self.is_told, row)
+                abbreviate(self.is_verbose, row)
             ));
         }
         self.managers.tables = tables;
@@ -70,16 +77,17 @@ impl World {
         self.newcomer = None;
         self.note_situations(&loss, &report);
         self.allow_for_limits(&loss);
-        self.demand_of_recovery(&loss, &report);
-        self.copy_folder();
+        self.check_recovery(&loss, &report);
+        self.snapshot_manager_dir();
         self.reconnect();
     }
 
-    /// Mostly few, and those that have most: a recovery that misses many waits for a person anyway.
+    /// Picks the stores that do not respond: mostly few, and mostly those with the newest data. A recovery that misses
+    /// many stores waits for the operator anyway.
     fn draw_silent(&mut self) -> BTreeSet<usize> {
         if self.rng.percent(15) {
             let all = 0..self.stores.len();
-            return all.filter(|s| !self.stores[*s].is_cut_off).collect();
+            return all.filter(|s| !self.stores[*s].is_partitioned).collect();
         }
         let rows = self.tables().shards().values();
         let members = rows.flat_map(|row| row.copies().take(1).chain(row.in_sync.clone()));
@@ -94,13 +102,14 @@ impl World {
         silent
     }
 
+    /// Picks the stores that respond to the recovery, and stops or restarts processes at random.
     fn draw_answers(&mut self) -> BTreeSet<usize> {
         let silent = self.draw_silent();
         let restarts = self.pick(&[0, 0, 30, 100]).unwrap();
         let power_fails = self.rng.percent(50);
         let mut answering = BTreeSet::new();
         for mut s in 0..self.stores.len() {
-            let is_cut_off = self.stores[s].is_cut_off;
+            let is_cut_off = self.stores[s].is_partitioned;
             if self.stores[s].life == Life::Gone {
                 continue;
             }
@@ -111,9 +120,9 @@ impl World {
             let ends = self.rng.percent(restarts) || (power_fails && !is_cut_off);
             if ends || self.stores[s].process().is_none() {
                 if self.rng.percent(3) {
-                    s = self.begin_empty(s).unwrap_or(s);
+                    s = self.reset_store(s).unwrap_or(s);
                 }
-                let life = self.pick(&[Life::Waits, Life::Waits, Life::Stopped]);
+                let life = self.pick(&[Life::Registering, Life::Registering, Life::Stopped]);
                 self.stores[s].end_process(life.unwrap());
             }
             answering.insert(s);
@@ -121,49 +130,52 @@ impl World {
         answering
     }
 
-    /// One from before the last recovery only if a store tells of that recovery.
-    fn draw_folder(&mut self, answering: &BTreeSet<usize>) -> Tables {
+    /// Picks the surviving manager directory. A directory from before the last recovery is picked only if a store
+    /// reports tables of that recovery.
+    fn draw_dir(&mut self, answering: &BTreeSet<usize>) -> Tables {
         if self.rng.percent(25) {
-            self.copy_folder();
+            self.snapshot_manager_dir();
         }
         let recovery = self.tables().version().recovery;
-        let mut told = answering.iter().filter_map(|s| self.stores[*s].tells());
-        let may_be_older = told.any(|it| it.known.recovery == recovery) && self.rng.percent(40);
-        let fits = |at: &usize| may_be_older || self.folders[*at].version().recovery == recovery;
-        let fitting: Vec<usize> = (0..self.folders.len()).filter(fits).collect();
+        let mut reported = answering
+            .iter()
+            .filter_map(|s| self.stores[*s].reported_tables());
+        let may_be_older = reported.any(|it| it.known.recovery == recovery) && self.rng.percent(40);
+        let fits = |at: &usize| may_be_older || self.dirs[*at].version().recovery == recovery;
+        let fitting: Vec<usize> = (0..self.dirs.len()).filter(fits).collect();
         let at = match self.rng.percent(50) {
             true => fitting.last().copied(),
             false => self.pick(&fitting),
         };
-        self.folders[at.unwrap()].clone()
+        self.dirs[at.unwrap()].clone()
     }
 
-    fn recover(&mut self, folder: &Tables, loss: &Loss) -> Result<Recovered, String> {
-        self.say(format_args!("the folder is of {}", folder.version()));
-        let mut found = Vec::new();
+    fn recover(&mut self, dir: &Tables, loss: &Loss) -> Result<Recovered, String> {
+        self.trace(format_args!("the folder is of {}", dir.version()));
+        let mut inventories = Vec::new();
         for s in loss.answering.iter().copied() {
-            let inventory = self.stores[s].inventory(folder.cluster());
-            let life = shown(self.is_told, &self.stores[s].life);
-            let tables = inventory.tables.as_ref().map(KnownTables::version);
+            let inventory = self.stores[s].inventory(dir.cluster());
+            let life = abbreviate(self.is_verbose, &self.stores[s].life);
+            let tables = inventory.tables.as_ref().map(CachedTables::version);
             let tables = tables.unwrap_or_default();
-            self.say_of(s, format_args!("answers: {life}, with {tables}"));
+            self.trace_store(s, format_args!("answers: {life}, with {tables}"));
             for held in &inventory.copies {
-                self.say(format_args!("    {held:?}"));
+                self.trace(format_args!("    {held:?}"));
             }
-            found.push(inventory);
+            inventories.push(inventory);
         }
-        recover(folder.clone(), &found, MANAGERS, self.now_ms)
+        recover(dir.clone(), &inventories, MANAGERS, self.now_ms)
     }
 
-    /// Most of those that answered reach the new manager.
+    /// Lets most of the stores that responded reach the new manager.
     fn reconnect(&mut self) {
         for s in 0..self.stores.len() {
             let store = &mut self.stores[s];
-            (store.is_cut_off, store.is_deaf) = (false, self.rng.percent(10));
-            if store.is_deaf {
-                self.say_of(s, format_args!("reaches no managers"));
+            (store.is_partitioned, store.lacks_managers) = (false, self.rng.percent(10));
+            if store.lacks_managers {
+                self.trace_store(s, format_args!("reaches no managers"));
             }
-            if self.stores[s].life == Life::Waits && self.rng.percent(80) {
+            if self.stores[s].life == Life::Registering && self.rng.percent(80) {
                 self.start(s);
             }
         }
@@ -175,13 +187,13 @@ impl World {
         let copies = || answers.iter().flat_map(|it| &it.copies);
         let epoch = |shard| loss.remembered.row(shard).map(|row| row.epoch);
         let is_done = |action| report.shards.iter().any(|it| it.action == action);
-        let is_silent = |it: &NodeFound| it.answered == NodeResponse::No;
+        let is_silent = |it: &NodeFound| it.response == NodeResponse::No;
         let mut rows = self.tables().shards().values();
         let situations = [
             ("a second recovery", loss.last.known.recovery > 0),
             (
                 "a folder from before a recovery",
-                loss.folder.known.recovery < loss.last.known.recovery,
+                loss.dir.known.recovery < loss.last.known.recovery,
             ),
             (
                 "two stores of a node answer",
@@ -205,16 +217,19 @@ impl World {
             ),
             (
                 "the folder counts a store as lost that was taken back",
-                !loss.folder.lost.is_subset(&loss.last.lost),
+                !loss.dir.lost.is_subset(&loss.last.lost),
             ),
-            ("a shard stays", is_done(RecoveryAction::Stays)),
+            ("a shard stays", is_done(RecoveryAction::KeepPrimary)),
             ("a shard is placed anew", is_done(RecoveryAction::Placement)),
-            ("a shard awaits a person", is_done(RecoveryAction::Person)),
+            (
+                "a shard awaits a person",
+                is_done(RecoveryAction::OperatorChoice),
+            ),
             ("a shard is unknown", !report.unknown.is_empty()),
             (
                 "an in_sync shard goes on without a store",
                 report.nodes.iter().any(is_silent)
-                    && rows.any(|row| row.is_in_sync() && !row.awaits_a_person()),
+                    && rows.any(|row| row.is_in_sync() && !row.awaits_operator()),
             ),
         ];
         let reached = situations.into_iter().filter(|(_, is)| *is);

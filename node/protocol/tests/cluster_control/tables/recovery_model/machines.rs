@@ -1,15 +1,18 @@
-//! What happens to machines and networks. Each event gives `None` if it does not fit.
+//! Events that affect machines and networks. Each event returns `None` if it does not apply.
+//!
+//! In the model, a machine has one store, and `s` is its index in `World::stores`. A node is a name in the tables, and
+//! gets another store when its machine is replaced.
 
 use super::events::ALL_CHANGES;
 use super::store::{Life, Store, index};
 use super::world::World;
 
 pub const SITES: [&str; 2] = ["eu", "us"];
-/// Their numbers are shown by one digit.
+/// Keeps store numbers to one digit in the trace.
 const STORES_MAX: usize = 9;
 
 impl World {
-    pub fn running(&mut self) -> Option<usize> {
+    pub fn pick_running(&mut self) -> Option<usize> {
         let leads = |world: &World, store: &Store| {
             let mut rows = world.tables().shards().values();
             rows.any(|row| row.primary.is_some() && row.primary == store.process())
@@ -21,18 +24,19 @@ impl World {
     }
 
     pub fn crash(&mut self) -> Option<()> {
-        let s = self.running()?;
+        let s = self.pick_running()?;
         self.stores[s].end_process(Life::Stopped);
-        self.say_of(s, format_args!("crashes"));
+        self.trace_store(s, format_args!("crashes"));
         Some(())
     }
 
-    /// The primary is away until another has taken over.
+    /// Takes a primary down until another replica has taken over.
     pub fn change_primary(&mut self) -> Option<()> {
         let shard = self.pick(&self.shards())?;
         let s = index(self.tables().shard(shard)?.primary?.copy());
         self.stores[s].reaches_managers().then_some(())?;
         self.fail_somehow(s);
+        // Let the leader make all row changes of the failover.
         self.work(ALL_CHANGES);
         if self.rng.percent(70) {
             self.come_back(s);
@@ -46,21 +50,22 @@ impl World {
         Some(())
     }
 
-    pub fn cut_off(&mut self) -> Option<()> {
-        let s = self.running()?;
-        self.stores[s].is_cut_off = true;
-        self.say_of(s, format_args!("is cut off"));
+    pub fn partition_store(&mut self) -> Option<()> {
+        let s = self.pick_running()?;
+        self.stores[s].is_partitioned = true;
+        self.trace_store(s, format_args!("is cut off"));
         Some(())
     }
 
-    pub fn deafen(&mut self) -> Option<()> {
-        let s = self.running()?;
-        self.stores[s].is_deaf = true;
-        self.say_of(s, format_args!("reaches no managers"));
+    pub fn isolate_from_managers(&mut self) -> Option<()> {
+        let s = self.pick_running()?;
+        self.stores[s].lacks_managers = true;
+        self.trace_store(s, format_args!("reaches no managers"));
         Some(())
     }
 
-    /// A machine that was replaced takes its place again only if its successor is down.
+    /// Picks a store that is down or partitioned, and calls `come_back` for it. If the store was replaced, its
+    /// successor is failed first.
     pub fn bring_back(&mut self) -> Option<()> {
         let is_away = |it: &Store| it.process().is_none() || !it.reaches_managers();
         let s = self.pick_store(|_, it| it.life != Life::Gone && is_away(it))?;
@@ -73,88 +78,94 @@ impl World {
         Some(())
     }
 
+    /// Reconnects store `s`, and starts its process if none runs.
     pub fn come_back(&mut self, s: usize) {
         if self.stores[s].life == Life::Gone {
             return;
         }
         if !self.stores[s].reaches_managers() {
-            (self.stores[s].is_cut_off, self.stores[s].is_deaf) = (false, false);
-            self.say_of(s, format_args!("reaches everybody again"));
+            (self.stores[s].is_partitioned, self.stores[s].lacks_managers) = (false, false);
+            self.trace_store(s, format_args!("reaches everybody again"));
         }
-        self.hear();
+        self.process_heartbeats();
         if self.stores[s].process().is_none() {
             self.start(s);
         }
     }
 
-    /// So that the managers take its node for down.
+    /// Crashes or partitions the store, so that the managers consider its node down.
     pub fn fail_somehow(&mut self, s: usize) {
         let store = &mut self.stores[s];
         if store.process().is_some() && store.reaches_managers() {
             let how = self.rng.below(3);
             match how {
                 0 => store.end_process(Life::Stopped),
-                1 => store.is_cut_off = true,
-                _ => store.is_deaf = true,
+                1 => store.is_partitioned = true,
+                _ => store.lacks_managers = true,
             }
             let how = ["crashes", "is cut off", "reaches no managers"][how as usize];
-            self.say_of(s, format_args!("{how}"));
+            self.trace_store(s, format_args!("{how}"));
         }
-        self.hear();
+        self.process_heartbeats();
     }
 
-    fn has_room(&self) -> Option<()> {
+    fn check_store_limit(&self) -> Option<()> {
         (self.stores.len() < STORES_MAX).then_some(())
     }
 
     pub fn join(&mut self) -> Option<()> {
-        self.has_room()?;
+        self.check_store_limit()?;
         let site = SITES[usize::from(self.rng.percent(30))];
         let s = self.add_store(format!("n{}", self.stores.len() + 1), site);
-        self.say_of(s, format_args!("is a new machine in {site}"));
+        self.trace_store(s, format_args!("is a new machine in {site}"));
         self.start(s);
         Some(())
     }
 
-    /// Another machine gets the name of a node. The old one may still run, or take its place again.
+    /// Gives a node's name to another machine. The old machine may still run, or take over again.
     pub fn replace(&mut self) -> Option<()> {
-        self.has_room()?;
+        self.check_store_limit()?;
         let old = self.pick_store(|world, store| {
             let node = store.node.and_then(|node| world.tables().node(node));
             node.is_some_and(|node| node.store == store.id)
         })?;
         self.fail_somehow(old);
         let s = self.add_store(self.stores[old].name.clone(), self.stores[old].site);
-        self.say_of(s, format_args!("is a new machine"));
+        self.trace_store(s, format_args!("is a new machine"));
         self.start(s);
         if self.rng.percent(30) {
             self.work(ALL_CHANGES);
-            self.copy_folder();
-            self.keeps_percent = 0;
+            // The surviving manager directory may name the new store. From here on, no node persists newer tables.
+            self.snapshot_manager_dir();
+            self.persist_percent = 0;
             self.fail_somehow(s);
             self.come_back(old);
         }
         Some(())
     }
 
+    /// Treats a running store as damaged, and restarts its node with an empty store.
     pub fn set_aside(&mut self) -> Option<()> {
-        let old = self.running()?;
-        let s = self.begin_empty(old)?;
-        self.hear();
+        let old = self.pick_running()?;
+        let s = self.reset_store(old)?;
+        self.process_heartbeats();
         self.start(s);
         Some(())
     }
 
-    /// The store is damaged, and its folder gets another.
-    pub fn begin_empty(&mut self, old: usize) -> Option<usize> {
-        self.has_room()?;
+    /// Retires (sets aside) a damaged store, and creates an empty store in its directory. Returns the new store's
+    /// index.
+    pub fn reset_store(&mut self, old: usize) -> Option<usize> {
+        self.check_store_limit()?;
         self.stores[old].end_process(Life::Gone);
         let s = self.add_store(self.stores[old].name.clone(), self.stores[old].site);
-        let [was, new] = self.stores.get_disjoint_mut([old, s]).unwrap();
-        (new.node, new.kept, new.registered) = (was.node, was.kept.clone(), was.registered);
-        (new.is_cut_off, new.is_deaf) = (was.is_cut_off, was.is_deaf);
-        new.is_unheard_of = was.is_unheard_of;
-        self.say_of(old, format_args!("is set aside for store {}", s + 1));
+        let [retired, new] = self.stores.get_disjoint_mut([old, s]).unwrap();
+        (new.node, new.persisted, new.registered) =
+            (retired.node, retired.persisted.clone(), retired.registered);
+        (new.is_partitioned, new.lacks_managers) = (retired.is_partitioned, retired.lacks_managers);
+        // A recovery that could not know of the old store cannot know of the new one.
+        new.is_unknown = retired.is_unknown;
+        self.trace_store(old, format_args!("is set aside for store {}", s + 1));
         Some(s)
     }
 }

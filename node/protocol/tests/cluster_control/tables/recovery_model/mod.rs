@@ -1,14 +1,15 @@
-//! Random histories that end in a recovery of the managers, judged by what really happened.
+//! Random histories that end in a recovery of the managers, checked against what really happened.
 //!
-//! The tables, their commands and `recover` are the product's. Stores (`store`), their copies (`copies`) and the leader (`leader`) are
-//! abstract, so that each node can remember other tables. `events` draws what `machines` and `people` do, `loss` who answers. `demands` says what has to
-//! hold, and `limits` where the manual promises less.
+//! The tables, their commands and `recover` are the real code. Stores (`store`), their replicas (`copies`) and the
+//! leader (`leader`) are models, so that each node can remember different tables. `events` picks machine faults
+//! (`machines`) and operator commands (`people`), and `loss` picks which nodes respond to the recovery. `demands` has
+//! the invariants, and `limits` the exceptions that the manual documents.
 //!
-//! Not drawn: sessions, restores, damaged copies, older feature levels, managers that were set back, clocks that go back, and two
-//! recoveries that know nothing of each other.
+//! Not covered: sessions, restores, corrupt replicas, older feature levels, rolled-back managers, clocks that go back,
+//! and two independent recoveries.
 //!
-//! More seeds with `HISTORIES=200000`, from another one with `HISTORIES_FROM`, one with `HISTORY=seed`. `--nocapture` shows how often each
-//! situation was reached.
+//! `HISTORIES=200000` runs more seeds, `HISTORIES_FROM` sets the first one, and `HISTORY=seed` runs one. `--nocapture`
+//! shows how often each situation was reached.
 
 mod copies;
 mod demands;
@@ -27,7 +28,7 @@ use world::World;
 
 const HISTORIES: u64 = 5_000;
 
-/// Without these the histories would prove little.
+/// The situations that the histories must reach to prove anything.
 const SITUATIONS: &[&str] = &[
     "a second recovery",
     "all stores answer",
@@ -46,10 +47,10 @@ const SITUATIONS: &[&str] = &[
     "an orphan is given back",
 ];
 
-fn history(seed: u64, is_told: bool) -> World {
-    let mut world = World::new(seed, is_told);
-    let lived = catch_unwind(AssertUnwindSafe(|| world.live()));
-    if lived.is_err() {
+fn history(seed: u64, verbose: bool) -> World {
+    let mut world = World::new(seed, verbose);
+    let result = catch_unwind(AssertUnwindSafe(|| world.run_history()));
+    if result.is_err() {
         world.fail("a panic", String::new());
     }
     world

@@ -1,8 +1,9 @@
-//! What people ask of the managers, and the changes of a row that no fault causes. Each event gives `None` if it does not fit.
+//! Operator commands, and row changes that no fault causes. Each event returns `None` if it does not apply.
 
 use super::machines::SITES;
 use super::store::{Store, index};
 use super::world::World;
+use crate::builders::{create_namespace, force_promotion};
 use understudy_proto::ids::*;
 use understudy_protocol::tables::*;
 
@@ -10,21 +11,22 @@ const NAMESPACES_MAX: usize = 3;
 
 impl World {
     pub fn declare_lost(&mut self) -> Option<()> {
-        let is_away = |world: &World, it: &Store| it.copy().is_some_and(|it| !world.is_heard(it));
-        let s = self.pick_store(is_away).or_else(|| self.running())?;
+        let is_away = |world: &World, it: &Store| it.copy().is_some_and(|it| !world.is_alive(it));
+        let s = self.pick_store(is_away).or_else(|| self.pick_running())?;
         self.fail_somehow(s);
         let copy = self.stores[s].copy()?;
         self.run(Command::DeclareStoreLost { copy }).then_some(())?;
-        self.give_up(copy);
+        self.on_store_lost(copy);
         Some(())
     }
 
+    /// Revokes the declaration that a store is lost. If no store is lost, one is declared lost first.
     pub fn take_back(&mut self) -> Option<()> {
         let is_lost =
             |world: &World, it: &Store| it.copy().is_some_and(|it| world.tables().is_lost(it));
         if self.pick_store(is_lost).is_none() {
             self.declare_lost()?;
-            self.copy_folder();
+            self.snapshot_manager_dir();
         }
         let s = self.pick_store(is_lost)?;
         let copy = self.stores[s].copy()?;
@@ -35,13 +37,13 @@ impl World {
     }
 
     pub fn drain(&mut self) -> Option<()> {
-        let s = self.running()?;
+        let s = self.pick_running()?;
         let node = self.stores[s].node?;
         let drain = !self.tables().node(node)?.drain;
         self.run(Command::DrainNode { node, drain }).then_some(())
     }
 
-    /// The tables refuse it while a shard names the node.
+    /// Removes a node. The tables refuse this while a shard names the node.
     pub fn remove(&mut self) -> Option<()> {
         let s = self.pick_store(|_, store| store.node.is_some())?;
         let node = self.stores[s].node?;
@@ -59,20 +61,16 @@ impl World {
             sites: Vec::from_iter(self.rng.percent(12).then(|| SITES[0].to_string())),
             ..NamespaceSettings::default()
         };
-        let command = Command::CreateNamespace {
-            name: name.clone(),
-            shards: 1,
-            settings,
-        };
+        let command = create_namespace(&name, 1, settings);
         self.run(command).then_some(())?;
-        self.demand_new_ids(&name);
+        self.check_new_ids(&name);
         if self.rng.percent(30) {
-            self.copy_folder();
+            self.snapshot_manager_dir();
         }
         Some(())
     }
 
-    /// And `min_in_sync`.
+    /// Returns random values for `copies` and `min_in_sync`.
     fn draw_copies(&mut self) -> (u32, u32) {
         let usual = [(3, 2); 4];
         let others = [(1, 1), (2, 1), (2, 2), (2, 2), (3, 1), (3, 3)];
@@ -96,6 +94,7 @@ impl World {
         Some(())
     }
 
+    /// Changes `copies` and `min_in_sync` of a namespace.
     pub fn alter(&mut self) -> Option<()> {
         let (name, (copies, min)) = (self.namespace()?.name, self.draw_copies());
         let change = NamespaceChange {
@@ -118,12 +117,12 @@ impl World {
             .then_some(())
     }
 
-    /// A shard that is not failing over, and one of its secondaries.
+    /// Picks a shard that is not failing over, and one of its secondaries.
     fn secondary(&mut self) -> Option<(ShardId, ShardRow, CopyId)> {
         let shard = self.pick(&self.shards())?;
         let row = self.tables().shard(shard)?.clone();
         let copy = self.pick(&row.secondaries)?;
-        (row.begun.is_none() && self.is_here(row.primary?.copy())).then_some((shard, row, copy))
+        (row.begun.is_none() && self.is_eligible(row.primary?.copy())).then_some((shard, row, copy))
     }
 
     pub fn hand_over(&mut self) -> Option<()> {
@@ -133,7 +132,7 @@ impl World {
         Some(())
     }
 
-    /// The primary no longer has the records that a secondary lacks.
+    /// Rebuilds a secondary, as if the primary no longer had the records that it lacks.
     pub fn rebuild(&mut self) -> Option<()> {
         let (shard, row, copy) = self.secondary()?;
         row.can_spare(copy).then_some(())?;
@@ -142,7 +141,7 @@ impl World {
         Some(())
     }
 
-    /// Where no failover waits, the candidates fail first.
+    /// Forces a promotion. If no failover is pending, the candidates are failed first.
     pub fn force(&mut self) -> Option<()> {
         let shard = self.pick(&self.shards())?;
         let row = self.tables().shard(shard)?.clone();
@@ -157,24 +156,21 @@ impl World {
         Some(())
     }
 
-    /// A person chooses any copy that the tables allow, and says of the old primary that it is stopped only if it is.
+    /// Lets the operator choose any replica that the tables allow. The operator declares the old primary stopped only
+    /// if it is.
     pub fn choose(&mut self, shard: ShardId) -> Option<()> {
         let row = self.tables().shard(shard)?.clone();
         row.begun?;
         let allowed = |copy: &CopyId| self.tables().check_choice(&row, *copy).is_ok();
-        let here = row.copies().filter(|copy| self.is_here(*copy));
-        let copy = self.pick(&here.filter(allowed).collect::<Vec<_>>())?;
+        let eligible = row.copies().filter(|copy| self.is_eligible(*copy));
+        let copy = self.pick(&eligible.filter(allowed).collect::<Vec<_>>())?;
         let replica = self.store(copy).copies.get(&shard);
         let forced = Forced {
             copy,
             least: replica.map_or(LogPosition::ZERO, |it| it.last()),
             stopped: (row.primary).filter(|it| self.store(it.copy()).process() != Some(*it)),
         };
-        let choice = Command::ForcePromotion {
-            shard,
-            revision: row.revision,
-            forced,
-        };
+        let choice = force_promotion(shard, row.revision, forced);
         self.run(choice).then(|| {
             self.truth.chosen.insert(shard);
         })

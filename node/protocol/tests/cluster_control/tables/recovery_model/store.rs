@@ -1,7 +1,7 @@
-//! One data folder, its process, and what it tells a recovery.
+//! Models one data directory, its process, and the inventory that it reports to a recovery.
 //!
-//! As in the server, a process tells the tables that it follows, or else those of the file `TABLES`. That file is written a while after a
-//! change, or never, and it stays when a damaged store is set aside.
+//! As in the server, a process reports the tables that it follows, or else those in the file `TABLES`. That file is
+//! written some time after a change, or never, and is kept when a damaged store is set aside.
 
 use super::super::registration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,23 +13,24 @@ use understudy_protocol::tables::*;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
     pub position: LogPosition,
-    /// `None`: an epoch start.
+    /// `None` for an epoch-start record.
     pub write: Option<usize>,
 }
 
-/// What a store has of a shard.
+/// A store's state for one shard.
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
     pub promise: Epoch,
-    /// From the first record on, also where a full copy brought only what they led to.
+    /// All records from the first one, even if a full copy transferred only the resulting state.
     pub log: Vec<Record>,
-    /// So many of them came by a full copy.
+    /// The number of records that came by a full copy.
     pub base: usize,
-    /// Of so many it knows that they are committed.
+    /// The number of records that this replica knows to be committed.
     pub committed: usize,
     pub orphans: Vec<Record>,
+    /// Whether a full copy has begun and is not finished.
     pub staging: bool,
-    /// Whose primary this process has followed.
+    /// The epoch of the last primary that this process followed.
     pub followed: Epoch,
 }
 
@@ -38,7 +39,7 @@ impl Replica {
         self.log.last().map_or(LogPosition::ZERO, |it| it.position)
     }
 
-    pub fn is_whole(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         !self.staging || !self.log.is_empty()
     }
 
@@ -50,7 +51,7 @@ impl Replica {
         self.log.iter().any(|it| it.write == Some(write))
     }
 
-    /// In the log, or among the orphans.
+    /// Finds the write in the log or among the orphans.
     pub fn position_of(&self, write: usize) -> Option<LogPosition> {
         let records = self.log.iter().chain(&self.orphans);
         let records = records.filter(|it| it.write == Some(write));
@@ -79,8 +80,8 @@ impl Replica {
 /// The tables at one moment.
 #[derive(Debug)]
 pub struct View {
-    pub known: KnownTables,
-    /// Nodes are not told this.
+    pub known: CachedTables,
+    /// The stores declared lost. Nodes do not receive this set.
     pub lost: BTreeSet<CopyId>,
 }
 
@@ -90,21 +91,21 @@ impl View {
         rows.find(|(id, _)| *id == shard).map(|(_, row)| row)
     }
 
-    /// As the store of a node, in a row, or in an open cut.
+    /// Returns whether the store appears as a node's store, in a shard's row, or in an open cut.
     pub fn names(&self, copy: CopyId) -> bool {
         let (mut nodes, mut rows) = (self.known.nodes.iter(), self.known.shards.iter());
         nodes.any(|node| node.copy() == copy && node.state != NodeState::Removed)
-            || rows.any(|(_, row)| row.names(copy) || row.cut_lists(copy))
+            || rows.any(|(_, row)| row.has_copy(copy) || row.is_in_open_cut(copy))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Life {
     Stopped,
-    /// Started, and no managers have taken its registration.
-    Waits,
-    Runs(ProcessId),
-    /// Set aside or destroyed. The model still knows what it had.
+    /// Started, but not yet registered with the managers.
+    Registering,
+    Running(ProcessId),
+    /// Set aside or destroyed. The model still knows the store's contents.
     Gone,
 }
 
@@ -114,42 +115,43 @@ pub struct Store {
     pub site: &'static str,
     pub node: Option<NodeId>,
     pub life: Life,
-    /// It reaches only the others that are cut off.
-    pub is_cut_off: bool,
-    /// It reaches no managers, though it may reach nodes that do.
-    pub is_deaf: bool,
+    /// The store reaches only other partitioned stores.
+    pub is_partitioned: bool,
+    /// The store reaches no managers, though it may reach nodes that do.
+    pub lacks_managers: bool,
+    /// The tables that the running process has last received.
     pub follows: Option<Rc<View>>,
     /// The file `TABLES`.
-    pub kept: Option<Rc<View>>,
-    /// Of the tables that took its last registration.
+    pub persisted: Option<Rc<View>>,
+    /// The version of the tables that accepted the store's last registration.
     pub registered: TablesVersion,
-    /// A recovery could not know of it.
-    pub is_unheard_of: bool,
+    /// A recovery could not know that this store exists.
+    pub is_unknown: bool,
     pub copies: BTreeMap<ShardId, Replica>,
 }
 
-/// Ids are shown by their first bits.
-const SHOWN_BITS: u32 = 96;
+/// Store ids are displayed by their top bits, so the index is shifted there.
+const INDEX_SHIFT: u32 = 96;
 
-/// Which of the world's stores that is.
+/// Returns the index of the replica's store in `World::stores`.
 pub fn index(copy: CopyId) -> usize {
-    (copy.store.0 >> SHOWN_BITS) as usize - 1
+    (copy.store.0 >> INDEX_SHIFT) as usize - 1
 }
 
 impl Store {
     pub fn new(index: usize, name: String, site: &'static str) -> Store {
         Store {
-            id: StoreId((index as u128 + 1) << SHOWN_BITS),
+            id: StoreId((index as u128 + 1) << INDEX_SHIFT),
             name,
             site,
             node: None,
             life: Life::Stopped,
-            is_cut_off: false,
-            is_deaf: false,
+            is_partitioned: false,
+            lacks_managers: false,
             follows: None,
-            kept: None,
+            persisted: None,
             registered: TablesVersion::default(),
-            is_unheard_of: false,
+            is_unknown: false,
             copies: BTreeMap::new(),
         }
     }
@@ -161,13 +163,13 @@ impl Store {
 
     pub fn process(&self) -> Option<ProcessId> {
         match self.life {
-            Life::Runs(process) => Some(process),
+            Life::Running(process) => Some(process),
             _ => None,
         }
     }
 
     pub fn reaches_managers(&self) -> bool {
-        !self.is_cut_off && !self.is_deaf
+        !self.is_partitioned && !self.lacks_managers
     }
 
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {
@@ -178,7 +180,7 @@ impl Store {
         self.copies.get(&shard).map_or(Epoch::ZERO, |it| it.promise)
     }
 
-    /// The commit point reaches the disk only with the next record.
+    /// Ends the process. The commit point may regress, because it reaches the disk only with the next record.
     pub fn end_process(&mut self, life: Life) {
         (self.life, self.follows) = (life, None);
         for replica in self.copies.values_mut() {
@@ -196,11 +198,11 @@ impl Store {
         }
     }
 
-    pub fn tells(&self) -> Option<&Rc<View>> {
-        self.follows.as_ref().or(self.kept.as_ref())
+    pub fn reported_tables(&self) -> Option<&Rc<View>> {
+        self.follows.as_ref().or(self.persisted.as_ref())
     }
 
-    /// Of a store that is stopped the folder is read.
+    /// Returns the report for a recovery. For a stopped store, the report is read from its directory.
     pub fn inventory(&self, cluster: Option<ClusterId>) -> Inventory {
         let copies = self.copies.iter();
         Inventory {
@@ -210,7 +212,7 @@ impl Store {
             process: self.process(),
             registration: (self.life != Life::Stopped).then(|| self.registration(0)),
             copies: copies.map(|(shard, it)| it.held(*shard)).collect(),
-            tables: self.tells().map(|view| view.known.clone()),
+            tables: self.reported_tables().map(|view| view.known.clone()),
             follows: self.follows.is_some(),
             ..Inventory::default()
         }
@@ -219,6 +221,6 @@ impl Store {
 
 impl std::fmt::Display for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.name, self.id.0 >> SHOWN_BITS)
+        write!(f, "{}/{}", self.name, self.id.0 >> INDEX_SHIFT)
     }
 }

@@ -1,4 +1,5 @@
-//! The managers' tables, the stores, and the truth about both. Here processes start, are heard, and follow the tables.
+//! The state of the model: the managers' tables, the stores and the ground truth. Also models how processes start, send
+//! heartbeats and follow the tables.
 
 use super::super::TablesHarness;
 use super::super::recovery::{NOW, known};
@@ -15,39 +16,40 @@ pub struct World {
     pub rng: Rng,
     pub managers: TablesHarness,
     pub stores: Vec<Store>,
-    /// Copies of a manager's folder, the oldest first.
-    pub folders: Vec<Tables>,
+    /// Snapshots of a manager's directory, oldest first.
+    pub dirs: Vec<Tables>,
     pub truth: Truth,
     pub now_ms: u64,
-    /// A store that has just come, and to which the leader moves primaries to even them out.
+    /// A store that just joined, to which the leader moves primaries to balance them.
     pub newcomer: Option<CopyId>,
-    /// How likely a process writes the tables that it has just followed into its folder.
-    pub keeps_percent: u64,
-    /// The first demand that did not hold.
+    /// The chance that a process persists the tables that it has just received.
+    pub persist_percent: u64,
+    /// The first invariant that was violated.
     pub broken: Option<&'static str>,
+    /// The names of the test situations that this history has reached.
     pub reached: BTreeSet<&'static str>,
-    /// Of the history so far.
+    /// The number of trace lines so far.
     pub lines: usize,
-    pub is_told: bool,
-    /// Of the tables as they are, once somebody has asked for it.
+    pub is_verbose: bool,
+    /// A cached view of the current tables, built on demand.
     view: Option<Rc<View>>,
 }
 
 impl World {
-    pub fn new(seed: u64, is_told: bool) -> World {
+    pub fn new(seed: u64, is_verbose: bool) -> World {
         World {
             rng: Rng(seed),
             managers: TablesHarness::default(),
             stores: Vec::new(),
-            folders: Vec::new(),
+            dirs: Vec::new(),
             truth: Truth::default(),
             now_ms: NOW,
             newcomer: None,
-            keeps_percent: 100,
+            persist_percent: 100,
             broken: None,
             reached: BTreeSet::new(),
             lines: 0,
-            is_told,
+            is_verbose,
             view: None,
         }
     }
@@ -64,19 +66,22 @@ impl World {
         &self.stores[index(copy)]
     }
 
-    /// Gives whether the tables took it.
+    /// Returns whether the tables accepted the command.
     pub fn run(&mut self, command: Command) -> bool {
         let is_done = self.managers.run(command.clone()).is_ok();
         if is_done {
-            self.note(format_args!("{}", shown(self.is_told, &command)));
+            self.trace_change(format_args!("{}", abbreviate(self.is_verbose, &command)));
         }
         is_done
     }
 
-    /// The leader proposes only what fits the row.
+    /// Changes a shard's row. A refusal fails the run, because the leader proposes only valid changes.
     pub fn change(&mut self, shard: ShardId, op: RowOp) {
         let changed = self.managers.change(shard, op.clone());
-        self.note(format_args!("shard {shard}: {}", shown(self.is_told, &op)));
+        self.trace_change(format_args!(
+            "shard {shard}: {}",
+            abbreviate(self.is_verbose, &op)
+        ));
         if let Err(why) = changed {
             self.fail("a refusal", why.to_string());
         }
@@ -88,55 +93,55 @@ impl World {
     }
 
     pub fn start(&mut self, s: usize) {
-        self.stores[s].end_process(Life::Waits);
+        self.stores[s].end_process(Life::Registering);
         if !self.stores[s].reaches_managers() {
-            return self.say_of(s, format_args!("starts, and reaches no managers"));
+            return self.trace_store(s, format_args!("starts, and reaches no managers"));
         }
         let registration = self.stores[s].registration(self.lines);
         let node = self.tables().node_by_name(&registration.name);
         let is_new = node.is_none();
-        let was_the_node = node.is_some_and(|it| it.store == registration.store);
+        let is_same_store = node.is_some_and(|it| it.store == registration.store);
         match self.managers.register_as(registration) {
             Ok(process) => {
                 let registered = self.tables().version();
-                self.say_of(s, format_args!("registers as {process} at {registered}"));
-                self.demand_new_process(process, is_new && self.stores[s].node.is_none());
+                self.trace_store(s, format_args!("registers as {process} at {registered}"));
+                self.check_new_process(process, is_new && self.stores[s].node.is_none());
                 let store = &mut self.stores[s];
-                (store.node, store.life) = (Some(process.node), Life::Runs(process));
-                (store.registered, store.is_unheard_of) = (registered, false);
-                if !was_the_node && self.rng.percent(60) {
+                (store.node, store.life) = (Some(process.node), Life::Running(process));
+                (store.registered, store.is_unknown) = (registered, false);
+                if !is_same_store && self.rng.percent(60) {
                     self.newcomer = Some(process.copy());
                 }
             }
-            Err(why) => self.say_of(s, format_args!("is refused: {why}")),
+            Err(why) => self.trace_store(s, format_args!("is refused: {why}")),
         }
     }
 
-    /// Whether the managers take the heartbeats of that store.
-    pub fn is_heard(&self, copy: CopyId) -> bool {
+    /// Returns whether the managers receive and accept the store's heartbeats.
+    pub fn is_alive(&self, copy: CopyId) -> bool {
         let store = self.store(copy);
         let node = self.tables().node(copy.node);
         let node = node.filter(|node| node.state != NodeState::Removed);
         store.reaches_managers() && node.is_some_and(|node| Some(node.process()) == store.process())
     }
 
-    /// Whether it may get a role.
-    pub fn is_here(&self, copy: CopyId) -> bool {
-        self.is_heard(copy) && !self.tables().is_lost(copy)
+    /// Returns whether the store may be given a role.
+    pub fn is_eligible(&self, copy: CopyId) -> bool {
+        self.is_alive(copy) && !self.tables().is_lost(copy)
     }
 
-    /// The leader notes who is up and who is down. A process that it refuses ends.
-    pub fn hear(&mut self) {
+    /// Lets the leader mark nodes up or down. A process whose heartbeat it refuses exits.
+    pub fn process_heartbeats(&mut self) {
         for s in 0..self.stores.len() {
             let store = &self.stores[s];
-            let is_refused = |process: ProcessId| !self.is_heard(process.copy());
+            let is_refused = |process: ProcessId| !self.is_alive(process.copy());
             if store.reaches_managers() && store.process().is_some_and(is_refused) {
                 self.stores[s].end_process(Life::Stopped);
-                self.say_of(s, format_args!("is superseded, and ends"));
+                self.trace_store(s, format_args!("is superseded, and ends"));
             }
         }
         let change = |row: &NodeRow| {
-            let state = match self.is_heard(row.copy()) {
+            let state = match self.is_alive(row.copy()) {
                 true => row.alive_state(),
                 false => NodeState::Down,
             };
@@ -144,16 +149,16 @@ impl World {
         };
         let changes: Vec<_> = self.tables().nodes().filter_map(change).collect();
         for (node, state) in changes {
-            self.managers.is_in(node, state);
-            self.note(format_args!("node {node} is {state:?}"));
+            self.managers.set_state(node, state);
+            self.trace_change(format_args!("node {node} is {state:?}"));
         }
     }
 
-    /// The process gets the newest tables, if it can.
+    /// Gives the process the newest tables, if it reaches the managers.
     pub fn follow(&mut self, s: usize) {
         if !self.stores[s]
             .copy()
-            .is_some_and(|copy| self.is_heard(copy))
+            .is_some_and(|copy| self.is_alive(copy))
         {
             return;
         }
@@ -163,8 +168,8 @@ impl World {
         }
         let (store, tables) = (&mut self.stores[s], &self.managers.tables);
         store.follows = self.view.clone();
-        if self.rng.percent(self.keeps_percent) {
-            store.kept = self.view.clone();
+        if self.rng.percent(self.persist_percent) {
+            store.persisted = self.view.clone();
         }
         if self.rng.percent(70) {
             let stays = |shard: &ShardId| !tables.shard_is_deleted(*shard);
@@ -191,42 +196,42 @@ impl World {
         self.pick(&fitting)
     }
 
-    pub fn say(&mut self, line: Arguments) {
+    pub fn trace(&mut self, line: Arguments) {
         if self.broken.is_none() {
             self.lines += 1;
-            if self.is_told {
+            if self.is_verbose {
                 println!("{line}");
             }
         }
     }
 
-    pub fn say_of(&mut self, s: usize, line: Arguments) {
-        let store = match self.is_told {
+    pub fn trace_store(&mut self, s: usize, line: Arguments) {
+        let store = match self.is_verbose {
             true => self.stores[s].to_string(),
             false => String::new(),
         };
-        self.say(format_args!("{store} {line}"));
+        self.trace(format_args!("{store} {line}"));
     }
 
-    /// Of a change of the tables.
-    fn note(&mut self, line: Arguments) {
+    /// Traces a change of the tables.
+    fn trace_change(&mut self, line: Arguments) {
         let revision = self.tables().revision();
-        self.say(format_args!("  r{revision} {line}"));
+        self.trace(format_args!("  r{revision} {line}"));
         self.truth.note_minimums(&self.managers.tables);
     }
 
-    pub fn fail(&mut self, demand: &'static str, why: String) {
-        self.say(format_args!("FAILS by {demand}: {why}"));
-        self.broken = self.broken.or(Some(demand));
+    pub fn fail(&mut self, invariant: &'static str, why: String) {
+        self.trace(format_args!("FAILS by {invariant}: {why}"));
+        self.broken = self.broken.or(Some(invariant));
     }
 }
 
-/// With copies as node/store, and processes as node/store#incarnation.
-pub fn shown(is_told: bool, what: &impl std::fmt::Debug) -> String {
-    if !is_told {
+/// Formats a value for the trace, with replicas as node/store and processes as node/store#incarnation.
+pub fn abbreviate(is_verbose: bool, value: &impl std::fmt::Debug) -> String {
+    if !is_verbose {
         return String::new();
     }
-    let mut text = format!("{what:?}");
+    let mut text = format!("{value:?}");
     for (long, short) in [
         ("CopyId { node: NodeId(", "("),
         ("ProcessId { node: NodeId(", "("),

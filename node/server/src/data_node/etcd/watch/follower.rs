@@ -1,4 +1,4 @@
-//! Follows the log for all watches of the node, from primary to primary, as long as there are any.
+//! Follows the log for all watches of the node, across failovers, for as long as there are watches.
 
 use super::changes::Changes;
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
@@ -6,48 +6,49 @@ use futures::StreamExt;
 use std::time::Duration;
 use tokio::time::{Instant, interval, sleep, timeout};
 use tonic::Status;
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{Epoch, LogPosition, ShardId, v1};
 use understudy_protocol::tables::ShardRow;
+use understudy_wire as wire;
 
-/// Before the log is asked for again when its primary went.
-pub const PAUSE: Duration = Duration::from_millis(50);
-/// Without a primary for so long the streams end whose clients asked for that. Nor is one waited for longer that does not answer.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Whether the tables name another primary: one that is cut off does not end its stream.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A follower that nobody needs stays for up to so long: locks watch briefly and often.
-const LINGERS: Duration = Duration::from_secs(5);
-/// Epochs from here on are those after a restore, or a recovery of the managers.
-const RESTORED: u64 = 1 << 32;
+/// The delay before following the log again after losing the primary.
+pub const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The time without a primary after which the streams that require a leader end. This is also the timeout for a
+/// primary's response.
+const NO_PRIMARY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval for checking the tables for a new primary, because a partitioned primary does not end its stream.
+const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// An unused follower is kept for up to this time, because locks watch briefly and often.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Epochs from this one on follow a restore or a recovery of the managers.
+const FIRST_RESTORED_EPOCH: u64 = 1 << 32;
 
 struct Follower {
     server: EtcdServer,
-    /// The last record that was handed out.
-    at: LogPosition,
-    /// When a primary was last known to be there.
-    heard: Instant,
+    /// The position of the last record that was passed to the hub.
+    position: LogPosition,
+    /// The last time at which a primary was known to exist.
+    primary_seen_at: Instant,
 }
 
-/// `after`: where the hub stands.
+/// Spawns the follower, which starts after the hub's position `after`.
 pub fn start(server: EtcdServer, after: LogPosition) {
     tokio::spawn(async move {
         let mut follower = Follower {
             server: server.clone(),
-            at: after,
-            heard: Instant::now(),
+            position: after,
+            primary_seen_at: Instant::now(),
         };
         let unused = async {
             loop {
-                sleep(LINGERS).await;
+                sleep(IDLE_CHECK_INTERVAL).await;
                 if server.hub.end_if_unused() {
                     return;
                 }
             }
         };
         tokio::select! {
-            () = follower.until_broken() => server.hub.tell_broken(),
+            () = follower.run() => server.hub.notify_broken(),
             () = unused => {}
             () = server.node.stop.wait() => {}
         }
@@ -55,7 +56,8 @@ pub fn start(server: EtcdServer, after: LogPosition) {
 }
 
 impl Follower {
-    async fn until_broken(&mut self) {
+    /// Follows successive primaries. Returns when the log no longer continues from the last record.
+    async fn run(&mut self) {
         loop {
             let failure = self.follow_one().await.err();
             let failure = failure.and_then(|status| Failure::from_status(&status));
@@ -64,62 +66,65 @@ impl Follower {
             {
                 return;
             }
-            if self.heard.elapsed() > PATIENCE {
-                self.server.hub.tell_no_primary();
-                self.heard = Instant::now();
+            if self.primary_seen_at.elapsed() > NO_PRIMARY_TIMEOUT {
+                self.server.hub.notify_no_primary();
+                self.primary_seen_at = Instant::now();
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Until there is another primary. It names the last record, so that a log which does not have that one refuses.
+    /// Follows one primary until the epoch changes. The request names the last record, so that a log without that
+    /// record refuses it.
     async fn follow_one(&mut self) -> Result<(), Status> {
         let epoch = self.server.epoch();
-        let asked = v1::FollowRequest {
-            after: Some(wire::log_position(self.at)),
+        let req = v1::FollowRequest {
+            after: Some(wire::log_position(self.position)),
             follow: true,
             ..v1::FollowRequest::default()
         };
-        let itself = self.server.node.access.itself();
-        let Ok(log) = timeout(PATIENCE, self.server.follow(&itself, asked)).await else {
+        let node_identity = self.server.node.access.own_principal();
+        let Ok(log) = timeout(NO_PRIMARY_TIMEOUT, self.server.follow(&node_identity, req)).await
+        else {
             return Ok(());
         };
-        let (mut log, mut look) = (log?, interval(LOOK_EVERY));
+        let (mut log, mut poll) = (log?, interval(EPOCH_POLL_INTERVAL));
         loop {
-            self.heard = Instant::now();
+            self.primary_seen_at = Instant::now();
             tokio::select! {
                 message = log.next() => match message {
-                    Some(message) => self.hand_out(&message?.records),
+                    Some(message) => self.dispatch(&message?.records),
                     None => return Ok(()),
                 },
-                _ = look.tick() => if self.server.epoch() != epoch {
+                _ = poll.tick() => if self.server.epoch() != epoch {
                     return Ok(());
                 },
             }
         }
     }
 
-    fn hand_out(&mut self, records: &[v1::LogRecord]) {
-        for changes in records.iter().map(Changes::of) {
-            self.at = changes.at;
-            self.server.hub.hand_out(changes);
+    fn dispatch(&mut self, records: &[v1::LogRecord]) {
+        for changes in records.iter().map(Changes::from_record) {
+            self.position = changes.position;
+            self.server.hub.dispatch(changes);
         }
     }
 }
 
 impl EtcdServer {
-    fn of_row<T>(&self, read: impl FnOnce(ShardId, &ShardRow) -> T) -> Option<T> {
+    fn with_shard_row<T>(&self, read: impl FnOnce(ShardId, &ShardRow) -> T) -> Option<T> {
         let directory = self.node.directory.read();
         let shard = directory.namespace(NAMESPACE)?.shard(0)?;
         Some(read(shard, directory.shard(shard)?))
     }
 
     fn epoch(&self) -> Option<(ShardId, Epoch)> {
-        self.of_row(|shard, row| (shard, row.epoch))
+        self.with_shard_row(|shard, row| (shard, row.epoch))
     }
 
-    /// Whether clients may have seen revisions that are no more: there was a forced promotion, or a restore.
-    pub(super) fn may_have_gone_back(&self) -> bool {
-        self.of_row(|_, row| row.forced.is_some() || row.epoch.0 >= RESTORED) == Some(true)
+    /// Returns whether clients may have seen revisions that no longer exist, after a forced promotion or a restore.
+    pub(super) fn may_have_rolled_back(&self) -> bool {
+        self.with_shard_row(|_, row| row.forced.is_some() || row.epoch.0 >= FIRST_RESTORED_EPOCH)
+            == Some(true)
     }
 }

@@ -1,6 +1,8 @@
-//! Where a node's follower of the log meets its streams: all watches by their keys, and an inbox for each stream.
+//! The hub between a node's log follower and its watch streams: an index of all watches by key, and an inbox for each
+//! stream.
 //!
-//! Nobody waits here. Each record after the position that `add` gives is in the inbox, or within what `take` says was missed.
+//! No operation of the hub waits. Every matching record after the position that `add` returns is either in the inbox,
+//! or in the range that `take` reports as missed.
 
 use super::changes::Changes;
 use super::index::Index;
@@ -11,15 +13,15 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use understudy_proto::LogPosition;
 
-/// Watches of one node.
+/// The maximum number of watches per node.
 const WATCHES_MAX: usize = 200_000;
-/// Of the records that wait for one stream. A single one may be larger.
+/// The maximum size of the records in one inbox. A single record may be larger.
 const INBOX_BYTES_MAX: usize = 1024 * 1024;
-/// What a record counts for beside its events, and each watch that an event concerns.
+/// The accounted overhead of a record, and of each match between an event and a watch.
 const RECORD_BYTES: usize = 256;
 const MATCH_BYTES: usize = size_of::<(Serial, usize)>();
 
-/// Names a watch or a stream. Unlike the ids that clients see, none is used twice.
+/// The internal id of a watch or stream. Unlike the ids that clients see, a serial is never reused.
 pub type Serial = u64;
 
 #[derive(Debug, Default)]
@@ -27,30 +29,31 @@ pub struct Hub(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Everything up to here was handed out. `None` exactly while there is no follower; then there are no watches.
-    at: Option<LogPosition>,
-    /// Stream and watch.
+    /// The position up to which records were dispatched. `None` exactly while there is no follower, and then there are
+    /// no watches.
+    position: Option<LogPosition>,
+    /// The watched ranges, each with its (stream, watch).
     index: Index<(Serial, Serial)>,
     watches: usize,
     inboxes: HashMap<Serial, Inbox>,
-    last: Serial,
+    last_serial: Serial,
 }
 
 #[derive(Debug, Default)]
 struct Inbox {
     wake: Arc<Notify>,
-    /// The first key of each, by which the index finds it.
+    /// The first key of each watch, which is needed to remove the watch from the index.
     watches: HashMap<Serial, Bytes>,
-    waiting: Vec<Delivery>,
+    deliveries: Vec<Delivery>,
     bytes: usize,
-    /// The position before the first record that came since the last `take`.
+    /// The position before the first record that arrived since the last `take`.
     since: Option<LogPosition>,
-    /// It was full: nothing is in it, and nothing is put in.
-    is_behind: bool,
-    trouble: Option<Trouble>,
+    /// Whether the inbox has overflowed. It then stays empty until the next `take`.
+    overflowed: bool,
+    fault: Option<Fault>,
 }
 
-/// A record, and which watch of the stream each of which events concerns.
+/// A record for one stream, with the (watch, event index) pairs that match.
 #[derive(Debug)]
 pub struct Delivery {
     pub changes: Arc<Changes>,
@@ -58,90 +61,95 @@ pub struct Delivery {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trouble {
+pub enum Fault {
     NoPrimary,
-    /// The log does not go on from what was told. The hub has forgotten all watches.
+    /// The log does not continue from the last dispatched record. The hub has dropped all watches.
     Broken,
 }
 
-/// What came for a stream since it looked last.
+/// The contents of an inbox since the previous `take`.
 #[derive(Debug)]
-pub struct Taken {
+pub struct InboxBatch {
     pub deliveries: Vec<Delivery>,
-    /// The records after this one did not fit, up to `through`.
+    /// If set, the records after this position, up to `through`, were dropped from the inbox.
     pub missed_after: Option<LogPosition>,
-    /// Nothing else up to here concerns the stream.
+    /// The hub's position. No other record up to it affects the stream.
     pub through: Option<LogPosition>,
-    pub trouble: Option<Trouble>,
+    pub fault: Option<Fault>,
 }
 
-/// A watch that the hub took.
+/// A watch that was added to the hub.
 #[derive(Debug)]
-pub struct Added {
+pub struct AddedWatch {
     pub serial: Serial,
-    /// It gets what comes after this.
+    /// The watch receives the records after this position.
     pub after: LogPosition,
-    /// The caller has to start the follower.
+    /// Whether the caller has to start the follower.
     pub is_first: bool,
 }
 
-/// A stream's place at the hub. Its watches end with it.
+/// A stream's registration with the hub. Dropping it removes the stream's watches.
 #[derive(Debug)]
-pub struct Seat {
+pub struct Subscription {
     hub: Arc<Hub>,
     stream: Serial,
     pub wake: Arc<Notify>,
 }
 
 impl Hub {
-    pub fn seat(self: &Arc<Hub>) -> Seat {
+    pub fn subscribe(self: &Arc<Hub>) -> Subscription {
         let (mut state, inbox) = (self.0.lock(), Inbox::default());
-        state.last += 1;
-        let (stream, wake) = (state.last, inbox.wake.clone());
+        state.last_serial += 1;
+        let (stream, wake) = (state.last_serial, inbox.wake.clone());
         state.inboxes.insert(stream, inbox);
         let hub = self.clone();
-        Seat { hub, stream, wake }
+        Subscription { hub, stream, wake }
     }
 
-    /// The next record of the log.
-    pub fn hand_out(&self, changes: Changes) {
+    /// Puts the next record of the log into the inboxes of the streams that it affects.
+    pub fn dispatch(&self, changes: Changes) {
         let changes = Arc::new(changes);
         let mut state = self.0.lock();
         let State {
-            at, index, inboxes, ..
+            position: at,
+            index,
+            inboxes,
+            ..
         } = &mut *state;
-        let before = at.replace(changes.at).expect("there is a follower");
-        let mut concerned: HashMap<Serial, Vec<(Serial, usize)>> = HashMap::new();
+        let previous = at.replace(changes.position).expect("there is a follower");
+        let mut affected: HashMap<Serial, Vec<(Serial, usize)>> = HashMap::new();
         for (event, (key, _)) in changes.events.iter().enumerate() {
             index.find(key, |(stream, watch)| {
-                if !inboxes[&stream].is_behind {
-                    concerned.entry(stream).or_default().push((watch, event));
+                if !inboxes[&stream].overflowed {
+                    affected.entry(stream).or_default().push((watch, event));
                 }
             });
         }
-        for (stream, matches) in concerned {
-            let inbox = inboxes.get_mut(&stream).expect("it has watches");
+        for (stream, matches) in affected {
+            let inbox = inboxes
+                .get_mut(&stream)
+                .expect("a stream with watches has an inbox");
             let changes = changes.clone();
-            inbox.put(Delivery { changes, matches }, before);
+            inbox.put(Delivery { changes, matches }, previous);
         }
     }
 
-    pub fn tell_no_primary(&self) {
+    pub fn notify_no_primary(&self) {
         let mut state = self.0.lock();
         for inbox in state
             .inboxes
             .values_mut()
             .filter(|inbox| !inbox.watches.is_empty())
         {
-            inbox.trouble.get_or_insert(Trouble::NoPrimary);
+            inbox.fault.get_or_insert(Fault::NoPrimary);
             inbox.wake.notify_one();
         }
     }
 
-    /// The follower ends, and all watches with it.
-    pub fn tell_broken(&self) {
+    /// Drops all watches and notifies their streams, because the follower has ended.
+    pub fn notify_broken(&self) {
         let mut state = self.0.lock();
-        (state.at, state.index, state.watches) = (None, Index::default(), 0);
+        (state.position, state.index, state.watches) = (None, Index::default(), 0);
         for inbox in state
             .inboxes
             .values_mut()
@@ -149,31 +157,31 @@ impl Hub {
         {
             *inbox = Inbox {
                 wake: inbox.wake.clone(),
-                trouble: Some(Trouble::Broken),
+                fault: Some(Fault::Broken),
                 ..Inbox::default()
             };
             inbox.wake.notify_one();
         }
     }
 
-    /// True: nobody watches, and the follower has to end.
+    /// Returns `true` if there are no watches. The follower then has to end.
     pub fn end_if_unused(&self) -> bool {
         let mut state = self.0.lock();
         if state.watches == 0 {
-            state.at = None;
+            state.position = None;
         }
-        state.at.is_none()
+        state.position.is_none()
     }
 }
 
 impl Inbox {
-    fn put(&mut self, delivery: Delivery, before: LogPosition) {
-        self.since.get_or_insert(before);
+    fn put(&mut self, delivery: Delivery, previous: LogPosition) {
+        self.since.get_or_insert(previous);
         self.bytes += RECORD_BYTES + delivery.changes.bytes + delivery.matches.len() * MATCH_BYTES;
-        if self.bytes > INBOX_BYTES_MAX && !self.waiting.is_empty() {
-            (self.waiting, self.is_behind) = (Vec::new(), true);
+        if self.bytes > INBOX_BYTES_MAX && !self.deliveries.is_empty() {
+            (self.deliveries, self.overflowed) = (Vec::new(), true);
         } else {
-            self.waiting.push(delivery);
+            self.deliveries.push(delivery);
         }
         self.wake.notify_one();
     }
@@ -183,7 +191,7 @@ impl State {
     fn inbox(&mut self, stream: Serial) -> &mut Inbox {
         self.inboxes
             .get_mut(&stream)
-            .expect("it is there as long as its seat")
+            .expect("an inbox exists as long as its subscription")
     }
 
     fn remove(&mut self, stream: Serial, watch: Serial) {
@@ -194,24 +202,25 @@ impl State {
     }
 }
 
-impl Seat {
-    /// `newest`: where a follower begins if there is none. `None`: the node has as many watches as it may.
-    pub fn add(&self, keys: (Bytes, Bytes), newest: LogPosition) -> Option<Added> {
+impl Subscription {
+    /// Adds a watch. If there is no follower, a new one starts at `newest`. Returns `None` if the node has its maximum
+    /// number of watches.
+    pub fn add(&self, keys: (Bytes, Bytes), newest: LogPosition) -> Option<AddedWatch> {
         let mut state = self.hub.0.lock();
         if state.watches >= WATCHES_MAX {
             return None;
         }
         state.watches += 1;
-        state.last += 1;
-        let serial = state.last;
+        state.last_serial += 1;
+        let serial = state.last_serial;
         state
             .inbox(self.stream)
             .watches
             .insert(serial, keys.0.clone());
         state.index.insert(keys, (self.stream, serial));
-        let is_first = state.at.is_none();
-        let after = *state.at.get_or_insert(newest);
-        Some(Added {
+        let is_first = state.position.is_none();
+        let after = *state.position.get_or_insert(newest);
+        Some(AddedWatch {
             serial,
             after,
             is_first,
@@ -222,23 +231,23 @@ impl Seat {
         self.hub.0.lock().remove(self.stream, watch);
     }
 
-    /// A stream that was behind gets records again from here on.
-    pub fn take(&self) -> Taken {
+    /// Empties the inbox. After an overflow, the inbox receives records again from now on.
+    pub fn take(&self) -> InboxBatch {
         let mut state = self.hub.0.lock();
-        let through = state.at;
+        let through = state.position;
         let inbox = state.inbox(self.stream);
-        let was_behind = std::mem::take(&mut inbox.is_behind);
+        let was_behind = std::mem::take(&mut inbox.overflowed);
         inbox.bytes = 0;
-        Taken {
-            deliveries: std::mem::take(&mut inbox.waiting),
+        InboxBatch {
+            deliveries: std::mem::take(&mut inbox.deliveries),
             missed_after: inbox.since.take().filter(|_| was_behind),
             through,
-            trouble: inbox.trouble.take(),
+            fault: inbox.fault.take(),
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for Subscription {
     fn drop(&mut self) {
         let mut state = self.hub.0.lock();
         let watches: Vec<Serial> = state.inbox(self.stream).watches.keys().copied().collect();
@@ -260,19 +269,25 @@ mod tests {
         LogPosition::new(1, version)
     }
 
-    fn watch(seat: &Seat, key: &'static str) -> Added {
-        seat.add(Keys::One(key.into()).bounds(), at(1)).unwrap()
+    fn watch(subscription: &Subscription, key: &'static str) -> AddedWatch {
+        subscription
+            .add(Keys::One(key.into()).bounds(), at(1))
+            .unwrap()
     }
 
     fn put(hub: &Hub, version: u64, key: &'static str, bytes: usize) {
         let (at, events) = (at(version), vec![(key.into(), Event::default())]);
-        hub.hand_out(Changes { at, events, bytes });
+        hub.dispatch(Changes {
+            position: at,
+            events,
+            bytes,
+        });
     }
 
     #[test]
-    fn a_record_wakes_only_the_streams_that_it_concerns() {
+    fn record_wakes_only_the_streams_that_it_affects() {
         let hub = Arc::new(Hub::default());
-        let (one, other) = (hub.seat(), hub.seat());
+        let (one, other) = (hub.subscribe(), hub.subscribe());
         let (of_a, of_b) = (watch(&one, "a"), watch(&other, "b"));
         assert!(of_a.is_first && !of_b.is_first);
         put(&hub, 2, "a", 1);
@@ -289,9 +304,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_for_a_stream_that_does_not_read_but_where_it_has_to_go_on() {
+    fn overflowed_inbox_keeps_only_the_position_to_resume_from() {
         let hub = Arc::new(Hub::default());
-        let slow = hub.seat();
+        let slow = hub.subscribe();
         watch(&slow, "a");
         put(&hub, 2, "b", 1);
         for version in 3..10 {

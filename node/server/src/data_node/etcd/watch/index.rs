@@ -1,12 +1,13 @@
-//! Finds the ranges that have a key, without looking at the others. A single key is a range of one.
+//! An interval tree, which finds the ranges that contain a key without visiting the others. A single key is a range of
+//! one.
 //!
-//! It is a search tree by the ranges' beginnings, in which each node knows how far the ranges below it reach. Random priorities keep it
-//! shallow whatever clients ask for (a treap).
+//! The tree is ordered by range start, and each node stores the greatest range end in its subtree. Random priorities (a
+//! treap) keep the tree shallow for any input.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// `T` tells ranges apart that begin with the same key.
+/// A set of key ranges. The id `T` distinguishes ranges with the same start.
 #[derive(Debug)]
 pub struct Index<T>(Tree<T>);
 
@@ -17,10 +18,10 @@ struct Node<T> {
     from: Bytes,
     to: Bytes,
     id: T,
-    /// At least that of all nodes below.
+    /// At least the priority of every node below.
     priority: u32,
-    /// The greatest `to` here and below.
-    reach: Bytes,
+    /// The greatest `to` in this subtree.
+    max_to: Bytes,
     left: Tree<T>,
     right: Tree<T>,
 }
@@ -32,12 +33,12 @@ impl<T> Default for Index<T> {
 }
 
 impl<T: Ord + Copy> Index<T> {
-    /// From the first key on, and before the second.
+    /// Inserts the half-open range from `from` to `to`.
     pub fn insert(&mut self, (from, to): (Bytes, Bytes), id: T) {
         let (before, after) = split(self.0.take(), &from, id);
         let node = Box::new(Node {
             from,
-            reach: to.clone(),
+            max_to: to.clone(),
             to,
             id,
             priority: rand::random(),
@@ -51,9 +52,9 @@ impl<T: Ord + Copy> Index<T> {
         remove(&mut self.0, from, id);
     }
 
-    /// Calls `found` for each range that has the key.
-    pub fn find(&self, key: &[u8], mut found: impl FnMut(T)) {
-        find(&self.0, key, &mut found);
+    /// Calls `on_match` for each range that contains the key.
+    pub fn find(&self, key: &[u8], mut on_match: impl FnMut(T)) {
+        find(&self.0, key, &mut on_match);
     }
 }
 
@@ -62,15 +63,15 @@ impl<T: Ord + Copy> Node<T> {
         (&self.from[..], self.id).cmp(&(from, id))
     }
 
-    /// After something below it changed.
-    fn measure(&mut self) {
+    /// Recomputes `max_to` after a child has changed.
+    fn update_max_to(&mut self) {
         let below = self.left.iter().chain(&self.right);
-        let reach = below.map(|node| &node.reach).fold(&self.to, Ord::max);
-        self.reach = reach.clone();
+        let max_to = below.map(|node| &node.max_to).fold(&self.to, Ord::max);
+        self.max_to = max_to.clone();
     }
 }
 
-/// What stands before that place, and the rest.
+/// Splits the tree into the nodes that sort before `(from, id)` and the rest.
 fn split<T: Ord + Copy>(tree: Tree<T>, from: &[u8], id: T) -> (Tree<T>, Tree<T>) {
     let Some(mut node) = tree else {
         return (None, None);
@@ -78,12 +79,12 @@ fn split<T: Ord + Copy>(tree: Tree<T>, from: &[u8], id: T) -> (Tree<T>, Tree<T>)
     if node.order(from, id).is_lt() {
         let (before, after) = split(node.right.take(), from, id);
         node.right = before;
-        node.measure();
+        node.update_max_to();
         (Some(node), after)
     } else {
         let (before, after) = split(node.left.take(), from, id);
         node.left = after;
-        node.measure();
+        node.update_max_to();
         (before, Some(node))
     }
 }
@@ -100,7 +101,7 @@ fn join<T: Ord + Copy>(before: Tree<T>, after: Tree<T>) -> Tree<T> {
             after
         }
     };
-    top.measure();
+    top.update_max_to();
     Some(top)
 }
 
@@ -116,22 +117,22 @@ fn remove<T: Ord + Copy>(tree: &mut Tree<T>, from: &[u8], id: T) {
             return;
         }
     }
-    node.measure();
+    node.update_max_to();
 }
 
-/// Returns how many nodes it looked at.
-fn find<T: Copy>(tree: &Tree<T>, key: &[u8], found: &mut impl FnMut(T)) -> usize {
-    let Some(node) = tree.as_ref().filter(|node| *key < node.reach[..]) else {
+/// Returns the number of nodes visited.
+fn find<T: Copy>(tree: &Tree<T>, key: &[u8], on_match: &mut impl FnMut(T)) -> usize {
+    let Some(node) = tree.as_ref().filter(|node| *key < node.max_to[..]) else {
         return 0;
     };
-    let looked_at = 1 + find(&node.left, key, found);
+    let visited = 1 + find(&node.left, key, on_match);
     if *key < node.from[..] {
-        return looked_at;
+        return visited;
     }
     if *key < node.to[..] {
-        found(node.id);
+        on_match(node.id);
     }
-    looked_at + find(&node.right, key, found)
+    visited + find(&node.right, key, on_match)
 }
 
 #[cfg(test)]
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finds_what_a_look_at_every_range_finds() {
+    fn find_matches_a_linear_search() {
         let (mut index, mut all) = (Index::default(), Vec::new());
         for id in 0..600_u32 {
             let from = id * 37 % 101;
@@ -155,18 +156,18 @@ mod tests {
                 index.remove(&key(from), id);
             }
             all.sort_unstable();
-            let asked = id * 11 % 131;
+            let probe = id * 11 % 131;
             let have = all
                 .iter()
-                .filter(|(from, _, to)| (*from..*to).contains(&asked));
+                .filter(|(from, _, to)| (*from..*to).contains(&probe));
             let mut found = Vec::new();
-            index.find(&key(asked), |id| found.push(id));
+            index.find(&key(probe), |id| found.push(id));
             assert_eq!(found, have.map(|(_, id, _)| *id).collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn among_ten_thousand_ranges_few_are_looked_at() {
+    fn find_visits_few_of_ten_thousand_ranges() {
         let mut index = Index::default();
         index.insert((key(0), key(u32::MAX)), 0);
         for id in 1..=10_000 {
@@ -174,9 +175,9 @@ mod tests {
         }
         for id in 1..=10_000 {
             let mut found = Vec::new();
-            let looked_at = find(&index.0, &key(id * 10 + 1), &mut |id| found.push(id));
+            let visited = find(&index.0, &key(id * 10 + 1), &mut |id| found.push(id));
             assert_eq!(found, [0, id]);
-            assert!(looked_at < 200, "{looked_at}");
+            assert!(visited < 200, "{visited}");
         }
     }
 }

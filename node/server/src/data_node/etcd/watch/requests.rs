@@ -1,11 +1,11 @@
-//! What a client asks on its stream: a watch, the end of one, and progress.
+//! Handles a client's requests on its watch stream: create, cancel and progress.
 
 use super::follower;
 use super::stream::{Step, WatchStream};
-use super::watching::Watching;
-use crate::data_node::etcd::ask::Unanswered;
+use super::watching::WatchState;
+use crate::data_node::etcd::execute::CommandError;
 use crate::data_node::etcd::head::Head;
-use crate::data_node::etcd::permit::reading;
+use crate::data_node::etcd::permit::read_check;
 use crate::data_node::etcd::status::failed;
 use bytes::Bytes;
 use std::time::Duration;
@@ -15,38 +15,38 @@ use understudy_etcd::messages::etcdserverpb::watch_request::RequestUnion;
 use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use understudy_proto::limits::KEY_BYTES_MAX;
 
-/// Watches of one stream.
+/// The maximum number of watches per stream.
 const WATCHES_MAX: usize = 10_000;
-/// The id in answers that are for no watch, or for all.
+/// The watch id in responses that are for no watch, or for all.
 const NO_WATCH: i64 = -1;
-/// For the follower to reach the newest revision, before progress is told as far as it has come.
-const PROGRESS_WAITS: Duration = Duration::from_secs(1);
-const PROGRESS_LOOK: Duration = Duration::from_millis(2);
+/// The maximum wait for the follower to reach the newest revision. After it, the progress so far is reported.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl WatchStream {
-    pub async fn on_request(&mut self, asked: WatchRequest) -> Step {
-        match asked.request_union {
-            Some(RequestUnion::CreateRequest(asked)) => self.on_create(asked).await,
-            Some(RequestUnion::CancelRequest(asked)) => self.on_cancel(asked.watch_id).await,
+    pub async fn on_request(&mut self, req: WatchRequest) -> Step {
+        match req.request_union {
+            Some(RequestUnion::CreateRequest(req)) => self.on_create(req).await,
+            Some(RequestUnion::CancelRequest(req)) => self.on_cancel(req.watch_id).await,
             Some(RequestUnion::ProgressRequest(_)) => self.on_progress().await,
             None => Ok(()),
         }
     }
 
-    async fn on_create(&mut self, mut asked: WatchCreateRequest) -> Step {
-        if asked.key.is_empty() {
+    async fn on_create(&mut self, mut req: WatchCreateRequest) -> Step {
+        if req.key.is_empty() {
             // The smallest key.
-            asked.key = Bytes::from_static(&[0]);
+            req.key = Bytes::from_static(&[0]);
         }
         let head = self.head().await?;
         match self
             .server
-            .permit(&self.asker, head, reading(&asked.key, &asked.range_end))
+            .check_permission(&self.caller, head, read_check(&req.key, &req.range_end))
             .await
         {
             Ok(()) => {}
-            // Clients compare this, too.
-            Err(Unanswered::Refused(why)) => {
+            // etcd clients compare this text, too.
+            Err(CommandError::Refused(why)) => {
                 let why = format!(
                     "rpc error: code = {:?} desc = {}",
                     why.code(),
@@ -54,60 +54,62 @@ impl WatchStream {
                 );
                 return self.refuse(head, &why).await;
             }
-            Err(unanswered) => return Err(unanswered.into()),
+            Err(error) => return Err(error.into()),
         }
-        if let Some(why) = self.why_not(&asked) {
+        if let Some(why) = self.refusal_reason(&req) {
             return self.refuse(head, why).await;
         }
-        let id = match asked.watch_id {
+        let id = match req.watch_id {
             0 => self.free_id(),
             id => id,
         };
-        let mut watch = Watching::new(id, &asked);
-        let Some(added) = self.seat.add(watch.keys.clone(), head.at) else {
+        let mut watch = WatchState::new(id, &req);
+        let Some(added) = self.subscription.add(watch.keys.clone(), head.position) else {
             return self
                 .refuse(
                     head,
-                    "this node has as many watches as one may; ask another",
+                    "this node has its maximum number of watches; use another node",
                 )
                 .await;
         };
         if added.is_first {
             follower::start(self.server.clone(), added.after);
         }
-        // Whoever named no revision begins after the one in the header, also when he comes again.
-        let newest = head.at.max(added.after);
+        // A watch without a start revision begins after the revision in the header, where the client also resumes after
+        // a reconnect.
+        let newest = head.position.max(added.after);
         let next = newest.version.0 as i64 + 1;
         if watch.from <= 0 {
             watch.from = next;
         }
-        let is_of_lost_history = watch.from > next && self.server.may_have_gone_back();
+        // After a rollback, a start revision in the future is one that the client saw before it was lost.
+        let is_rolled_back = watch.from > next && self.server.may_have_rolled_back();
         let is_compacted = watch.from < head.compacted;
         self.serials.insert(id, added.serial);
         self.watches.insert(added.serial, watch);
         let created = WatchResponse {
             header: self.server.header(newest),
             created: true,
-            ..self.answer(id)
+            ..self.empty_response(id)
         };
         self.send(created).await?;
         match () {
-            () if is_of_lost_history => self.cancel(added.serial, next - 1).await,
+            () if is_rolled_back => self.cancel(added.serial, next - 1).await,
             () if is_compacted => self.cancel(added.serial, head.compacted).await,
-            () => self.tell_past(added.serial, added.after).await,
+            () => self.send_history(added.serial, added.after).await,
         }
     }
 
-    /// In etcd's words, where it refuses the same.
-    fn why_not(&self, asked: &WatchCreateRequest) -> Option<&'static str> {
-        let has_end = !matches!(asked.range_end[..], [] | [0]);
-        if has_end && asked.key >= asked.range_end {
+    /// Returns the reason to refuse the watch, in etcd's words if etcd refuses it too.
+    fn refusal_reason(&self, req: &WatchCreateRequest) -> Option<&'static str> {
+        let has_end = !matches!(req.range_end[..], [] | [0]);
+        if has_end && req.key >= req.range_end {
             return Some("mvcc: watcher range is empty");
         }
-        if asked.watch_id != 0 && self.serials.contains_key(&asked.watch_id) {
+        if req.watch_id != 0 && self.serials.contains_key(&req.watch_id) {
             return Some("mvcc: duplicate watch ID provided on the WatchStream");
         }
-        if asked.key.len().max(asked.range_end.len()) > KEY_BYTES_MAX {
+        if req.key.len().max(req.range_end.len()) > KEY_BYTES_MAX {
             return Some("no key has more than 4,096 bytes; watch a shorter one");
         }
         let is_full = self.watches.len() >= WATCHES_MAX;
@@ -116,11 +118,11 @@ impl WatchStream {
 
     async fn refuse(&self, head: Head, why: &str) -> Step {
         let answer = WatchResponse {
-            header: self.server.header(head.at),
+            header: self.server.header(head.position),
             created: true,
             canceled: true,
             cancel_reason: why.to_string(),
-            ..self.answer(NO_WATCH)
+            ..self.empty_response(NO_WATCH)
         };
         self.send(answer).await
     }
@@ -134,40 +136,41 @@ impl WatchStream {
     }
 
     async fn on_cancel(&mut self, id: i64) -> Step {
-        self.tell_news().await?;
+        self.send_pending().await?;
         let Some(serial) = self.serials.get(&id).copied() else {
             return Ok(());
         };
-        self.forget(serial);
+        self.remove_watch(serial);
         let answer = WatchResponse {
             canceled: true,
-            ..self.answer(id)
+            ..self.empty_response(id)
         };
         self.send(answer).await
     }
 
-    /// For all watches. Clients that keep a cache ask until they hear of the newest revision, so that is waited for.
+    /// Reports progress for all watches. Clients with a cache repeat this request until they get the newest revision,
+    /// so the stream waits for that revision.
     async fn on_progress(&mut self) -> Step {
-        let newest = self.head().await?.at;
-        let until = Instant::now() + PROGRESS_WAITS;
+        let newest = self.head().await?.position;
+        let deadline = Instant::now() + PROGRESS_TIMEOUT;
         loop {
-            self.tell_news().await?;
+            self.send_pending().await?;
             if self.watches.is_empty() {
                 return Ok(());
             }
-            if self.at >= newest || Instant::now() >= until {
+            if self.at >= newest || Instant::now() >= deadline {
                 break;
             }
-            sleep(PROGRESS_LOOK).await;
+            sleep(PROGRESS_POLL_INTERVAL).await;
         }
         match self.watches.values().all(|watch| watch.has_begun(self.at)) {
-            true => self.send(self.answer(NO_WATCH)).await,
+            true => self.send(self.empty_response(NO_WATCH)).await,
             false => Ok(()),
         }
     }
 
     async fn head(&self) -> Result<Head, Status> {
-        let head = self.server.head(&self.asker.who).await;
+        let head = self.server.head(&self.caller.identity).await;
         head.map_err(|failure| failed(&failure))
     }
 }

@@ -1,7 +1,8 @@
-//! Begins streams, for clients and for the node's other services, and ends them with their readers or the node.
+//! Starts watch streams, for clients and for the node's other services, and ends them when the reader disconnects or
+//! the node stops.
 
 use super::stream::{Incoming, WatchStream};
-use crate::data_node::etcd::asker::{Asker, asker};
+use crate::data_node::etcd::caller::{EtcdCaller, etcd_caller};
 use crate::data_node::etcd::status::{failed, status};
 use crate::data_node::etcd::{EtcdServer, NAMESPACE};
 use futures::StreamExt;
@@ -15,8 +16,8 @@ use understudy_etcd::messages::etcdserverpb::{WatchCreateRequest, WatchRequest, 
 use understudy_etcd::refusal;
 use understudy_proto::v1;
 
-/// Answers of one stream that wait to be read.
-const ANSWERS_WAITING: usize = 16;
+/// The number of responses that a stream buffers for its reader.
+const RESPONSE_BUFFER: usize = 16;
 
 type WatchOut = BoxStream<'static, Result<WatchResponse, Status>>;
 
@@ -28,29 +29,29 @@ impl Watch for EtcdServer {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<WatchOut>, Status> {
-        let asker = asker(&request)?;
-        let wants_leader = request.metadata().contains_key("hasleader");
+        let caller = etcd_caller(&request)?;
+        let needs_leader = request.metadata().contains_key("hasleader");
         let incoming = Box::pin(request.into_inner());
         Ok(Response::new(
-            self.watch_for(asker, incoming, wants_leader).await?,
+            self.watch_for(caller, incoming, needs_leader).await?,
         ))
     }
 }
 
 impl EtcdServer {
-    /// For a service that waits for something. A watch that is refused is an error.
-    pub async fn watch_these(
+    /// Starts watches for another service of this node. A refused watch becomes an error of the stream.
+    pub async fn start_watches(
         &self,
-        asker: &Asker,
+        caller: &EtcdCaller,
         watches: Vec<WatchCreateRequest>,
     ) -> Result<WatchOut, Status> {
-        let asked = watches.into_iter().map(|watch| {
+        let requests = watches.into_iter().map(|watch| {
             let request_union = Some(RequestUnion::CreateRequest(watch));
             Ok(WatchRequest { request_union })
         });
-        let incoming = Box::pin(futures::stream::iter(asked));
-        let told = self.watch_for(asker.clone(), incoming, false).await?;
-        Ok(Box::pin(told.map(|answer| match answer {
+        let incoming = Box::pin(futures::stream::iter(requests));
+        let responses = self.watch_for(caller.clone(), incoming, false).await?;
+        Ok(Box::pin(responses.map(|answer| match answer {
             Ok(answer) if answer.created && answer.canceled => {
                 Err(Status::unknown(answer.cancel_reason))
             }
@@ -58,35 +59,36 @@ impl EtcdServer {
         })))
     }
 
-    /// What is told to whoever asks for these watches.
+    /// Starts a stream that serves the watch requests in `incoming`, and returns its responses.
     pub async fn watch_for(
         &self,
-        asker: Asker,
+        caller: EtcdCaller,
         incoming: Incoming,
-        wants_leader: bool,
+        needs_leader: bool,
     ) -> Result<WatchOut, Status> {
-        // The follower reads as the node, so the caller's right to the log is asked for here.
+        // The node's shared log reader runs under the node's own identity, so the caller's right to read the log is
+        // checked here.
         let log = v1::FollowRequest {
             namespace: NAMESPACE.to_string(),
             ..v1::FollowRequest::default()
         };
-        asker
-            .who
+        caller
+            .identity
             .check_while_open(log)
             .map_err(|failure| failed(&failure))?;
         self.check_namespace()
             .await
             .map_err(|failure| failed(&failure))?;
-        let (out, answers) = mpsc::channel(ANSWERS_WAITING);
-        let stream = WatchStream::new(self.clone(), asker, out.clone(), wants_leader);
+        let (out, answers) = mpsc::channel(RESPONSE_BUFFER);
+        let stream = WatchStream::new(self.clone(), caller, out.clone(), needs_leader);
         let stop = self.node.stop.clone();
         tokio::spawn(async move {
-            let ended = tokio::select! {
-                ended = stream.run(incoming) => ended,
+            let result = tokio::select! {
+                result = stream.run(incoming) => result,
                 () = stop.wait() => Err(status(refusal::STOPPED)),
                 () = out.closed() => Ok(()),
             };
-            if let Err(why) = ended {
+            if let Err(why) = result {
                 let _ = out.send(Err(why)).await;
             }
         });

@@ -1,11 +1,13 @@
-//! One stream of a client: its watches, and what they are told.
+//! One watch stream of a client: its watches, and the responses to them. The *hub* distributes the log's records to all
+//! streams of the node, and identifies each watch by a *serial*, an internal id that is never reused.
 //!
-//! One task does all that a stream does, a step at a time. So whatever names a revision, such as progress, comes after all events up to it.
+//! A single task does all of a stream's work, one step at a time. So any response that names a revision, such as
+//! progress, comes after all events up to that revision.
 
-use super::hub::{Delivery, Seat, Serial, Trouble};
-use super::watching::Watching;
+use super::hub::{Delivery, Fault, Serial, Subscription};
+use super::watching::WatchState;
 use crate::data_node::etcd::EtcdServer;
-use crate::data_node::etcd::asker::Asker;
+use crate::data_node::etcd::caller::EtcdCaller;
 use crate::data_node::etcd::status::{failed, status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -18,88 +20,89 @@ use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::refusal;
 use understudy_proto::LogPosition;
 
-/// How often a watch hears of progress that asked for it.
-const PROGRESS_EVERY: Duration = Duration::from_secs(60);
+/// The interval between progress notifications, for watches that requested them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub type Incoming = BoxStream<'static, Result<WatchRequest, Status>>;
-/// An error ends the stream, and its client is told.
+/// The result of one step. An error ends the stream and is sent to the client.
 pub type Step = Result<(), Status>;
 
 pub struct WatchStream {
     pub server: EtcdServer,
-    pub asker: Asker,
-    pub seat: Seat,
-    pub watches: BTreeMap<Serial, Watching>,
-    /// The same by the ids that the client knows.
+    pub caller: EtcdCaller,
+    pub subscription: Subscription,
+    pub watches: BTreeMap<Serial, WatchState>,
+    /// The watches' serials by the ids that the client knows.
     pub serials: HashMap<i64, Serial>,
-    /// Everything up to here was told.
+    /// The position up to which all events were sent.
     pub at: LogPosition,
     pub next_id: i64,
     out: mpsc::Sender<Result<WatchResponse, Status>>,
-    wants_leader: bool,
+    /// Whether the client requested that the stream end when there is no primary (etcd's `hasleader`).
+    needs_leader: bool,
 }
 
 impl WatchStream {
     pub fn new(
         server: EtcdServer,
-        asker: Asker,
+        caller: EtcdCaller,
         out: mpsc::Sender<Result<WatchResponse, Status>>,
-        wants_leader: bool,
+        needs_leader: bool,
     ) -> WatchStream {
         WatchStream {
-            seat: server.hub.seat(),
+            subscription: server.hub.subscribe(),
             server,
-            asker,
+            caller,
             watches: BTreeMap::new(),
             serials: HashMap::new(),
             at: LogPosition::ZERO,
             next_id: 0,
             out,
-            wants_leader,
+            needs_leader,
         }
     }
 
-    /// It goes on when nothing more is asked.
+    /// Runs the stream, which continues after the client has stopped sending requests.
     pub async fn run(mut self, incoming: Incoming) -> Step {
         let mut incoming = incoming.chain(futures::stream::pending());
-        let mut progress = tokio::time::interval(PROGRESS_EVERY);
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             tokio::select! {
-                Some(asked) = incoming.next() => self.on_request(asked?).await?,
-                () = self.seat.wake.notified() => self.tell_news().await?,
-                _ = progress.tick() => self.tell_progress().await?,
+                Some(req) = incoming.next() => self.on_request(req?).await?,
+                () = self.subscription.wake.notified() => self.send_pending().await?,
+                _ = progress.tick() => self.send_progress().await?,
             }
         }
     }
 
-    /// Tells all that the hub has handed out by now.
-    pub async fn tell_news(&mut self) -> Step {
-        let taken = self.seat.take();
-        match taken.trouble {
-            Some(Trouble::Broken) => return self.cancel_all().await,
-            Some(Trouble::NoPrimary) if self.wants_leader => {
+    /// Sends all events that the hub has dispatched so far.
+    pub async fn send_pending(&mut self) -> Step {
+        let batch = self.subscription.take();
+        match batch.fault {
+            Some(Fault::Broken) => return self.cancel_all().await,
+            Some(Fault::NoPrimary) if self.needs_leader => {
                 return Err(status(refusal::NO_LEADER));
             }
             _ => {}
         }
-        for delivery in taken.deliveries {
-            self.tell(&[delivery]).await?;
+        for delivery in batch.deliveries {
+            self.send_events(&[delivery]).await?;
         }
-        if let (Some(after), Some(through)) = (taken.missed_after, taken.through) {
-            self.tell_missed(after, through).await?;
+        if let (Some(after), Some(through)) = (batch.missed_after, batch.through) {
+            self.send_missed(after, through).await?;
         }
-        self.at = taken.through.unwrap_or(self.at);
+        self.at = batch.through.unwrap_or(self.at);
         Ok(())
     }
 
-    /// Records, in one answer for each watch that their events concern. One may have ended meanwhile.
-    pub async fn tell(&self, deliveries: &[Delivery]) -> Step {
-        let mut concerned: BTreeMap<Serial, Vec<&Event>> = BTreeMap::new();
+    /// Sends the records' events, in one response per affected watch. Watches that have ended meanwhile are skipped.
+    pub async fn send_events(&self, deliveries: &[Delivery]) -> Step {
+        let mut affected: BTreeMap<Serial, Vec<&Event>> = BTreeMap::new();
         for Delivery { changes, matches } in deliveries {
             for (serial, event) in matches {
                 let watch = self.watches.get(serial);
-                if watch.is_some_and(|watch| watch.from <= changes.at.version.0 as i64) {
-                    concerned
+                if watch.is_some_and(|watch| watch.from <= changes.position.version.0 as i64) {
+                    affected
                         .entry(*serial)
                         .or_default()
                         .push(&changes.events[*event].1);
@@ -108,10 +111,10 @@ impl WatchStream {
         }
         let header = deliveries
             .last()
-            .and_then(|last| self.server.header(last.changes.at));
-        for (serial, events) in concerned {
+            .and_then(|last| self.server.header(last.changes.position));
+        for (serial, events) in affected {
             let watch = &self.watches[&serial];
-            let parts = watch.parts(events.into_iter());
+            let parts = watch.fragments(events.into_iter());
             let mut parts = parts.into_iter().peekable();
             while let Some(events) = parts.next() {
                 let answer = WatchResponse {
@@ -127,19 +130,20 @@ impl WatchStream {
         Ok(())
     }
 
-    async fn tell_progress(&mut self) -> Step {
-        self.tell_news().await?;
+    async fn send_progress(&mut self) -> Step {
+        self.send_pending().await?;
         for watch in self.watches.values() {
             if watch.wants_progress && watch.has_begun(self.at) {
-                self.send(self.answer(watch.id)).await?;
+                self.send(self.empty_response(watch.id)).await?;
             }
         }
         Ok(())
     }
 
-    /// What was told is not the history any more, or what follows is not kept.
+    /// Cancels all watches, because the log no longer continues from the events that were sent: it was rolled back, or
+    /// the following records were trimmed.
     pub async fn cancel_all(&mut self) -> Step {
-        let newest = self.server.newest(&self.asker.who).await;
+        let newest = self.server.newest(&self.caller.identity).await;
         let newest = newest.map_err(|failure| failed(&failure))?;
         while let Some(serial) = self.watches.keys().next().copied() {
             self.cancel(serial, newest.version.0 as i64).await?;
@@ -147,9 +151,10 @@ impl WatchStream {
         Ok(())
     }
 
-    /// `first`: the revision from which one can watch. The header names none, as etcd's does not.
+    /// Cancels a watch as compacted. `first` is the oldest revision that can be watched. The header has no revision, as
+    /// in etcd.
     pub async fn cancel(&mut self, serial: Serial, first: i64) -> Step {
-        let Some(watch_id) = self.forget(serial) else {
+        let Some(watch_id) = self.remove_watch(serial) else {
             return Ok(());
         };
         let answer = WatchResponse {
@@ -163,15 +168,15 @@ impl WatchStream {
         self.send(answer).await
     }
 
-    /// Gives the id that it had.
-    pub fn forget(&mut self, serial: Serial) -> Option<i64> {
+    /// Removes a watch, and returns its client-visible id.
+    pub fn remove_watch(&mut self, serial: Serial) -> Option<i64> {
         let id = self.watches.remove(&serial)?.id;
         self.serials.remove(&id);
-        self.seat.remove(serial);
+        self.subscription.remove(serial);
         Some(id)
     }
 
-    pub fn answer(&self, watch_id: i64) -> WatchResponse {
+    pub fn empty_response(&self, watch_id: i64) -> WatchResponse {
         WatchResponse {
             header: self.server.header(self.at),
             watch_id,
@@ -179,9 +184,9 @@ impl WatchStream {
         }
     }
 
-    /// Waits while the client does not read.
+    /// Sends a response, and waits while the client does not read.
     pub async fn send(&self, answer: WatchResponse) -> Step {
         let sent = self.out.send(Ok(answer)).await;
-        sent.map_err(|_| Status::cancelled("the client went"))
+        sent.map_err(|_| Status::cancelled("the client disconnected"))
     }
 }

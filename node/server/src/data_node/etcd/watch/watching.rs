@@ -1,4 +1,4 @@
-//! One watch: which events it wants, and in which parts.
+//! One watch: its event filters, and how its events are split into fragments.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,62 +9,67 @@ use understudy_etcd::messages::mvccpb::Event;
 use understudy_etcd::messages::mvccpb::event::EventType;
 use understudy_proto::LogPosition;
 
-/// Of the events in one answer, where the client takes them in parts.
+/// The maximum size of the events in one response, if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug)]
-pub struct Watching {
-    /// As its client knows it.
+pub struct WatchState {
+    /// The id that the client knows.
     pub id: i64,
-    /// Of the shard: the first one, and the one after the last.
+    /// The half-open key range, in the shard's encoding.
     pub keys: (Bytes, Bytes),
-    /// The first revision that it is still to be told.
+    /// The first revision that is still to be sent.
     pub from: i64,
     pub wants_progress: bool,
     wants_puts: bool,
     wants_deletions: bool,
     wants_previous: bool,
-    takes_parts: bool,
+    accepts_fragments: bool,
 }
 
-impl Watching {
-    pub fn new(id: i64, asked: &WatchCreateRequest) -> Watching {
-        let (from, to) = Keys::new(&asked.key, &asked.range_end).bounds();
-        let leaves_out = |left_out| asked.filters().any(|filter| filter == left_out);
-        Watching {
+impl WatchState {
+    pub fn new(id: i64, req: &WatchCreateRequest) -> WatchState {
+        let (from, to) = Keys::new(&req.key, &req.range_end).bounds();
+        let excludes = |kind| req.filters().any(|filter| filter == kind);
+        WatchState {
             id,
-            // Copies, or each would keep the buffer of its connection.
+            // The keys are copied, because a slice would keep the connection's whole buffer alive.
             keys: (Bytes::copy_from_slice(&from), Bytes::copy_from_slice(&to)),
-            from: asked.start_revision,
-            wants_progress: asked.progress_notify,
-            wants_puts: !leaves_out(FilterType::Noput),
-            wants_deletions: !leaves_out(FilterType::Nodelete),
-            wants_previous: asked.prev_kv,
-            takes_parts: asked.fragment,
+            from: req.start_revision,
+            wants_progress: req.progress_notify,
+            wants_puts: !excludes(FilterType::Noput),
+            wants_deletions: !excludes(FilterType::Nodelete),
+            wants_previous: req.prev_kv,
+            accepts_fragments: req.fragment,
         }
     }
 
-    /// Whether it may be told of progress up to there. Its client goes on behind that after a break, so it must not begin later.
+    /// Returns whether progress up to `at` may be reported. The client resumes after `at` when it reconnects, so the
+    /// watch must not start later than that.
     pub fn has_begun(&self, at: LogPosition) -> bool {
         self.from <= at.version.0 as i64 + 1
     }
 
-    /// The events of whole revisions as it gets them: in no answer, in one, or in several where that is allowed.
-    pub fn parts<'a>(&self, events: impl Iterator<Item = &'a Event>) -> Vec<Vec<Event>> {
+    /// Filters the events of complete revisions and groups them into responses: none, one, or several if the client
+    /// accepts fragments.
+    pub fn fragments<'a>(&self, events: impl Iterator<Item = &'a Event>) -> Vec<Vec<Event>> {
         let (mut parts, mut left) = (Vec::new(), 0);
-        for event in events.filter_map(|event| self.wanted(event)) {
+        for event in events.filter_map(|event| self.filtered(event)) {
             let bytes = event.encoded_len();
-            if parts.is_empty() || (self.takes_parts && bytes > left) {
+            if parts.is_empty() || (self.accepts_fragments && bytes > left) {
                 parts.push(Vec::new());
                 left = FRAGMENT_BYTES;
             }
             left = left.saturating_sub(bytes);
-            parts.last_mut().expect("one was just put in").push(event);
+            parts
+                .last_mut()
+                .expect("a part was just pushed")
+                .push(event);
         }
         parts
     }
 
-    fn wanted(&self, event: &Event) -> Option<Event> {
+    fn filtered(&self, event: &Event) -> Option<Event> {
         let is_wanted = match event.r#type() {
             EventType::Put => self.wants_puts,
             EventType::Delete => self.wants_deletions,

@@ -1,18 +1,18 @@
-//! What a node tells a distribution's primary for the subscribers that it serves: who takes part in consent, and what they say to open
-//! updates.
+//! Reports this node's subscribers to the distribution's primary: which of them take part in consent, and their answers
+//! to open updates (updates that wait for consent).
 //!
-//! States are told, not events: whoever was not heard is told again, and a primary that forgot somebody hears of him anew. Only that
-//! somebody ended is told until it was heard once.
+//! The reports describe state, not events. An unacknowledged report is repeated, and a subscriber that the primary has
+//! forgotten joins again. Only a subscriber's departure is an event, which is repeated until it is acknowledged once. A
+//! `Word` is one message of a `Tell` call.
 
 use super::reading::StoredCopy;
-use super::tell::tell_primary;
-use crate::distribution::{Feed, Left, Present, Said};
+use super::tell::send_to_primary;
+use crate::distribution::{Departure, Feed, Present, ReceivedAnswer};
 use prost::Message;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
-use understudy_ports::wire;
 use understudy_proto::SubscriberId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{SUBSCRIBERS_MAX, WORDS_PER_CALL_MAX};
@@ -20,126 +20,131 @@ use understudy_proto::scope::Scope;
 use understudy_proto::v1::tell_request::word::Kind;
 use understudy_proto::v1::tell_request::{Join, Renew, Word};
 use understudy_proto::v1::tell_response::Reply;
+use understudy_wire as wire;
 
-/// Those that come at the same time are told together.
-const GATHER: Duration = Duration::from_millis(10);
-/// After so long it is told again to whoever did not hear it, and each time so much later, up to six times as long.
-const AGAIN: Duration = Duration::from_millis(500);
-const AGAIN_TIMES_MAX: u32 = 6;
-/// The same for answers, on which others wait.
-const ANSWERS_AGAIN: Duration = Duration::from_millis(50);
-/// How often subscribers are renewed, at the most and at the least.
-const RENEW: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(20));
-/// Instead of the last of so many renewals all join anew: what another node said of somebody who came from there may have arrived late.
-const RENEWALS: u64 = 10;
-/// Of one call; the largest word has 10 KiB.
+/// The delay that batches changes of the subscriber set into one report.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// The delay before an unacknowledged report is repeated. The delay grows linearly, up to `RETRY_FACTOR_MAX` times this
+/// value.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY_FACTOR_MAX: u32 = 6;
+/// The retry delay for answers to open updates. The delay is short because writers wait for these answers.
+const ANSWER_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The shortest and the longest interval between renewals of the subscribers.
+const RENEW_INTERVAL: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(20));
+/// Every nth renewal is replaced by a new join of all subscribers. If a subscriber moved here from another node, that
+/// node's outdated report may have reached the primary late.
+const REJOIN_EVERY: u64 = 10;
+/// The size limit of one call. The largest single message has 10 KiB.
 const CALL_BYTES: usize = 1024 * 1024;
 
-/// Speaks for the subscribers of a feed.
-pub(super) struct Speaker<'a> {
+/// Reports the subscribers of one feed to the primary.
+pub(super) struct Reporter<'a> {
     pub copy: &'a StoredCopy,
     pub namespace: &'a str,
     pub feed: &'a Feed,
 }
 
-/// What the primary knows.
+/// The subscribers that the primary is known to have registered.
 struct Joined {
-    /// Its subscribers, as it knows them.
+    /// The last acknowledged `Join` message of each subscriber.
     subscribers: HashMap<SubscriberId, Arc<Join>>,
-    /// When they are to be renewed.
+    /// The time of the next renewal.
     renew_at: Instant,
     renewals: u64,
-    /// How many primaries there were before it.
-    primaries: u64,
+    /// The feed's count of primary changes at the last renewal.
+    primary_changes: u64,
 }
 
-/// What came of some words, each with whom or what it is about.
+/// The results of a batch of messages. `T` identifies the subject of each message.
 struct Replies<T> {
     answered: Vec<(T, Reply)>,
-    /// Perhaps nobody heard these.
+    /// Messages that the primary may not have received.
     lost: Vec<T>,
 }
 
-impl Speaker<'_> {
-    /// Until it is dropped.
+impl Reporter<'_> {
+    /// Runs until the future is dropped or the replica cannot be read.
     pub async fn run(&self) -> Result<(), Failure> {
         tokio::select! {
-            never = self.pass_on_answers() => never,
-            never = self.keep_joined() => never,
+            result = self.forward_answers() => result,
+            result = self.keep_joined() => result,
         }
     }
 
-    async fn tell<T>(&self, words: impl IntoIterator<Item = (T, Kind)>) -> Replies<T> {
+    /// Sends the messages to the primary. After a failed call, the remaining messages are not sent and count as lost.
+    async fn report<T>(&self, messages: impl IntoIterator<Item = (T, Kind)>) -> Replies<T> {
         let (mut answered, mut lost) = (Vec::new(), Vec::new());
-        for call in calls(words) {
-            let (about, words): (Vec<T>, Vec<Word>) = call.into_iter().unzip();
+        for call in split_into_calls(messages) {
+            let (subjects, messages): (Vec<T>, Vec<Word>) = call.into_iter().unzip();
             if !lost.is_empty() {
-                lost.extend(about);
+                lost.extend(subjects);
                 continue;
             }
             let (node, shard) = (&self.copy.node, self.copy.shard);
-            match tell_primary(node, shard, self.namespace, words).await {
-                Ok(replies) if replies.len() == about.len() => {
-                    answered.extend(about.into_iter().zip(replies));
+            match send_to_primary(node, shard, self.namespace, messages).await {
+                Ok(replies) if replies.len() == subjects.len() => {
+                    answered.extend(subjects.into_iter().zip(replies));
                 }
-                _ => lost = about,
+                _ => lost = subjects,
             }
         }
         Replies { answered, lost }
     }
 
-    /// Those for whom a relay may not speak: the log has them with more than its scope. They may be others by that name, and are heard when
-    /// the log has forgotten the earlier ones.
-    async fn foreign<'s>(
+    /// Returns the relayed subscribers that their relay may not represent, because the log has them with a scope that
+    /// exceeds the relay's. The log entry may belong to an earlier subscriber with the same id. Reporting resumes once
+    /// that entry is gone.
+    async fn outside_relay_scope<'s>(
         &self,
-        said: impl Iterator<Item = (SubscriberId, Option<&'s Arc<Scope>>)>,
+        subscribers: impl Iterator<Item = (SubscriberId, Option<&'s Arc<Scope>>)>,
     ) -> Result<HashSet<SubscriberId>, Failure> {
-        let relayed = said.filter_map(|(id, relay)| Some((id, relay?.clone())));
+        let relayed = subscribers.filter_map(|(id, relay)| Some((id, relay?.clone())));
         let relayed: Vec<(SubscriberId, Arc<Scope>)> = relayed.collect();
         if relayed.is_empty() {
             return Ok(HashSet::new());
         }
         let ids = relayed.iter().map(|(id, _)| *id).collect();
         let logged = self.copy.scopes_of(ids).await?;
-        let foreign = relayed.into_iter().filter(|(id, relay)| {
+        let excluded = relayed.into_iter().filter(|(id, relay)| {
             let logged = logged.get(id);
             logged.is_some_and(|scope| !relay.covers(scope))
         });
-        Ok(foreign.map(|(id, _)| id).collect())
+        Ok(excluded.map(|(id, _)| id).collect())
     }
 
-    // ---- what they say to open updates
+    // ---- answers to open updates
 
-    async fn pass_on_answers(&self) -> Result<(), Failure> {
+    async fn forward_answers(&self) -> Result<(), Failure> {
         loop {
             let mut answers = self.feed.answers(WORDS_PER_CALL_MAX).await;
-            let whose = |said: &Said| said.answer.subscriber;
+            let subscriber_of = |item: &ReceivedAnswer| item.answer.subscriber;
             let relayed = answers
                 .iter()
-                .map(|said| (whose(said), said.relay.as_ref()));
-            let foreign = self.foreign(relayed).await?;
-            answers.retain(|said| !foreign.contains(&whose(said)));
-            let words = answers.into_iter().map(|said| {
-                let word = wire::answer_word(&said.answer);
-                (said, word)
+                .map(|item| (subscriber_of(item), item.relay.as_ref()));
+            let excluded = self.outside_relay_scope(relayed).await?;
+            answers.retain(|item| !excluded.contains(&subscriber_of(item)));
+            let messages = answers.into_iter().map(|item| {
+                let message = wire::vote_message(&item.answer);
+                (item, message)
             });
-            let Replies { answered, mut lost } = self.tell(words).await;
-            let mut heard = Vec::with_capacity(answered.len());
-            for (said, reply) in answered {
+            let Replies { answered, mut lost } = self.report(messages).await;
+            let mut acked = Vec::with_capacity(answered.len());
+            for (item, reply) in answered {
                 match reply.refused {
-                    None => heard.push(said),
-                    Some(_) => lost.push(said),
+                    None => acked.push(item),
+                    Some(_) => lost.push(item),
                 }
             }
-            self.feed.heard(&heard);
+            self.feed.mark_acked(&acked);
             if !lost.is_empty() {
-                self.feed.put_back(&lost);
-                sleep(ANSWERS_AGAIN).await;
+                self.feed.requeue(&lost);
+                sleep(ANSWER_RETRY_DELAY).await;
             }
         }
     }
 
-    // ---- who is here
+    // ---- joins, renewals and departures
 
     async fn keep_joined(&self) -> Result<(), Failure> {
         let (mut next, mut failures) = (Instant::now(), 0);
@@ -147,85 +152,91 @@ impl Speaker<'_> {
             subscribers: HashMap::new(),
             renew_at: next,
             renewals: 0,
-            primaries: self.feed.primaries(),
+            primary_changes: self.feed.primary_changes(),
         };
         loop {
             tokio::select! {
-                () = self.feed.changed() => sleep(GATHER).await,
+                () = self.feed.changed() => sleep(BATCH_DELAY).await,
                 () = sleep_until(next) => {}
             }
-            let all_left = self.tell_who_left().await?;
-            next = match self.tell_who_is_here(&mut joined).await? && all_left {
+            let leaves_acked = self.report_departures().await?;
+            next = match self.report_present(&mut joined).await? && leaves_acked {
                 true => {
                     failures = 0;
                     joined.renew_at
                 }
                 false => {
-                    failures = AGAIN_TIMES_MAX.min(failures + 1);
-                    Instant::now() + AGAIN * failures
+                    failures = RETRY_FACTOR_MAX.min(failures + 1);
+                    Instant::now() + RETRY_DELAY * failures
                 }
             };
         }
     }
 
-    /// False: somebody was not heard of.
-    async fn tell_who_left(&self) -> Result<bool, Failure> {
-        let left = self.feed.left();
+    /// Reports the subscribers that have left for good. Returns false if a report was not acknowledged.
+    async fn report_departures(&self) -> Result<bool, Failure> {
+        let left = self.feed.departures();
         let relayed = left.iter().map(|left| (left.id, left.relay.as_ref()));
-        let foreign = self.foreign(relayed).await?;
-        let words = left.into_iter().map(|Left { id, .. }| {
-            let word = Kind::Leave(wire::subscriber_id(id));
-            (id, word)
+        let excluded = self.outside_relay_scope(relayed).await?;
+        let messages = left.into_iter().map(|Departure { id, .. }| {
+            let message = Kind::Leave(wire::subscriber_id(id));
+            (id, message)
         });
-        let words = words.filter(|(id, _)| !foreign.contains(id));
-        let told = self.tell(words).await;
-        let mut all_heard = told.lost.is_empty();
-        for (id, reply) in told.answered {
-            match is_noted(&reply) {
-                true => self.feed.heard_of(id),
-                false => all_heard = false,
+        let messages = messages.filter(|(id, _)| !excluded.contains(id));
+        let replies = self.report(messages).await;
+        let mut all_acked = replies.lost.is_empty();
+        for (id, reply) in replies.answered {
+            match is_leave_accepted(&reply) {
+                true => self.feed.ack_departure(id),
+                false => all_acked = false,
             }
         }
-        // Nobody has to hear of these.
-        foreign.into_iter().for_each(|id| self.feed.heard_of(id));
-        Ok(all_heard)
+        // Excluded subscribers need no report.
+        excluded
+            .into_iter()
+            .for_each(|id| self.feed.ack_departure(id));
+        Ok(all_acked)
     }
 
-    /// False: not all are known now.
-    async fn tell_who_is_here(&self, joined: &mut Joined) -> Result<bool, Failure> {
-        // Who is on its way from one place to another may be here twice.
-        let here = self.feed.present().into_iter();
-        let here: HashMap<SubscriberId, Present> = here.map(|it| (it.id, it)).collect();
+    /// Renews and joins the present subscribers. Returns false if the primary does not know all of them afterwards.
+    async fn report_present(&self, joined: &mut Joined) -> Result<bool, Failure> {
+        // A subscriber that is moving between connections may be listed twice.
+        let present_now = self.feed.present().into_iter();
+        let present_now: HashMap<SubscriberId, Present> =
+            present_now.map(|it| (it.id, it)).collect();
         let known = &mut joined.subscribers;
-        known.retain(|id, _| here.contains_key(id));
-        let keep = here.values().map(|present| present.join.keep_ms).min();
-        let keep = Duration::from_millis(keep.unwrap_or(u32::MAX).into());
-        let pause = (keep / 3).clamp(RENEW.0, RENEW.1);
-        let primaries = self.feed.primaries();
-        if Instant::now() >= joined.renew_at || primaries != joined.primaries {
+        known.retain(|id, _| present_now.contains_key(id));
+        let min_keep = present_now
+            .values()
+            .map(|present| present.join.keep_ms)
+            .min();
+        let min_keep = Duration::from_millis(min_keep.unwrap_or(u32::MAX).into());
+        let interval = (min_keep / 3).clamp(RENEW_INTERVAL.0, RENEW_INTERVAL.1);
+        let primaries = self.feed.primary_changes();
+        if Instant::now() >= joined.renew_at || primaries != joined.primary_changes {
             joined.renewals += 1;
-            if joined.renewals.is_multiple_of(RENEWALS) {
+            if joined.renewals.is_multiple_of(REJOIN_EVERY) {
                 known.clear();
             } else if !self.renew(known).await {
                 return Ok(false);
             }
-            joined.renew_at = Instant::now() + pause;
-            joined.primaries = primaries;
+            joined.renew_at = Instant::now() + interval;
+            joined.primary_changes = primaries;
         }
-        joined.renew_at = joined.renew_at.min(Instant::now() + pause);
-        let new = here.into_values();
+        joined.renew_at = joined.renew_at.min(Instant::now() + interval);
+        let new = present_now.into_values();
         let new = new.filter(|present| known.get(&present.id) != Some(&present.join));
         let mut new: Vec<Present> = new.collect();
         let relayed = new.iter().map(|new| (new.id, new.relay.as_ref()));
-        let foreign = self.foreign(relayed).await?;
-        new.retain(|new| !foreign.contains(&new.id));
-        let words = new.into_iter().map(|new| {
-            let word = Kind::Join((*new.join).clone());
-            (new, word)
+        let excluded = self.outside_relay_scope(relayed).await?;
+        new.retain(|new| !excluded.contains(&new.id));
+        let messages = new.into_iter().map(|new| {
+            let message = Kind::Join((*new.join).clone());
+            (new, message)
         });
-        let told = self.tell(words).await;
-        let mut all_known = foreign.is_empty() && told.lost.is_empty();
-        for (new, reply) in told.answered {
+        let replies = self.report(messages).await;
+        let mut all_known = excluded.is_empty() && replies.lost.is_empty();
+        for (new, reply) in replies.answered {
             match reply.since {
                 Some(_) => drop(known.insert(new.id, new.join)),
                 None => all_known = false,
@@ -234,50 +245,52 @@ impl Speaker<'_> {
         Ok(all_known)
     }
 
-    /// Takes those away that are not known any more: they have to join again. False: that was not heard.
+    /// Renews the subscribers, and removes from `known` those that the primary has forgotten, so that they join again.
+    /// Returns false if the renewal was not acknowledged.
     async fn renew(&self, known: &mut HashMap<SubscriberId, Arc<Join>>) -> bool {
         let ids = known.keys().map(|id| wire::subscriber_id(*id));
         let ids: Vec<_> = ids.collect();
-        let words = ids.chunks(SUBSCRIBERS_MAX).map(|ids| {
+        let messages = ids.chunks(SUBSCRIBERS_MAX).map(|ids| {
             let subscriber_ids = ids.to_vec();
             ((), Kind::Renew(Renew { subscriber_ids }))
         });
-        let told = self.tell(words).await;
-        let mut all_heard = told.lost.is_empty();
-        for ((), reply) in &told.answered {
-            all_heard &= reply.refused.is_none();
+        let replies = self.report(messages).await;
+        let mut all_acked = replies.lost.is_empty();
+        for ((), reply) in &replies.answered {
+            all_acked &= reply.refused.is_none();
             let unknown = reply.unknown.iter();
             for id in unknown.filter_map(|id| SubscriberId::from_slice(id)) {
                 known.remove(&id);
             }
         }
-        all_heard
+        all_acked
     }
 }
 
-/// Whether the primary will forget who ended: who is asked at the moment goes when that is over.
-fn is_noted(reply: &Reply) -> bool {
+/// Whether the primary has accepted a departure. A subscriber whose consent is pending is removed once the update is
+/// decided.
+fn is_leave_accepted(reply: &Reply) -> bool {
     let refused = reply.refused.as_ref();
     refused.is_none_or(|why| why.reason == Reason::AwaitsConsent.as_str())
 }
 
-/// As many words in each as one call takes.
-fn calls<T>(words: impl IntoIterator<Item = (T, Kind)>) -> Vec<Vec<(T, Word)>> {
+/// Splits the messages into batches that each fit one call.
+fn split_into_calls<T>(messages: impl IntoIterator<Item = (T, Kind)>) -> Vec<Vec<(T, Word)>> {
     let (mut calls, mut bytes) = (Vec::new(), 0);
-    for (about, kind) in words {
-        let word = Word { kind: Some(kind) };
-        let size = word.encoded_len();
+    for (subject, kind) in messages {
+        let message = Word { kind: Some(kind) };
+        let size = message.encoded_len();
         let last = calls.last_mut().filter(|last: &&mut Vec<_>| {
             last.len() < WORDS_PER_CALL_MAX && bytes + size <= CALL_BYTES
         });
         match last {
             Some(last) => {
                 bytes += size;
-                last.push((about, word));
+                last.push((subject, message));
             }
             None => {
                 bytes = size;
-                calls.push(vec![(about, word)]);
+                calls.push(vec![(subject, message)]);
             }
         }
     }
@@ -291,7 +304,7 @@ mod tests {
     use understudy_proto::v1::StreamFailure;
 
     #[test]
-    fn many_words_go_in_calls_that_each_fit_a_message() {
+    fn messages_are_split_into_calls_within_the_size_limit() {
         let join = |scope_bytes: usize| {
             Kind::Join(Join {
                 scope: vec![vec![b'a'; scope_bytes].into()],
@@ -300,7 +313,7 @@ mod tests {
         };
         let lengths = |scope_bytes, count| {
             let words = (0..count).map(|number| (number, join(scope_bytes)));
-            let calls = calls(words);
+            let calls = split_into_calls(words);
             let order = calls.iter().flatten().map(|(number, _)| *number);
             assert!(order.eq(0..count));
             for call in &calls {
@@ -315,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn who_ended_while_it_is_asked_was_heard() {
+    fn a_leave_during_pending_consent_counts_as_accepted() {
         let refused = |reason: Reason| Reply {
             refused: Some(StreamFailure {
                 reason: reason.as_str().to_string(),
@@ -323,7 +336,10 @@ mod tests {
             }),
             ..Reply::default()
         };
-        assert!(is_noted(&Reply::default()) && is_noted(&refused(Reason::AwaitsConsent)));
-        assert!(!is_noted(&refused(Reason::Overloaded)));
+        assert!(
+            is_leave_accepted(&Reply::default())
+                && is_leave_accepted(&refused(Reason::AwaitsConsent))
+        );
+        assert!(!is_leave_accepted(&refused(Reason::Overloaded)));
     }
 }

@@ -1,11 +1,13 @@
-//! The feeds of a node's subscribers, one for each distribution, and the task that reads the log for each.
+//! The feeds of a node's subscribers, and the task behind each feed. A feed broadcasts the changes of one distribution
+//! to all local subscribers.
 //!
-//! It runs while there is a subscriber, and tells the primary who is here and what they say.
+//! The task runs while the feed has subscribers. It reads the log, and reports the subscribers and their answers to the
+//! primary.
 
-use super::consent::Speaker;
+use super::consent::Reporter;
 use super::reading::StoredCopy;
 use crate::data_node::node::Node;
-use crate::distribution::{Feed, FreshUpTo, Place};
+use crate::distribution::{Feed, FreshUpTo, Membership};
 use crate::shard::{ReadMode, ReadResponder};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -18,31 +20,31 @@ use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::{LogPosition, ShardId};
 use understudy_protocol::shard::ReadLevel;
 
-/// Between two reads of a log that moves all the time.
-const PACE: Duration = Duration::from_millis(2);
-/// How often it is asked how old the copy is, while nothing changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The minimum delay between two reads of a busy log.
+const READ_DELAY: Duration = Duration::from_millis(2);
+/// The interval at which the replica's staleness is checked while the log is idle.
+const IDLE_POLL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Feeds(Mutex<HashMap<ShardId, Arc<Feed>>>);
 
 impl Feeds {
-    /// Among the subscribers of a shard with a copy here. The first one begins its feed.
+    /// Adds a subscriber of a shard that has a local replica. The first subscriber starts the feed.
     pub fn enter(
         self: &Arc<Feeds>,
         node: &Arc<Node>,
         shard: ShardId,
         namespace: &str,
         subscriber: Subscriber,
-    ) -> Result<Place, Failure> {
-        // Held until it has its place: a feed without subscribers ends.
+    ) -> Result<Membership, Failure> {
+        // The lock is held until the subscriber is added, because a feed without subscribers ends.
         let mut feeds = self.0.lock();
-        let known = feeds.get(&shard).filter(|feed| !feed.has_ended());
-        if let Some(feed) = known {
-            return feed.enter(subscriber);
+        let existing = feeds.get(&shard).filter(|feed| !feed.has_ended());
+        if let Some(feed) = existing {
+            return feed.add(subscriber);
         }
         let feed = Arc::new(Feed::default());
-        let place = feed.enter(subscriber)?;
+        let membership = feed.add(subscriber)?;
         feeds.insert(shard, feed.clone());
         let (feeds, namespace) = (self.clone(), namespace.to_string());
         let copy = StoredCopy {
@@ -50,61 +52,61 @@ impl Feeds {
             shard,
         };
         tokio::spawn(async move {
-            let speaker = Speaker {
+            let reporter = Reporter {
                 copy: &copy,
                 namespace: &namespace,
                 feed: &feed,
             };
-            let ended = tokio::select! {
-                ended = read(&copy, &feeds, &feed) => ended,
-                never = speaker.run() => never,
+            let result = tokio::select! {
+                result = follow_log(&copy, &feeds, &feed) => result,
+                result = reporter.run() => result,
             };
-            if let Err(failure) = ended {
+            if let Err(failure) = result {
                 feed.end(failure);
                 remove(&mut feeds.0.lock(), shard, &feed);
             }
         });
-        Ok(place)
+        Ok(membership)
     }
 
-    /// Takes a feed away that nobody needs any more.
-    fn ends(&self, shard: ShardId, feed: &Arc<Feed>) -> bool {
+    /// Removes the feed if it is no longer needed, and returns whether it did.
+    fn remove_if_unused(&self, shard: ShardId, feed: &Arc<Feed>) -> bool {
         let mut feeds = self.0.lock();
-        let ends = feed.is_empty();
-        if ends {
+        let unused = feed.is_empty();
+        if unused {
             remove(&mut feeds, shard, feed);
         }
-        ends
+        unused
     }
 
-    /// Who is subscribed here, and up to where the copy is.
+    /// Returns the local subscribers and the replica's log position.
     pub fn list(&self, shard: ShardId) -> (Vec<Subscriber>, LogPosition) {
         let feed = self.0.lock().get(&shard).cloned();
         feed.map(|feed| feed.list()).unwrap_or_default()
     }
 }
 
-/// Unless another one took its place.
+/// Removes the feed, unless a newer feed has replaced it.
 fn remove(feeds: &mut HashMap<ShardId, Arc<Feed>>, shard: ShardId, feed: &Arc<Feed>) {
-    let known = feeds.get(&shard);
-    if known.is_some_and(|known| Arc::ptr_eq(known, feed)) {
+    let current = feeds.get(&shard);
+    if current.is_some_and(|current| Arc::ptr_eq(current, feed)) {
         feeds.remove(&shard);
     }
 }
 
-/// Reads the log until nobody is subscribed any more, or the copy cannot be read.
-async fn read(copy: &StoredCopy, feeds: &Feeds, feed: &Arc<Feed>) -> Result<(), Failure> {
+/// Reads the log until the feed has no subscribers or the replica cannot be read.
+async fn follow_log(copy: &StoredCopy, feeds: &Feeds, feed: &Arc<Feed>) -> Result<(), Failure> {
     let (node, shard) = (&copy.node, copy.shard);
     let mut views = node.host.follow(shard).await?;
     let mut at = None;
-    while !feeds.ends(shard, feed) {
+    while !feeds.remove_if_unused(shard, feed) {
         views.mark_unchanged();
-        let known = feed.offers();
+        let offers = feed.offers();
         let advance = match at {
-            None => copy.begin(&known).await?,
-            Some(at) => copy.advance(at, &known).await?,
+            None => copy.begin(&offers).await?,
+            Some(at) => copy.advance(at, &offers).await?,
         };
-        feed.stands(standing(node, shard).await?);
+        feed.set_freshness(freshness(node, shard).await?);
         let to = advance.to;
         if at != Some(to) {
             feed.advance(advance);
@@ -113,22 +115,23 @@ async fn read(copy: &StoredCopy, feeds: &Feeds, feed: &Arc<Feed>) -> Result<(), 
             }
             at = Some(to);
         }
-        sleep(PACE).await;
-        if let Ok(Err(_)) = timeout(LOOK_AGAIN, views.changed()).await {
-            let why = "the copy of this node is gone; ask another node";
+        sleep(READ_DELAY).await;
+        if let Ok(Err(_)) = timeout(IDLE_POLL, views.changed()).await {
+            let why = "this node no longer has a copy; try another node";
             return Err(Failure::no(Reason::Starting, why));
         }
     }
     Ok(())
 }
 
-async fn standing(node: &Node, shard: ShardId) -> Result<FreshUpTo, Failure> {
+/// Returns the replica's log position and the time at which the replica was last known to be up to date.
+async fn freshness(node: &Node, shard: ShardId) -> Result<FreshUpTo, Failure> {
     let (reply, answer) = oneshot::channel();
     let level = ReadMode::Now(ReadLevel::Any);
-    let responder = ReadResponder::Call(reply);
+    let responder = ReadResponder::Unary(reply);
     node.host.read(shard, Vec::new(), level, responder);
-    let gone = |_| Failure::no(Reason::Stopping, "this node is stopping; ask another");
-    let answer = answer.await.map_err(gone)??;
+    let stopped = |_| Failure::no(Reason::Stopping, "this node is stopping; ask another");
+    let answer = answer.await.map_err(stopped)??;
     let now = Instant::now();
     let age = answer.age.map(|age| Duration::from_micros(age.0));
     Ok(FreshUpTo {

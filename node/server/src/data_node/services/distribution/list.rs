@@ -1,44 +1,45 @@
-//! Who is subscribed: those connected to any node, and those that only the primary still knows, because it asks them for consent.
+//! Lists a distribution's subscribers: those connected to any node, and disconnected ones that the primary still
+//! requires consent from.
 
 use super::follow::Feeds;
-use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded};
+use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded};
 use bytes::Bytes;
 use std::collections::HashMap;
 use tonic::Request;
-use understudy_ports::access::Who;
-use understudy_ports::wire;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::SUBSCRIBERS_MAX;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::{ListSubscribersRequest, ListSubscribersResponse};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::shard::subscriber_call::KnownSubscriber;
+use understudy_runtime::access::Principal;
+use understudy_wire as wire;
 
-/// Subscribers of a list when the caller does not say.
+/// The default limit on the number of listed subscribers.
 const LISTED_DEFAULT: usize = 1_000;
 
-/// `others`: nodes with copies that are up.
-pub(super) async fn everywhere(
+/// Merges the lists of this node and of `others`, the other nodes that have a replica and are up.
+pub(super) async fn at_all_nodes(
     node: &Node,
-    who: &Who,
+    caller: &Principal,
     feeds: &Feeds,
     shard: ShardId,
     others: Vec<NodeId>,
-    asked: ListSubscribersRequest,
+    query: ListSubscribersRequest,
 ) -> ListSubscribersResponse {
-    let limit = match asked.limit as usize {
+    let limit = match query.limit as usize {
         0 => LISTED_DEFAULT,
         limit => limit.min(SUBSCRIBERS_MAX),
     };
     let mut all = at_this_node(node, feeds, shard).await;
-    let asking = others.into_iter().map(|other| {
-        let request = who.asks(ListSubscribersRequest {
+    let calls = others.into_iter().map(|other| {
+        let request = caller.forwarded(ListSubscribersRequest {
             local_only: true,
-            ..asked.clone()
+            ..query.clone()
         });
-        async move { (other, at(node, other, request).await) }
+        async move { (other, at_other_node(node, other, request).await) }
     });
-    for (other, answer) in futures::future::join_all(asking).await {
+    for (other, answer) in futures::future::join_all(calls).await {
         match answer {
             Ok(answer) => {
                 let newest = wire::to_log_position(answer.newest);
@@ -58,16 +59,17 @@ pub(super) async fn everywhere(
     ListSubscribersResponse { subscribers, ..all }
 }
 
-async fn at(
+async fn at_other_node(
     node: &Node,
     other: NodeId,
-    asked: Request<ListSubscribersRequest>,
+    request: Request<ListSubscribersRequest>,
 ) -> Result<ListSubscribersResponse, Failure> {
     let mut client = node.distribution_client(other)?;
-    forwarded(OTHERS_LIMIT, client.list_subscribers(asked)).await
+    forwarded(OTHER_NODES_TIMEOUT, client.list_subscribers(request)).await
 }
 
-/// Those that are connected here, and at the primary all that it asks, as connected nowhere.
+/// Lists the locally connected subscribers. The primary also lists all subscribers that take part in consent, with node
+/// 0.
 pub(super) async fn at_this_node(
     node: &Node,
     feeds: &Feeds,
@@ -76,7 +78,7 @@ pub(super) async fn at_this_node(
     let (mut subscribers, newest) = feeds.list(shard);
     let report = node.host.distribution(shard).await.ok();
     let known = report.iter().flat_map(|report| &report.subscribers);
-    subscribers.extend(known.map(asked));
+    subscribers.extend(known.map(from_registered));
     ListSubscribersResponse {
         total: subscribers.len() as u32,
         subscribers,
@@ -87,7 +89,7 @@ pub(super) async fn at_this_node(
     }
 }
 
-fn asked(known: &KnownSubscriber) -> Subscriber {
+fn from_registered(known: &KnownSubscriber) -> Subscriber {
     let subscriber = &known.subscriber;
     Subscriber {
         subscriber_id: wire::subscriber_id(known.id),
@@ -99,26 +101,27 @@ fn asked(known: &KnownSubscriber) -> Subscriber {
     }
 }
 
-/// Whoever is connected somewhere is told with that, and since when it is asked.
+/// Merges the primary's entries (node 0) into those of connected subscribers, which gain the position since which they
+/// take part in consent.
 fn merge(subscribers: Vec<Subscriber>) -> Vec<Subscriber> {
-    let (mut connected, asked): (Vec<_>, Vec<_>) = subscribers
+    let (mut connected, registered): (Vec<_>, Vec<_>) = subscribers
         .into_iter()
         .partition(|subscriber| subscriber.node != 0);
-    let asked = asked
+    let registered = registered
         .into_iter()
         .map(|subscriber| (subscriber.subscriber_id.clone(), subscriber));
-    let mut asked: HashMap<Bytes, Subscriber> = asked.collect();
+    let mut registered: HashMap<Bytes, Subscriber> = registered.collect();
     let mut seen = Vec::new();
     for subscriber in &mut connected {
-        if let Some(known) = asked.get(&subscriber.subscriber_id) {
+        if let Some(known) = registered.get(&subscriber.subscriber_id) {
             subscriber.since = known.since;
             seen.push(subscriber.subscriber_id.clone());
         }
     }
     for id in seen {
-        asked.remove(&id);
+        registered.remove(&id);
     }
-    connected.extend(asked.into_values());
+    connected.extend(registered.into_values());
     connected
 }
 
@@ -128,7 +131,7 @@ mod tests {
     use understudy_proto::v1::Pair;
 
     #[test]
-    fn who_is_connected_is_listed_once_and_who_is_only_asked_as_well() {
+    fn merge_drops_registered_duplicates_and_keeps_disconnected_subscribers() {
         let one = |id: u8, node: u64, version: Option<u64>| Subscriber {
             subscriber_id: vec![id; 16].into(),
             node,
@@ -139,7 +142,7 @@ mod tests {
             one(1, 7, None),
             one(1, 0, Some(5)),
             one(2, 0, Some(6)),
-            // A cloned machine is there twice.
+            // A cloned machine is connected twice with the same id.
             one(1, 8, None),
             one(3, 8, None),
         ]);

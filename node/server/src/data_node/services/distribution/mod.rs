@@ -1,8 +1,11 @@
-//! The `Distribution` service of a data node: subscribers of a namespace, served from the copy here.
+//! The `Distribution` service of a data node, which serves a namespace's subscribers from the local replica.
 //!
-//! A node without a copy passes the stream on to one that has one. `follow` reads the log for all subscribers, with `reading`, which makes
-//! messages of what the store has; `crate::distribution` tells them. `consent` speaks for them to the primary, where `tell` hears it.
-//! `list` tells who is there.
+//! A distribution is an `in_sync` namespace with one shard. Its subscribers keep the objects of a scope (a set of key
+//! prefixes), and may have to consent to updates. A node without a replica forwards the stream to a node that has one.
+//!
+//! `follow` reads the log once for all subscribers, `reading` converts stored data to messages, and
+//! `crate::distribution` sends them. `consent` reports the subscribers and their answers to the primary, where `tell`
+//! receives them. `list` lists subscribers.
 
 mod consent;
 mod follow;
@@ -19,13 +22,11 @@ use reading::{ServedCopy, StoredCopy};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::access::{Who, who};
-use understudy_ports::wire::deadline::call_limit;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::SUBSCRIBERS_CATCHING_UP_MAX;
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_server::Distribution;
-use understudy_proto::v1::subscribe_request::{Begin, Kind as Said};
+use understudy_proto::v1::subscribe_request::{Begin, Kind as RequestKind};
 use understudy_proto::v1::subscribe_response::Begun;
 use understudy_proto::v1::{
     ListSubscribersRequest, ListSubscribersResponse, SubscribeRequest, TellRequest, TellResponse,
@@ -34,13 +35,16 @@ use understudy_proto::v1::{
 use understudy_proto::{NodeId, ShardId, SubscriberId};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::tables::{Namespace, NodeState};
+use understudy_runtime::access::{Principal, principal_of};
+use understudy_wire::deadline::call_timeout;
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
 pub struct DistributionServer {
     node: Arc<Node>,
     feeds: Arc<Feeds>,
-    turns: Arc<Semaphore>,
+    /// Limits the number of subscribers that catch up at the same time.
+    catch_up_permits: Arc<Semaphore>,
 }
 
 impl DistributionServer {
@@ -48,68 +52,74 @@ impl DistributionServer {
         DistributionServer {
             node,
             feeds: Arc::default(),
-            turns: Arc::new(Semaphore::new(SUBSCRIBERS_CATCHING_UP_MAX)),
+            catch_up_permits: Arc::new(Semaphore::new(SUBSCRIBERS_CATCHING_UP_MAX)),
         }
     }
 
-    fn begin(
+    /// Adds the subscriber to the shard's feed (the broadcast of its changes), and starts its stream. `held` is the
+    /// state that the subscriber already holds.
+    fn start_stream(
         &self,
         begin: Begin,
         copy: StoredCopy,
-        has: Option<SubscriberState>,
-        said: Streaming<SubscribeRequest>,
+        held: Option<SubscriberState>,
+        incoming: Streaming<SubscribeRequest>,
         begun: Begun,
     ) -> Result<SubscribeOut, Failure> {
-        let (role, scope) = (Role::of(&begin), Scope::new(begin.scope.clone())?);
+        let (role, scope) = (Role::from_begin(&begin), Scope::new(begin.scope.clone())?);
         let (node, shard) = (&self.node, copy.shard);
         let namespace = begin.namespace.clone();
         let subscriber = listed::Subscriber {
             node: node.me.node.0,
-            ..begin::listed(begin, has.as_ref())
+            ..begin::to_entry(begin, held.as_ref())
         };
-        let place = self.feeds.enter(node, shard, &namespace, subscriber)?;
+        let membership = self.feeds.enter(node, shard, &namespace, subscriber)?;
         let subscriber = SubscriberStream {
             source: Arc::new(ServedCopy {
                 copy,
-                feed: place.feed.clone(),
+                feed: membership.feed.clone(),
             }),
-            place,
-            turns: self.turns.clone(),
+            membership,
+            permits: self.catch_up_permits.clone(),
             role,
             scope,
-            has,
+            held,
         };
-        Ok(subscriber.start(begun, said, pending()))
+        Ok(subscriber.start(begun, incoming, pending()))
     }
 
-    /// To a node that has a copy, for as long as the subscriber stays.
-    async fn pass_on(
+    /// Forwards the stream to a node that has a replica, until the subscriber disconnects. Returns `local_failure` if
+    /// there is no such node or the request forbids forwarding.
+    async fn forward(
         &self,
-        who: &Who,
+        caller: &Principal,
         mut begin: Begin,
         shard: ShardId,
-        said: Streaming<SubscribeRequest>,
-        here: Failure,
+        incoming: Streaming<SubscribeRequest>,
+        local_failure: Failure,
     ) -> Result<SubscribeOut, Status> {
-        let here = self.node.with_primary(shard, here);
+        let local_failure = self.node.with_primary(shard, local_failure);
         let others = nodes_with_copies(&self.node, shard);
         let other = others.into_iter().find(|other| *other != self.node.me.node);
         let Some(other) = other.filter(|_| !begin.refuse_forwarding) else {
-            return Err(here.into());
+            return Err(local_failure.into());
         };
         begin.refuse_forwarding = true;
-        let apart = self.node.channels.apart();
-        let mut client = distribution_client(self.node.channel_apart(&apart, other)?);
+        let dedicated = self.node.channels.dedicated();
+        let mut client = distribution_client(self.node.own_channel(&dedicated, other)?);
         let first = SubscribeRequest {
-            kind: Some(Said::Begin(begin)),
+            kind: Some(RequestKind::Begin(begin)),
         };
-        let rest = said.take_while(|message| std::future::ready(message.is_ok()));
+        let rest = incoming.take_while(|message| std::future::ready(message.is_ok()));
         let rest = rest.filter_map(|message| std::future::ready(message.ok()));
-        let said = stream::iter([first]).chain(rest);
-        let stream = client.subscribe(who.asks(said)).await?.into_inner();
-        // Its connection is counted as long as it is read.
+        let incoming = stream::iter([first]).chain(rest);
+        let stream = client
+            .subscribe(caller.forwarded(incoming))
+            .await?
+            .into_inner();
+        // The closure owns `dedicated`, so that the connection counts as in use for as long as the stream lives.
         Ok(Box::pin(stream.inspect(move |_| {
-            let _counted = &apart;
+            let _keep_alive = &dedicated;
         })))
     }
 }
@@ -122,14 +132,14 @@ impl Distribution for DistributionServer {
         &self,
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<SubscribeOut>, Status> {
-        let (who, begin, said) = begin::first(request).await?;
-        let namespace = self.node.new_namespace(&begin.namespace).await?;
+        let (caller, begin, incoming) = begin::receive(request).await?;
+        let namespace = self.node.resolve_namespace(&begin.namespace).await?;
         let shard = shard_of(&namespace)?;
         let cluster_id = self.node.cluster.to_bytes().to_vec();
-        let has = match &begin.has {
+        let held = match &begin.has {
             Some(has) => {
                 let (id, name) = (namespace.id.0, namespace.name.as_str());
-                Some(begin::known(
+                Some(begin::held_state(
                     has,
                     &cluster_id,
                     id,
@@ -140,19 +150,22 @@ impl Distribution for DistributionServer {
             None => None,
         };
         if let Err(failure) = self.node.host.view(shard, ReadLevel::Any).await {
-            let stream = self.pass_on(&who, begin, shard, said, failure).await?;
+            let stream = self
+                .forward(&caller, begin, shard, incoming, failure)
+                .await?;
             return Ok(Response::new(stream));
         }
         let copy = StoredCopy {
             node: self.node.clone(),
             shard,
         };
-        if Role::of(&begin) == Role::Consents
+        if Role::from_begin(&begin) == Role::Consents
             && let Some(id) = SubscriberId::from_slice(&begin.subscriber_id)
             && let Some(scope) = copy.scopes_of(vec![id]).await?.remove(&id)
         {
-            // It takes the place of the one that is asked: whoever could not be that one must not keep it from refusing.
-            who.check(&Begin {
+            // This stream replaces the registered subscriber with the same id, and takes over its right to reject
+            // updates. The caller must therefore also have access to that subscriber's scope.
+            caller.check(&Begin {
                 scope: scope.prefixes().to_vec(),
                 ..begin.clone()
             })?;
@@ -164,7 +177,7 @@ impl Distribution for DistributionServer {
             takes_moves: true,
             ..Begun::default()
         };
-        let stream = self.begin(begin, copy, has, said, begun)?;
+        let stream = self.start_stream(begin, copy, held, incoming, begun)?;
         Ok(Response::new(stream))
     }
 
@@ -172,44 +185,44 @@ impl Distribution for DistributionServer {
         &self,
         request: Request<ListSubscribersRequest>,
     ) -> Result<Response<ListSubscribersResponse>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check(&asked)?;
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check(&request)?;
         let (node, feeds) = (&self.node, &self.feeds);
-        let namespace = node.new_namespace(&asked.namespace).await?;
+        let namespace = node.resolve_namespace(&request.namespace).await?;
         let shard = shard_of(&namespace)?;
-        if asked.local_only {
+        if request.local_only {
             return Ok(Response::new(list::at_this_node(node, feeds, shard).await));
         }
-        // Who followed a node that is down follows another one by now, or nobody.
+        // Nodes that are down are skipped: their subscribers have moved to another node or are disconnected.
         let others = nodes_with_copies(node, shard).into_iter();
         let others = others.filter(|other| *other != node.me.node && is_up(node, *other));
-        let listed = list::everywhere(node, &who, feeds, shard, others.collect(), asked);
+        let listed = list::at_all_nodes(node, &caller, feeds, shard, others.collect(), request);
         Ok(Response::new(listed.await))
     }
 
     async fn tell(&self, request: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
-        let (who, limit) = (who(&request)?, call_limit(&request));
-        let asked = request.into_inner();
-        who.check(&asked)?;
-        let told = tell::run(&self.node, &who, asked, limit).await?;
-        Ok(Response::new(told))
+        let (caller, limit) = (principal_of(&request)?, call_timeout(&request));
+        let request = request.into_inner();
+        caller.check(&request)?;
+        let response = tell::run(&self.node, &caller, request, limit).await?;
+        Ok(Response::new(response))
     }
 }
 
-/// A distribution has one log, which says what everybody has.
+/// Returns the only shard of a distribution. With a single log, one log position describes a subscriber's whole state.
 fn shard_of(namespace: &Namespace) -> Result<ShardId, Failure> {
     let shard = namespace.shard(0).filter(|_| namespace.is_distribution());
     shard.ok_or_else(|| {
         let name = &namespace.name;
         let why = format!(
-            "'{name}' is no distribution: that is an in_sync namespace with one shard (`understudy namespace create NAME --mode in_sync --shards 1`)"
+            "'{name}' is not a distribution, which is an in_sync namespace with one shard (`understudy namespace create NAME --mode in_sync --shards 1`)"
         );
         Failure::no(Reason::NotAllowed, why)
     })
 }
 
-/// Those that are up first.
+/// Returns the nodes of the shard's primary and secondaries. Nodes that are up come first.
 fn nodes_with_copies(node: &Node, shard: ShardId) -> Vec<NodeId> {
     let directory = node.directory.read();
     let Some(row) = directory.shard(shard) else {
@@ -225,8 +238,8 @@ fn nodes_with_copies(node: &Node, shard: ShardId) -> Vec<NodeId> {
 
 fn is_up(node: &Node, other: NodeId) -> bool {
     let directory = node.directory.read();
-    let known = directory.node(other);
-    known.is_some_and(|known| known.state == NodeState::Up)
+    let row = directory.node(other);
+    row.is_some_and(|row| row.state == NodeState::Up)
 }
 
 fn addresses(node: &Node, shard: ShardId, site: &str) -> Vec<String> {

@@ -1,4 +1,7 @@
-//! What subscribers are sent of the store: changes read once for all of them, and for each what it lacks when it comes.
+//! Reads the store for subscribers: new changes once for all of them, and a catch-up for each subscriber that connects.
+//!
+//! An *open update* waits for the subscribers' consent, and is sent to them as an *offer*. A *feed* broadcasts each
+//! step (`Advance`) from one state to the next to all local subscribers.
 
 use crate::data_node::node::{Node, store_failure};
 use crate::distribution::{
@@ -10,7 +13,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use understudy_ports::wire;
 use understudy_proto::failure::Failure;
 use understudy_proto::large_file::{FileHash, LargeFile};
 use understudy_proto::limits::SHARED_UPDATE_BYTES_MAX;
@@ -20,16 +22,17 @@ use understudy_proto::{LogPosition, RequestId, ShardId, SubscriberId};
 use understudy_protocol::consent::{ConsentEvent, OpenUpdate};
 use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::store::StoreError;
-use understudy_store::storage::{self, CatchUp, Database, Has};
+use understudy_store::storage::{self, CatchUp, Database, HeldState};
+use understudy_wire as wire;
 
-/// The copy of a distribution at this node.
+/// This node's replica of a distribution.
 #[derive(Clone)]
 pub(super) struct StoredCopy {
     pub node: Arc<Node>,
     pub shard: ShardId,
 }
 
-/// The same for subscribers. `feed`: knows how old it is.
+/// The replica as a `Source` for subscriber streams. `feed` knows how stale the replica is.
 pub(super) struct ServedCopy {
     pub copy: StoredCopy,
     pub feed: Arc<Feed>,
@@ -39,26 +42,26 @@ impl Source for ServedCopy {
     fn lacking(
         &self,
         scope: &Scope,
-        has: Option<&SubscriberState>,
+        held: Option<&SubscriberState>,
     ) -> mpsc::Receiver<Result<Piece, Failure>> {
-        if has.is_none() && !self.feed.is_fresh() {
-            // It would take an empty copy for an empty namespace.
+        if held.is_none() && !self.feed.is_fresh() {
+            // A new subscriber would mistake a stale, empty replica for an empty namespace.
             let (piece, pieces) = mpsc::channel(1);
             let _ = piece.try_send(Ok(Piece::Behind));
             return pieces;
         }
         let (shard, scope) = (self.copy.shard, scope.clone());
-        let has = has.map(|known| Has {
+        let held = held.map(|known| HeldState {
             at: known.at,
             scope: known.scope.clone(),
         });
-        self.copy.node.stream_store(move |database, take| {
+        self.copy.node.stream_store(move |database, emit| {
             let mut state = Update::default();
-            let mut next = |piece| match told(&mut state, piece) {
-                Some(piece) => take(piece),
+            let mut next = |piece| match to_piece(&mut state, piece) {
+                Some(piece) => emit(piece),
                 None => true,
             };
-            database.catch_up(shard, &scope, has.as_ref(), PART_BYTES, &mut next)
+            database.catch_up(shard, &scope, held.as_ref(), PART_BYTES, &mut next)
         })
     }
 
@@ -70,7 +73,7 @@ impl Source for ServedCopy {
         let (copy, key) = (self.copy.clone(), key.clone());
         let shard = copy.shard;
         Box::pin(async move {
-            copy.read(move |database| database.file_named(shard, &key, hash))
+            copy.read(move |database| database.referenced_file(shard, &key, hash))
                 .await
         })
     }
@@ -89,14 +92,14 @@ impl Source for ServedCopy {
     }
 }
 
-/// `state`: what all its parts have in common.
-fn told(state: &mut Update, piece: CatchUp) -> Option<Piece> {
+/// Converts a piece of a catch-up to its message. `state` holds the fields that all parts of the update share.
+fn to_piece(state: &mut Update, piece: CatchUp) -> Option<Piece> {
     let mut part = state.clone();
     match piece {
         CatchUp::Behind => return Some(Piece::Behind),
         CatchUp::Begins {
             through,
-            whole,
+            is_full: whole,
             cut_off,
         } => {
             *state = Update {
@@ -131,7 +134,8 @@ impl StoredCopy {
         read.map_err(|error| store_failure(&error))
     }
 
-    /// The first step: nothing but what waits for consent. `known`: of what was read before, if the log does not tell what became of it.
+    /// Returns the feed's first step, which holds only the open updates. Offers in `known` that are no longer open are
+    /// reported as not applied, because their outcome is not read from the log.
     pub async fn begin(&self, known: &[Arc<Offer>]) -> Result<Advance, Failure> {
         let shard = self.shard;
         let positions: Vec<LogPosition> = known.iter().map(|offer| offer.opened).collect();
@@ -147,7 +151,7 @@ impl StoredCopy {
         });
         let decided = decided.collect();
         let opened = read.updates.into_iter();
-        let opened = opened.filter_map(|(update, at, open)| Some(offer((update, at), open?)));
+        let opened = opened.filter_map(|(update, at, open)| Some(to_offer((update, at), open?)));
         Ok(Advance {
             from: read.upto,
             to: read.upto,
@@ -158,7 +162,7 @@ impl StoredCopy {
         })
     }
 
-    /// The step from that position to the newest state.
+    /// Returns the step from `from` to the newest state.
     pub async fn advance(
         &self,
         from: LogPosition,
@@ -179,20 +183,20 @@ impl StoredCopy {
             from,
             to: read.upto,
             epoch_starts: read.epoch_starts,
-            changes: Some(changes.into_iter().map(change).collect()),
+            changes: Some(changes.into_iter().map(to_change).collect()),
             ..Advance::default()
         };
         for (at, event) in consent {
             match event {
                 ConsentEvent::Opened(update, open) => {
-                    advance.opened.push(offer((update, at), *open));
+                    advance.opened.push(to_offer((update, at), *open));
                 }
                 ConsentEvent::Decided {
                     update,
                     opened,
                     applied,
                 } => {
-                    // Nobody is offered what is over already.
+                    // An update that is already decided is not offered.
                     advance.opened.retain(|offer| offer.opened != opened);
                     advance.decided.push(Decided {
                         update,
@@ -206,7 +210,7 @@ impl StoredCopy {
         Ok(advance)
     }
 
-    /// The scopes in which the log knows subscribers that take part in consent.
+    /// Returns the scopes that the log has recorded for these consenting subscribers.
     pub async fn scopes_of(
         &self,
         ids: Vec<SubscriberId>,
@@ -218,7 +222,7 @@ impl StoredCopy {
     }
 }
 
-fn change(change: storage::Change) -> Change {
+fn to_change(change: storage::Change) -> Change {
     Change {
         object: change
             .object
@@ -229,8 +233,8 @@ fn change(change: storage::Change) -> Change {
     }
 }
 
-fn offer(name: (RequestId, LogPosition), open: OpenUpdate) -> Arc<Offer> {
-    // The conflict that an update resolves is nothing that a subscriber has.
+fn to_offer(id: (RequestId, LogPosition), open: OpenUpdate) -> Arc<Offer> {
+    // An update may resolve a conflict, whose reserved key subscribers never hold.
     let objects = open
         .objects
         .into_iter()
@@ -240,7 +244,7 @@ fn offer(name: (RequestId, LogPosition), open: OpenUpdate) -> Arc<Offer> {
         (key, object)
     });
     let time = Duration::from_millis(open.consent.time.as_millis());
-    Arc::new(Offer::new(name, time, objects.collect()))
+    Arc::new(Offer::new(id, time, objects.collect()))
 }
 
 #[cfg(test)]
@@ -251,7 +255,7 @@ mod tests {
     use understudy_protocol::record::conflict::conflict_key;
 
     #[test]
-    fn who_wants_all_keys_is_offered_no_conflict() {
+    fn an_offer_omits_conflict_keys_even_for_the_full_scope() {
         let id = RequestId {
             client: ClientId(1),
             sequence: Sequence(1),
@@ -268,7 +272,7 @@ mod tests {
             objects: vec![("x".into(), None), (conflict_key(id, at), None)],
         };
         let all = Scope::new([Bytes::new()]).unwrap();
-        let offered = offer((id, at), open).within(&all).unwrap();
+        let offered = to_offer((id, at), open).within(&all).unwrap();
         assert_eq!(offered.deleted, [Bytes::from("x")]);
     }
 }

@@ -1,14 +1,14 @@
-//! `Tell`: what is said to the primary of a distribution, by nodes for their subscribers, by programs without a stream, and by people.
+//! The `Tell` call, which carries subscriber messages (join, renew, answer, leave, cancel) to a distribution's primary.
+//! Callers are nodes on behalf of their subscribers, programs without a stream, and operators.
 //!
-//! Who may read a scope may speak for who subscribes to it. Nodes have asked whoever spoke to them.
+//! A caller with read access to a scope may act for that scope's subscribers. Nodes are trusted: they have already
+//! authorized their callers.
 
-use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded};
+use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Request;
-use understudy_ports::access::{On, Who};
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::WORDS_PER_CALL_MAX;
 use understudy_proto::scope::Scope;
@@ -18,113 +18,117 @@ use understudy_proto::v1::{TellRequest, TellResponse};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::shard::subscriber_call::{DistributionReport, SubscriberRequest};
 use understudy_protocol::tables::access::Right;
+use understudy_runtime::access::{Principal, Resource};
+use understudy_wire as wire;
 
-/// A word, or why it does not count. The others do.
+/// A valid message, or the reason for its rejection. A rejection does not affect the other messages of the call.
 type Checked = Result<SubscriberRequest, Failure>;
 
-/// `limit`: how long the caller waits.
+/// Handles one call. `limit` is the caller's timeout.
 pub(super) async fn run(
     node: &Node,
-    who: &Who,
-    asked: TellRequest,
+    caller: &Principal,
+    request: TellRequest,
     limit: Duration,
 ) -> Result<TellResponse, Failure> {
-    let count = asked.words.len();
+    let count = request.words.len();
     if count > WORDS_PER_CALL_MAX {
         return Err(Failure::too_large("words", count, WORDS_PER_CALL_MAX));
     }
-    let namespace = node.new_namespace(&asked.namespace).await?;
+    let namespace = node.resolve_namespace(&request.namespace).await?;
     node.check_consent(&namespace)?;
     let shard = namespace.shard(0).expect("a distribution has one shard");
     if count == 0 {
         return Ok(TellResponse::default());
     }
     if let Some(primary) = node.other_primary(shard)
-        && !asked.refuse_forwarding
+        && !request.refuse_forwarding
     {
-        let asked = who.asks(TellRequest {
+        let request = caller.forwarded(TellRequest {
             refuse_forwarding: true,
-            ..asked
+            ..request
         });
-        return tell_at(node, primary, asked, limit).await;
+        return forward_to(node, primary, request, limit).await;
     }
-    let words = asked.words.into_iter().map(wire::to_subscriber_request);
-    let mut words: Vec<Checked> = words.collect();
+    let messages = request.words.into_iter().map(wire::to_subscriber_request);
+    let mut messages: Vec<Checked> = messages.collect();
     let namespace = namespace.name.as_str();
-    let all = On::Keys {
+    let all = Resource::Keys {
         namespace,
         prefix: b"",
     };
-    if !who.is_server() && !who.rights()?.covers(Right::Admin, all) {
+    if !caller.is_server() && !caller.rights()?.covers(Right::Admin, all) {
         let report = node.host.distribution(shard).await?;
-        for word in &mut words {
-            if let Ok(said) = word
-                && let Err(failure) = check(who, namespace, said, &report)
+        for message in &mut messages {
+            if let Ok(parsed) = message
+                && let Err(failure) = authorize(caller, namespace, parsed, &report)
             {
-                *word = Err(failure);
+                *message = Err(failure);
             }
         }
     }
-    let replies = tell_here(node, shard, words, limit).await?;
+    let replies = handle_locally(node, shard, messages, limit).await?;
     Ok(TellResponse { replies })
 }
 
-fn check(
-    who: &Who,
+/// Checks that the caller has the rights that the message needs.
+fn authorize(
+    caller: &Principal,
     namespace: &str,
-    word: &SubscriberRequest,
+    message: &SubscriberRequest,
     report: &DistributionReport,
 ) -> Result<(), Failure> {
-    let keys = |right, prefix: &[u8]| who.may(right, On::Keys { namespace, prefix });
-    let read = |scope: &Scope| {
+    let require =
+        |right, prefix: &[u8]| caller.require(right, Resource::Keys { namespace, prefix });
+    let may_read = |scope: &Scope| {
         let mut prefixes = scope.prefixes().iter();
-        prefixes.try_for_each(|prefix| keys(Right::Read, prefix))
+        prefixes.try_for_each(|prefix| require(Right::Read, prefix))
     };
-    let known = |id| {
+    let find_known = |id| {
         let mut known = report.subscribers.iter();
         known.find(|known| known.id == id)
     };
-    match word {
+    match message {
         SubscriberRequest::Subscribe(id, subscriber) => {
-            read(&subscriber.scope)?;
-            known(*id).map_or(Ok(()), |known| read(&known.subscriber.scope))
+            may_read(&subscriber.scope)?;
+            find_known(*id).map_or(Ok(()), |known| may_read(&known.subscriber.scope))
         }
         SubscriberRequest::Answer(answer) => {
-            let known = known(answer.subscriber);
-            known.map_or(Ok(()), |known| read(&known.subscriber.scope))
+            let known = find_known(answer.subscriber);
+            known.map_or(Ok(()), |known| may_read(&known.subscriber.scope))
         }
-        // Ids are told to nobody who may not read everything.
+        // Subscriber ids are only revealed to callers that may read all keys.
         SubscriberRequest::Renew(_) => Ok(()),
-        SubscriberRequest::Leave(_) => keys(Right::Admin, b""),
+        SubscriberRequest::Leave(_) => require(Right::Admin, b""),
         SubscriberRequest::Cancel(update) => {
             let mut open = report.open.iter();
             let writes = open.find(|open| open.update == *update);
             let mut writes = writes.iter().flat_map(|open| &open.writes);
-            writes.try_for_each(|key| keys(Right::Write, key))
+            writes.try_for_each(|key| require(Right::Write, key))
         }
     }
 }
 
-/// The primary is here, or the answers say that it is not.
-async fn tell_here(
+/// Passes the messages to the local replica. Fails with `NotPrimary` if that replica is not the primary.
+async fn handle_locally(
     node: &Node,
     shard: ShardId,
-    words: Vec<Checked>,
+    messages: Vec<Checked>,
     limit: Duration,
 ) -> Result<Vec<Reply>, Failure> {
-    let telling = words
+    let pending = messages
         .into_iter()
-        .map(|word| async move { node.host.subscriber(shard, word?).await });
-    let late = |_| {
-        let why = "the primary could not record it in time; say it again";
+        .map(|message| async move { node.host.subscriber(shard, message?).await });
+    let timed_out = |_| {
+        let why = "the primary could not record the message in time; retry";
         Failure::unknown(Reason::DeadlinePassed, why)
     };
-    let answers = timeout(limit, join_all(telling)).await.map_err(late)?;
+    let answers = timeout(limit, join_all(pending)).await.map_err(timed_out)?;
     let answers = answers.into_iter();
     let replies = answers.map(|answer| {
         let answer = answer.map_err(|failure| node.with_primary(shard, failure));
         match answer {
-            // Nothing counts: the caller asks elsewhere.
+            // The whole call fails, so that the caller retries at another node.
             Err(failure) if failure.reason == Reason::NotPrimary => Err(failure),
             answer => Ok(wire::reply(answer)),
         }
@@ -132,37 +136,37 @@ async fn tell_here(
     replies.collect()
 }
 
-async fn tell_at(
+async fn forward_to(
     node: &Node,
     primary: NodeId,
-    asked: Request<TellRequest>,
+    request: Request<TellRequest>,
     limit: Duration,
 ) -> Result<TellResponse, Failure> {
     let mut client = node.distribution_client(primary)?;
-    let answer = forwarded(limit, client.tell(asked)).await;
+    let answer = forwarded(limit, client.tell(request)).await;
     answer.map_err(|failure| node.with_address(primary, failure))
 }
 
-/// What this node says itself, wherever the primary is.
-pub(super) async fn tell_primary(
+/// Sends this node's own messages to the primary, which may be local or remote.
+pub(super) async fn send_to_primary(
     node: &Node,
     shard: ShardId,
     namespace: &str,
-    words: Vec<Word>,
+    messages: Vec<Word>,
 ) -> Result<Vec<Reply>, Failure> {
     if node.namespace(namespace)?.shard(0) != Some(shard) {
         let why = format!("another namespace has the name '{namespace}' now");
         return Err(Failure::no(Reason::NamespaceUnknown, why));
     }
     let Some(primary) = node.other_primary(shard) else {
-        let words = words.into_iter().map(wire::to_subscriber_request);
-        return tell_here(node, shard, words.collect(), OTHERS_LIMIT).await;
+        let messages = messages.into_iter().map(wire::to_subscriber_request);
+        return handle_locally(node, shard, messages.collect(), OTHER_NODES_TIMEOUT).await;
     };
-    let asked = Request::new(TellRequest {
+    let request = Request::new(TellRequest {
         namespace: namespace.to_string(),
-        words,
+        words: messages,
         refuse_forwarding: true,
     });
-    let told = tell_at(node, primary, asked, OTHERS_LIMIT).await?;
-    Ok(told.replies)
+    let response = forward_to(node, primary, request, OTHER_NODES_TIMEOUT).await?;
+    Ok(response.replies)
 }

@@ -1,48 +1,50 @@
-//! When the messages of a stream would have arrived, had nothing held them: from then on their deadlines count.
+//! Estimates when a stream's messages would have arrived without network delay. Their deadlines count from that time.
 //!
-//! A network that breaks off keeps what was sent before, and brings it when it heals, long after the sender gave it up. Each
-//! message says how long after the stream's beginning it was sent, on its sender's clock. What took longer than others did was
-//! held. Only lengths are compared: the clocks need not agree, but run alike.
+//! A partitioned network buffers sent data and delivers it after healing, long after the sender has timed out. Each
+//! message carries its send time as an offset from the start of the stream, on the sender's clock. A message that took
+//! longer than the others was delayed. Only durations are compared, so the clocks need the same rate but not the same
+//! time.
 
 use understudy_protocol::time::{Duration, Instant};
 
-/// The ways of messages differ by so much anyhow.
-const TREMBLE: Duration = Duration::from_millis(100);
-/// How far two clocks drift apart, in parts of the time that passes.
-const DRIFT_PART: u64 = 1_000;
+/// The normal variation of transit times, which does not count as delay.
+const JITTER: Duration = Duration::from_millis(100);
+/// Two clocks drift apart by at most the elapsed time divided by this number.
+const DRIFT_DIVISOR: u64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct Arrivals {
-    /// On our clock: when a message without delay would have been sent at the stream's beginning.
-    began: Instant,
-    /// When that was last set right.
-    seen: Instant,
+    /// The local time at which an undelayed message with send offset 0 would have arrived.
+    baseline: Instant,
+    /// The time of the last adjustment of `baseline`.
+    adjusted_at: Instant,
 }
 
 impl Arrivals {
     pub fn new(opened: Instant) -> Arrivals {
         Arrivals {
-            began: opened,
-            seen: opened,
+            baseline: opened,
+            adjusted_at: opened,
         }
     }
 
-    /// `sent`: since the stream began, by its sender's clock.
-    pub fn of(&mut self, now: Instant, sent: Duration) -> Instant {
-        // Nothing that a sender says counts for more than this clock's whole time.
+    /// Returns the effective arrival time of a message. `sent` is its offset from the start of the stream, on the
+    /// sender's clock.
+    pub fn on_message(&mut self, now: Instant, sent: Duration) -> Instant {
+        // The sender's offset is untrusted, and is capped at the age of the local clock.
         let sent = sent.min(now.since(Instant::ZERO));
-        let expected = self.began + sent;
-        let drift = Duration(now.since(self.seen).0 / DRIFT_PART);
-        let late = now.since(expected);
-        if late > drift + TREMBLE {
+        let expected = self.baseline + sent;
+        let drift = Duration(now.since(self.adjusted_at).0 / DRIFT_DIVISOR);
+        let delay = now.since(expected);
+        if delay > drift + JITTER {
             return expected + drift;
         }
-        self.began = match now < expected {
-            // The first ones had been held themselves.
+        self.baseline = match now < expected {
+            // The earlier messages were delayed themselves, so the baseline moves back.
             true => now - sent,
-            false => self.began + late.min(drift),
+            false => self.baseline + delay.min(drift),
         };
-        self.seen = now;
+        self.adjusted_at = now;
         now
     }
 }
@@ -60,32 +62,32 @@ mod tests {
     }
 
     #[test]
-    fn what_the_network_held_counts_from_when_it_would_have_arrived() {
+    fn a_delayed_message_gets_its_undelayed_arrival_time() {
         let mut arrivals = Arrivals::new(at(50_000));
-        assert_eq!(arrivals.of(at(50_003), ms(1)), at(50_003));
-        assert_eq!(arrivals.of(at(51_040), ms(1_000)), at(51_040));
-        // Sent two seconds after the beginning, and held for twenty.
-        let held = arrivals.of(at(72_000), ms(2_000));
+        assert_eq!(arrivals.on_message(at(50_003), ms(1)), at(50_003));
+        assert_eq!(arrivals.on_message(at(51_040), ms(1_000)), at(51_040));
+        // The message is sent two seconds after the start, and delayed by twenty.
+        let held = arrivals.on_message(at(72_000), ms(2_000));
         assert!(at(52_000) <= held && held < at(52_100), "{held:?}");
-        assert_eq!(arrivals.of(at(72_005), ms(22_000)), at(72_005));
+        assert_eq!(arrivals.on_message(at(72_005), ms(22_000)), at(72_005));
     }
 
     #[test]
-    fn clocks_that_drift_apart_hold_nothing() {
+    fn clock_drift_does_not_count_as_delay() {
         let mut arrivals = Arrivals::new(at(0));
         for minute in 1..10_000 {
-            // The sender's clock loses 0.05 %, which is half a minute in these days.
+            // The sender's clock loses 0.05 %, which adds up to five minutes over this week.
             let (now, sent) = (at(minute * 60_000), ms(minute * 59_970));
-            assert_eq!(arrivals.of(now, sent), now);
+            assert_eq!(arrivals.on_message(now, sent), now);
         }
     }
 
     #[test]
-    fn a_stream_whose_first_message_was_held_is_set_right() {
+    fn the_baseline_is_corrected_if_the_first_message_was_delayed() {
         let mut arrivals = Arrivals::new(at(9_000));
-        assert_eq!(arrivals.of(at(9_000), ms(1)), at(9_000));
-        assert_eq!(arrivals.of(at(9_010), ms(5_000)), at(9_010));
-        let held = arrivals.of(at(12_000), ms(6_000));
+        assert_eq!(arrivals.on_message(at(9_000), ms(1)), at(9_000));
+        assert_eq!(arrivals.on_message(at(9_010), ms(5_000)), at(9_010));
+        let held = arrivals.on_message(at(12_000), ms(6_000));
         assert!(held < at(10_100), "{held:?}");
     }
 }

@@ -1,6 +1,8 @@
-//! The `Objects` service of a data node: finds the shard, hands over to its thread or forwards to its primary.
+//! The `Objects` service of a data node. A handler finds the shard, and passes the request to the shard's thread or
+//! forwards it to the primary.
 //!
-//! No handler does work in its own future: a write that reached the mailbox is finished whatever becomes of the call.
+//! A write does not run in its handler's future: once it reaches the shard's mailbox, it completes even if the call is
+//! cancelled.
 
 mod activity;
 mod arrival;
@@ -17,14 +19,14 @@ pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
 use stream::StreamOut;
 use tonic::{Request, Response, Status, Streaming};
-use understudy_ports::access::{Who, who};
-use understudy_ports::clock;
-use understudy_ports::share::Call;
-use understudy_ports::traces::{TRACEPARENT, TraceContext};
-use understudy_ports::wire::deadline::{call_limit, deadline_ms};
 use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
+use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::clock;
+use understudy_runtime::share::Call;
+use understudy_runtime::traces::{TRACEPARENT, TraceContext};
+use understudy_wire::deadline::{call_timeout, deadline_ms};
 use watch::WatchOut;
 use write::Trace;
 
@@ -40,20 +42,20 @@ impl ObjectsServer {
     }
 }
 
-/// For services of other protocols on the same port.
+/// Entry points for the services of other protocols on the same port.
 impl ObjectsServer {
-    /// It goes on when its caller does not wait any more.
+    /// Runs a write. The write continues if the caller drops the future.
     pub async fn execute_for(
         &self,
-        who: &Who,
-        asked: v1::ExecuteRequest,
+        caller: &Principal,
+        request: v1::ExecuteRequest,
     ) -> Result<v1::ExecuteResponse, Failure> {
-        who.check(&asked)?;
+        caller.check(&request)?;
         let arrived = self.node.stall.arrived(clock::now());
-        let trace = Trace::begin(&self.node, &asked, None);
-        let (node, who) = (self.node.clone(), who.clone());
+        let trace = Trace::begin(&self.node, &request, None);
+        let (node, caller) = (self.node.clone(), caller.clone());
         let run = tokio::spawn(async move {
-            let run = write::run(&node, &who, asked, arrived, trace);
+            let run = write::run(&node, &caller, request, arrived, trace);
             run.await
         });
         run.await.map_err(|_| write::stopping())?
@@ -61,52 +63,53 @@ impl ObjectsServer {
 
     pub async fn read_for(
         &self,
-        who: &Who,
-        asked: v1::ReadRequest,
+        caller: &Principal,
+        request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, Failure> {
-        who.check(&asked)?;
-        read::run(&self.node, who, asked).await
+        caller.check(&request)?;
+        read::run(&self.node, caller, request).await
     }
 
     pub async fn scan_for(
         &self,
-        who: &Who,
-        asked: v1::ScanRequest,
+        caller: &Principal,
+        request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, Failure> {
-        who.check(&asked)?;
-        scan::run(&self.node, who, asked).await
+        caller.check(&request)?;
+        scan::run(&self.node, caller, request).await
     }
 }
 
-/// Where a request counts among those of its client.
-fn counted<T>(request: &Request<T>) -> Option<Arc<Call>> {
+/// Returns the handle that counts this request against its client's limits.
+fn call_handle<T>(request: &Request<T>) -> Option<Arc<Call>> {
     request.extensions().get().cloned()
 }
 
-/// In which trace the caller wants it. Another node may make traces even if this one does not.
+/// Returns the caller's trace context. The context is kept even if this node exports no traces, because the next node
+/// may.
 fn trace_context<T>(request: &Request<T>) -> Option<TraceContext> {
-    let caller = request.metadata().get(TRACEPARENT)?;
-    caller.to_str().ok().and_then(TraceContext::parse)
+    let header = request.metadata().get(TRACEPARENT)?;
+    header.to_str().ok().and_then(TraceContext::parse)
 }
 
-/// An answer that changed nothing, unless its client lets too many wait.
-fn sent<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>, Status> {
+/// Wraps the response to a read-only call. Fails if the client already has too many response bytes waiting.
+fn respond<T: Message>(call: Option<Arc<Call>>, answer: T) -> Result<Response<T>, Status> {
     if let Some(call) = call {
-        call.answer(answer.encoded_len())?;
+        call.add_response(answer.encoded_len())?;
     }
     Ok(Response::new(answer))
 }
 
-/// The request with no more time than the call itself has: its caller is gone by then, and takes it for lost.
-fn within_call(request: Request<v1::ExecuteRequest>) -> v1::ExecuteRequest {
-    let limited = request.metadata().contains_key("grpc-timeout");
-    let call = limited.then(|| call_limit(&request).as_millis() as u64);
-    let mut asked = request.into_inner();
-    if let Some(call) = call {
-        let deadline = deadline_ms(asked.deadline_ms).min(call);
-        asked.deadline_ms = (deadline as u32).max(1);
+/// Caps the request's deadline at the gRPC timeout, after which the caller is gone and treats the request as lost.
+fn with_capped_deadline(request: Request<v1::ExecuteRequest>) -> v1::ExecuteRequest {
+    let has_timeout = request.metadata().contains_key("grpc-timeout");
+    let timeout_ms = has_timeout.then(|| call_timeout(&request).as_millis() as u64);
+    let mut request = request.into_inner();
+    if let Some(timeout_ms) = timeout_ms {
+        let deadline = deadline_ms(request.deadline_ms).min(timeout_ms);
+        request.deadline_ms = (deadline as u32).max(1);
     }
-    asked
+    request
 }
 
 #[tonic::async_trait]
@@ -116,17 +119,17 @@ impl Objects for ObjectsServer {
         request: Request<v1::ExecuteRequest>,
     ) -> Result<Response<v1::ExecuteResponse>, Status> {
         let arrived = self.node.stall.arrived(clock::now());
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
-        let call = counted(&request);
-        let caller = trace_context(&request);
-        let asked = within_call(request);
-        let trace = Trace::begin(&self.node, &asked, caller);
-        // The server's own deadline drops this future; the write goes on, and so does a forwarded one.
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
+        let call = call_handle(&request);
+        let parent = trace_context(&request);
+        let request = with_capped_deadline(request);
+        let trace = Trace::begin(&self.node, &request, parent);
+        // The server drops this future at the call's deadline. The spawned write continues, even if it was forwarded.
         let node = self.node.clone();
         let run = tokio::spawn(async move {
-            let answer = write::run(&node, &who, asked, arrived, trace).await;
-            // It counts as long as it runs, also when nobody waits for it any more.
+            let answer = write::run(&node, &caller, request, arrived, trace).await;
+            // The write counts against the client's limits until it ends, even if the caller is gone.
             drop(call);
             answer
         });
@@ -140,42 +143,44 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<Streaming<v1::StreamRequest>>,
     ) -> Result<Response<StreamOut>, Status> {
-        let (who, call) = (who(&request)?, counted(&request));
-        who.asks_for_each();
+        let (caller, call) = (principal_of(&request)?, call_handle(&request));
+        caller.mark_checked();
         let (node, incoming) = (self.node.clone(), request.into_inner());
-        Ok(Response::new(stream::start(node, who, incoming, call)))
+        Ok(Response::new(stream::start(node, caller, incoming, call)))
     }
 
     async fn read(
         &self,
         request: Request<v1::ReadRequest>,
     ) -> Result<Response<v1::ReadResponse>, Status> {
-        let (who, call) = (who(&request)?, counted(&request));
-        who.check(request.get_ref())?;
-        let answer = read::run(&self.node, &who, request.into_inner()).await?;
-        sent(call, answer)
+        let (caller, call) = (principal_of(&request)?, call_handle(&request));
+        caller.check(request.get_ref())?;
+        let answer = read::run(&self.node, &caller, request.into_inner()).await?;
+        respond(call, answer)
     }
 
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
-        let (who, call) = (who(&request)?, counted(&request));
-        let asked = request.into_inner();
-        who.check(&asked)?;
-        self.node.look_for_namespace(&asked.namespace).await;
-        sent(call, scan::run(&self.node, &who, asked).await?)
+        let (caller, call) = (principal_of(&request)?, call_handle(&request));
+        let request = request.into_inner();
+        caller.check(&request)?;
+        self.node.wait_for_namespace(&request.namespace).await;
+        respond(call, scan::run(&self.node, &caller, request).await?)
     }
 
     async fn verify(
         &self,
         request: Request<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyResponse>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check(&asked)?;
-        self.node.look_for_namespace(&asked.namespace).await;
-        Ok(Response::new(verify::run(&self.node, &who, asked).await?))
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check(&request)?;
+        self.node.wait_for_namespace(&request.namespace).await;
+        Ok(Response::new(
+            verify::run(&self.node, &caller, request).await?,
+        ))
     }
 
     type WatchStream = WatchOut;
@@ -184,11 +189,11 @@ impl Objects for ObjectsServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<WatchOut>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check_while_open(asked.clone())?;
-        self.node.look_for_namespace(&asked.namespace).await;
-        Ok(Response::new(watch::start(self.node.clone(), asked)?))
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check_while_open(request.clone())?;
+        self.node.wait_for_namespace(&request.namespace).await;
+        Ok(Response::new(watch::start(self.node.clone(), request)?))
     }
 }
 
@@ -198,16 +203,16 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_request_has_no_more_time_than_its_call() {
-        let deadline = |asked: u32, call: Option<u64>| {
+    fn the_call_timeout_caps_the_request_deadline() {
+        let deadline = |requested: u32, call: Option<u64>| {
             let mut request = Request::new(v1::ExecuteRequest {
-                deadline_ms: asked,
+                deadline_ms: requested,
                 ..v1::ExecuteRequest::default()
             });
             if let Some(call) = call {
                 request.set_timeout(Duration::from_millis(call));
             }
-            within_call(request).deadline_ms
+            with_capped_deadline(request).deadline_ms
         };
         assert_eq!(deadline(0, Some(700)), 700);
         assert_eq!(deadline(300, Some(700)), 300);

@@ -1,7 +1,7 @@
-//! `ExecuteStream`: many requests and reads at once, without a task for each.
+//! `ExecuteStream`: many concurrent writes and reads (items) on one stream, without a task per item.
 //!
-//! One task reads items and hands them to the threads of their shards. Their answers gather in a sink, and whenever the connection can
-//! take a message it gets what has gathered. An item for another node is passed on by a task of its own.
+//! One task reads the items and passes them to their shards' threads. The responses collect in a sink, and are sent as
+//! a batch whenever the connection can take a message. An item for another node is forwarded by its own task.
 
 use super::activity::Activity;
 use super::arrival::Arrivals;
@@ -16,104 +16,108 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::sync::Semaphore;
 use tonic::{Status, Streaming};
-use understudy_ports::access::{Rights, Who};
-use understudy_ports::clock;
-use understudy_ports::share::Call;
-use understudy_ports::traces::Span;
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{PUBLIC_MESSAGE_BYTES_MAX, STREAM_BATCH_MAX, STREAM_IN_FLIGHT_MAX};
 use understudy_proto::v1::stream_answer::Kind as AnswerKind;
 use understudy_proto::v1::stream_item::Kind as ItemKind;
 use understudy_proto::{ClientId, ShardId, v1};
 use understudy_protocol::shard::ReadLevel;
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::access::{Principal, Rights};
+use understudy_runtime::clock;
+use understudy_runtime::share::Call;
+use understudy_runtime::traces::Span;
+use understudy_wire as wire;
 
 pub type StreamOut =
     Pin<Box<dyn futures::Stream<Item = Result<v1::StreamResponse, Status>> + Send>>;
 
-/// Of one message; a larger answer goes alone.
+/// The target size of one response message. A larger response is sent alone.
 const ANSWERS_BYTES: usize = 1024 * 1024;
-/// Of one answer, which has a tag and a length of its own in the message. A message that the client does not take would end the
-/// stream, and with it all that others wait for.
+/// The maximum size of one response, leaving space for its protobuf tag and length. An oversized message would make the
+/// client end the stream, and fail all other items in flight.
 const ANSWER_BYTES_MAX: usize = PUBLIC_MESSAGE_BYTES_MAX - 16;
 
-/// One open stream.
+/// The receiving side of one open stream.
 struct Session {
     node: Arc<Node>,
-    who: Who,
+    caller: Principal,
     sink: Arc<StreamSink>,
-    /// One permit for each item that is not answered.
-    room: Arc<Semaphore>,
+    /// Limits the items in flight. Each item holds a permit until its response is sent.
+    permits: Arc<Semaphore>,
     arrivals: Arrivals,
     activity: Activity,
 }
 
-/// `call`: counts its requests, if anybody does.
+/// Starts a stream. `call`, if present, is the accounting handle that counts the items against the client's limits.
 pub(super) fn start(
     node: Arc<Node>,
-    who: Who,
+    caller: Principal,
     incoming: Streaming<v1::StreamRequest>,
     call: Option<Arc<Call>>,
 ) -> StreamOut {
     if let Some(call) = &call {
         call.begin_stream();
     }
-    let sink = Arc::new(StreamSink::of(call));
-    let room = Arc::new(Semaphore::new(STREAM_IN_FLIGHT_MAX));
+    let sink = Arc::new(StreamSink::new(call));
+    let permits = Arc::new(Semaphore::new(STREAM_IN_FLIGHT_MAX));
     let outgoing = Outgoing {
         node: node.clone(),
         sink: sink.clone(),
-        room: room.clone(),
-        taken: Vec::new().into_iter(),
-        held: None,
+        permits: permits.clone(),
+        pending: Vec::new().into_iter(),
+        carried_over: None,
     };
     let session = Session {
         node,
-        who,
+        caller,
         sink: sink.clone(),
-        room: room.clone(),
+        permits: permits.clone(),
         arrivals: Arrivals::new(clock::now()),
         activity: Activity::default(),
     };
     tokio::spawn(async move {
         session.receive(incoming).await;
-        // The client sends nothing more. All places are free again when it has every answer.
-        if room.acquire_many(STREAM_IN_FLIGHT_MAX as u32).await.is_ok() {
+        // The client has finished sending. All permits are free again once every response was sent.
+        if permits
+            .acquire_many(STREAM_IN_FLIGHT_MAX as u32)
+            .await
+            .is_ok()
+        {
             sink.finish();
         }
     });
     Box::pin(outgoing)
 }
 
-/// What the connection pulls, until the client goes away or has had its last answer.
+/// The response stream, which the connection polls until the client disconnects or has the last response.
 struct Outgoing {
     node: Arc<Node>,
     sink: Arc<StreamSink>,
-    room: Arc<Semaphore>,
-    /// From the sink, and in no message yet.
-    taken: std::vec::IntoIter<StreamReply>,
-    /// The answer that did not fit into the last message.
-    held: Option<v1::StreamAnswer>,
+    permits: Arc<Semaphore>,
+    /// Replies that were taken from the sink and are not in a message yet.
+    pending: std::vec::IntoIter<StreamReply>,
+    /// The response that did not fit into the previous message.
+    carried_over: Option<v1::StreamAnswer>,
 }
 
 impl futures::Stream for Outgoing {
     type Item = Result<v1::StreamResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.held.is_none() && self.taken.as_slice().is_empty() {
+        if self.carried_over.is_none() && self.pending.as_slice().is_empty() {
             let Some(replies) = ready!(self.sink.poll_take(cx)) else {
                 return Poll::Ready(None);
             };
-            self.taken = replies.into_iter();
+            self.pending = replies.into_iter();
         }
         let this = &mut *self;
-        let replies = this.taken.by_ref();
-        let answers = replies.map(|reply| answer(&this.node, reply));
-        let answers = one_message(&mut this.held, answers);
-        self.room.add_permits(answers.len());
+        let replies = this.pending.by_ref();
+        let answers = replies.map(|reply| to_stream_answer(&this.node, reply));
+        let answers = fill_message(&mut this.carried_over, answers);
+        self.permits.add_permits(answers.len());
         if let Some(call) = &self.sink.call {
-            call.answered(answers.len());
+            call.on_answered(answers.len());
         }
         Poll::Ready(Some(Ok(v1::StreamResponse { answers })))
     }
@@ -121,19 +125,19 @@ impl futures::Stream for Outgoing {
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        // Nobody gives places back any more: whoever waits for one ends.
-        self.room.close();
+        // No permit will be returned from now on. Closing the semaphore ends the tasks that wait for one.
+        self.permits.close();
     }
 }
 
-/// As many answers as fit. `held`: the one that did not.
-fn one_message(
-    held: &mut Option<v1::StreamAnswer>,
+/// Collects as many responses as fit into one message. The first one that does not fit is left in `carried_over`.
+fn fill_message(
+    carried_over: &mut Option<v1::StreamAnswer>,
     answers: impl Iterator<Item = v1::StreamAnswer>,
 ) -> Vec<v1::StreamAnswer> {
     let mut message = Vec::with_capacity(1 + answers.size_hint().0);
     let mut bytes = 0;
-    for mut answer in held.take().into_iter().chain(answers) {
+    for mut answer in carried_over.take().into_iter().chain(answers) {
         let mut size = answer.encoded_len();
         if size > ANSWER_BYTES_MAX {
             answer.kind = answer.kind.map(|kind| too_large(&kind, size));
@@ -141,7 +145,7 @@ fn one_message(
         }
         bytes += size;
         if bytes > ANSWERS_BYTES && !message.is_empty() {
-            *held = Some(answer);
+            *carried_over = Some(answer);
             break;
         }
         message.push(answer);
@@ -157,7 +161,7 @@ fn too_large(answer: &AnswerKind, size: usize) -> AnswerKind {
             let failure = Failure::no(Reason::TooLarge, why).with("field", "keys");
             failure.with("limit", ANSWER_BYTES_MAX.to_string())
         }
-        // TOO_LARGE stands for what did not run.
+        // `TOO_LARGE` would tell the client that the write did not run.
         AnswerKind::Executed(_) | AnswerKind::Failure(_) => {
             let why = format!("the write ran, but {sizes}; read its objects instead");
             Failure::unknown(Reason::NotAllowed, why)
@@ -165,7 +169,7 @@ fn too_large(answer: &AnswerKind, size: usize) -> AnswerKind {
     })
 }
 
-fn answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
+fn to_stream_answer(node: &Node, reply: StreamReply) -> v1::StreamAnswer {
     let kind = match reply.kind {
         StreamReplyKind::Executed(answer) => {
             AnswerKind::Executed(write::response(node, reply.shard, answer, &reply.keys))
@@ -186,7 +190,8 @@ fn failed(failure: Failure) -> AnswerKind {
     AnswerKind::Failure(wire::stream_failure(failure))
 }
 
-fn hand_on(
+/// Passes a write to its shard's thread, which sends the response to `sink`.
+fn submit_write(
     node: &Node,
     sink: &Arc<StreamSink>,
     tag: u64,
@@ -207,11 +212,11 @@ fn hand_on(
 impl Session {
     async fn receive(mut self, mut incoming: Streaming<v1::StreamRequest>) {
         while let Ok(Some(batch)) = incoming.message().await {
-            // What waits for room here waits on its own deadline.
-            let arrived = self.arrived(batch.sent_us);
-            if let Err(failure) = self.check(batch.items.len()) {
+            // The time that an item waits for a permit counts against its deadline.
+            let arrived = self.arrival_time(batch.sent_us);
+            if let Err(failure) = self.check_batch(batch.items.len()) {
                 for item in batch.items {
-                    if !self.take_room().await {
+                    if !self.acquire_permit().await {
                         return;
                     }
                     let kind = StreamReplyKind::Failed(failure.clone());
@@ -219,43 +224,44 @@ impl Session {
                 }
                 continue;
             }
-            let rights = self.who.rights();
+            let rights = self.caller.rights();
             for item in batch.items {
-                if !self.take_room().await {
+                if !self.acquire_permit().await {
                     return;
                 }
-                self.item(item, &rights, arrived);
+                self.on_item(item, &rights, arrived);
             }
         }
     }
 
-    /// Whether so many requests may come in one message, and its client may have them.
-    fn check(&self, items: usize) -> Result<(), Failure> {
-        let within = self
+    /// Counts the items of one message, and checks them against the batch limit and the client's limits.
+    fn check_batch(&self, items: usize) -> Result<(), Failure> {
+        let admitted = self
             .sink
             .call
             .as_ref()
-            .map_or(Ok(()), |call| call.take(items));
+            .map_or(Ok(()), |call| call.add_requests(items));
         if items > STREAM_BATCH_MAX {
             let limit = STREAM_BATCH_MAX;
             return Err(Failure::too_large("items", limit + 1, limit));
         }
-        within
+        admitted
     }
 
-    /// From when the deadlines of a message count that is read now.
-    fn arrived(&mut self, sent_us: u64) -> Instant {
+    /// Returns the time from which the deadlines of a message just received count. That time is earlier than now if the
+    /// process was stalled, or if the client's send time `sent_us` (0 if absent) shows that the message was delayed.
+    fn arrival_time(&mut self, sent_us: u64) -> Instant {
         let now = clock::now();
-        let awake = self.node.stall.arrived(now);
+        let earliest = self.node.stall.arrived(now);
         match sent_us {
-            0 => awake,
-            sent_us => awake.min(self.arrivals.of(now, Length(sent_us))),
+            0 => earliest,
+            sent_us => earliest.min(self.arrivals.on_message(now, CoreDuration(sent_us))),
         }
     }
 
-    /// Waits until fewer than the limit are on the way; the answer gives the place back. False: the client is gone.
-    async fn take_room(&self) -> bool {
-        match self.room.acquire().await {
+    /// Waits for a permit, which is returned when the item's response is sent. Returns false if the client is gone.
+    async fn acquire_permit(&self) -> bool {
+        match self.permits.acquire().await {
             Ok(permit) => {
                 permit.forget();
                 true
@@ -264,62 +270,68 @@ impl Session {
         }
     }
 
-    /// `rights`: of the caller when the message came.
-    fn item(&mut self, item: v1::StreamItem, rights: &Result<Rights, Failure>, arrived: Instant) {
+    /// Authorizes and starts one item. `rights` are the caller's rights at the time when the message arrived.
+    fn on_item(
+        &mut self,
+        item: v1::StreamItem,
+        rights: &Result<Rights, Failure>,
+        arrived: Instant,
+    ) {
         let tag = item.tag;
         let checked = match &item.kind {
-            Some(ItemKind::Execute(asked)) => self.who.check_by(rights, asked),
-            Some(ItemKind::Read(asked)) => self.who.check_by(rights, asked),
+            Some(ItemKind::Execute(request)) => self.caller.check_with(rights, request),
+            Some(ItemKind::Read(request)) => self.caller.check_with(rights, request),
             None => Ok(()),
         };
-        if let Err(refused) = checked {
-            return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(refused));
+        if let Err(failure) = checked {
+            return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
         }
         match item.kind {
-            Some(ItemKind::Execute(asked)) => self.execute(tag, asked, arrived),
-            Some(ItemKind::Read(asked)) => self.read(tag, asked),
+            Some(ItemKind::Execute(request)) => self.execute(tag, request, arrived),
+            Some(ItemKind::Read(request)) => self.read(tag, request),
             None => {
-                let failure = Failure::field("items.kind", "an item has a kind");
+                let failure = Failure::field("items.kind", "each item needs a kind");
                 self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         }
     }
 
-    fn execute(&mut self, tag: u64, asked: v1::ExecuteRequest, arrived: Instant) {
-        // The metadata of a stream are no single request's: only this node decides whether it is traced.
-        let trace = Trace::begin(&self.node, &asked, None);
-        // An empty id or namespace is answered by the check, like everything malformed.
-        let elsewhere = !asked.refuse_forwarding && self.is_elsewhere(&asked);
-        // Whoever names a known namespace does not wait for a new one.
-        if elsewhere || self.node.lacks_namespace(&asked.namespace) {
-            return self.forward(tag, asked, arrived, trace);
+    fn execute(&mut self, tag: u64, request: v1::ExecuteRequest, arrived: Instant) {
+        // The stream's metadata belongs to no single request, so this node alone decides whether to trace the request.
+        let trace = Trace::begin(&self.node, &request, None);
+        // `write::check` validates the request later, and rejects an empty id or namespace.
+        let is_remote = !request.refuse_forwarding && self.has_remote_primary(&request);
+        // Waiting for an unknown namespace happens in a separate task, so that it does not block other items.
+        if is_remote || self.node.lacks_namespace(&request.namespace) {
+            return self.forward(tag, request, arrived, trace);
         }
-        let write = match write::check(&self.node, asked, arrived) {
+        let write = match write::check(&self.node, request, arrived) {
             Ok(write) => write,
             Err(failure) => {
                 return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
         let client = write.write.request.id.client;
-        match self.node.sessions.known(client, &self.who) {
+        match self.node.sessions.check_cached(client, &self.caller) {
             Some(Ok(())) => {
                 self.note_activity(client);
-                hand_on(&self.node, &self.sink, tag, write, trace.span);
+                submit_write(&self.node, &self.sink, tag, write, trace.span);
             }
             Some(Err(failure)) => self.reply(tag, write.shard, StreamReplyKind::Failed(failure)),
-            // The managers have to be asked: whoever is known does not wait for that.
+            // The client must be registered with the managers. A separate task keeps known clients from waiting for
+            // that.
             None => {
                 let (node, sink) = (self.node.clone(), self.sink.clone());
-                let who = self.who.clone();
+                let caller = self.caller.clone();
                 tokio::spawn(async move {
-                    match write::admit(&node, &who, client, write.write.deadline).await {
+                    match write::admit(&node, &caller, client, write.write.deadline).await {
                         Ok(()) => {
-                            node.sessions.active(client);
-                            hand_on(&node, &sink, tag, write, trace.span);
+                            node.sessions.mark_active(client);
+                            submit_write(&node, &sink, tag, write, trace.span);
                         }
                         Err(failure) => {
                             let kind = StreamReplyKind::Failed(failure);
-                            sink.push(StreamReply::of(tag, write.shard, kind));
+                            sink.push(StreamReply::new(tag, write.shard, kind));
                         }
                     }
                 });
@@ -328,20 +340,17 @@ impl Session {
     }
 
     fn note_activity(&mut self, client: ClientId) {
-        if self
-            .activity
-            .is_to_be_told(client, std::time::Instant::now())
-        {
-            self.node.sessions.active(client);
+        if self.activity.on_write(client, std::time::Instant::now()) {
+            self.node.sessions.mark_active(client);
         }
     }
 
     /// Whether the shard's primary is certainly another node.
-    fn is_elsewhere(&self, asked: &v1::ExecuteRequest) -> bool {
-        let Ok(namespace) = self.node.namespace(&asked.namespace) else {
+    fn has_remote_primary(&self, request: &v1::ExecuteRequest) -> bool {
+        let Ok(namespace) = self.node.namespace(&request.namespace) else {
             return false;
         };
-        let key = asked.ops.iter().find_map(wire::key_of);
+        let key = request.ops.iter().find_map(wire::key_of);
         let shard = key.and_then(|key| {
             namespace.shard(understudy_proto::shard_of_key::shard_index(
                 key,
@@ -351,34 +360,36 @@ impl Session {
         shard.is_some_and(|shard| self.node.other_primary(shard).is_some())
     }
 
-    fn forward(&self, tag: u64, asked: v1::ExecuteRequest, arrived: Instant, trace: Trace) {
+    fn forward(&self, tag: u64, request: v1::ExecuteRequest, arrived: Instant, trace: Trace) {
         let (node, sink) = (self.node.clone(), self.sink.clone());
-        let who = self.who.clone();
+        let caller = self.caller.clone();
         tokio::spawn(async move {
-            let kind = match write::run(&node, &who, asked, arrived, trace).await {
+            let kind = match write::run(&node, &caller, request, arrived, trace).await {
                 Ok(response) => {
                     StreamReplyKind::Forwarded(Box::new(AnswerKind::Executed(response)))
                 }
                 Err(failure) => StreamReplyKind::Failed(failure),
             };
-            sink.push(StreamReply::of(tag, ShardId::ZERO, kind));
+            sink.push(StreamReply::new(tag, ShardId::ZERO, kind));
         });
     }
 
-    fn read(&self, tag: u64, asked: v1::ReadRequest) {
-        if self.node.lacks_namespace(&asked.namespace) {
-            return self.read_elsewhere(tag, asked);
+    fn read(&self, tag: u64, request: v1::ReadRequest) {
+        if self.node.lacks_namespace(&request.namespace) {
+            return self.read_in_task(tag, request);
         }
-        let read = match read::check(&self.node, &asked) {
+        let read = match read::check(&self.node, &request) {
             Ok(read) => read,
             Err(failure) => {
                 return self.reply(tag, ShardId::ZERO, StreamReplyKind::Failed(failure));
             }
         };
         let primary_only = matches!(read.mode, ReadMode::Now(ReadLevel::Primary));
-        if primary_only && !asked.refuse_forwarding && self.node.other_primary(read.shard).is_some()
+        if primary_only
+            && !request.refuse_forwarding
+            && self.node.other_primary(read.shard).is_some()
         {
-            return self.read_elsewhere(tag, asked);
+            return self.read_in_task(tag, request);
         }
         let slot = StreamSlot {
             sink: self.sink.clone(),
@@ -395,14 +406,16 @@ impl Session {
         );
     }
 
-    fn read_elsewhere(&self, tag: u64, asked: v1::ReadRequest) {
+    fn read_in_task(&self, tag: u64, request: v1::ReadRequest) {
         let (node, sink) = (self.node.clone(), self.sink.clone());
-        let who = self.who.clone();
+        let caller = self.caller.clone();
         tokio::spawn(async move {
-            let answer = read::run(&node, &who, asked).await.and_then(|response| {
-                let unsent = sink.hold(response.encoded_len())?;
-                Ok((response, unsent))
-            });
+            let answer = read::run(&node, &caller, request)
+                .await
+                .and_then(|response| {
+                    let unsent = sink.reserve(response.encoded_len())?;
+                    Ok((response, unsent))
+                });
             let (kind, unsent) = match answer {
                 Ok((response, unsent)) => {
                     let kind = Box::new(AnswerKind::Read(response));
@@ -412,13 +425,13 @@ impl Session {
             };
             sink.push(StreamReply {
                 unsent,
-                ..StreamReply::of(tag, ShardId::ZERO, kind)
+                ..StreamReply::new(tag, ShardId::ZERO, kind)
             });
         });
     }
 
     fn reply(&self, tag: u64, shard: ShardId, kind: StreamReplyKind) {
-        self.sink.push(StreamReply::of(tag, shard, kind));
+        self.sink.push(StreamReply::new(tag, shard, kind));
     }
 }
 
@@ -426,7 +439,7 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// The tags and kinds of each message.
+    /// Packs the responses into messages, and returns the tags and kinds in each message.
     fn messages(answers: Vec<AnswerKind>) -> Vec<Vec<(u64, AnswerKind)>> {
         let answer = |(tag, kind)| v1::StreamAnswer {
             tag,
@@ -435,7 +448,7 @@ mod tests {
         let mut answers = (0..).zip(answers).map(answer);
         let mut held = None;
         let message = || {
-            let answers = one_message(&mut held, &mut answers);
+            let answers = fill_message(&mut held, &mut answers);
             let message = v1::StreamResponse { answers };
             assert!(message.encoded_len() <= PUBLIC_MESSAGE_BYTES_MAX);
             let answers = message.answers.into_iter();
@@ -474,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_no_message_holds_is_told_and_the_others_go_on() {
+    fn an_oversized_response_becomes_a_failure_and_the_others_are_sent() {
         let large = PUBLIC_MESSAGE_BYTES_MAX;
         let result = v1::OpResult {
             kind: Some(v1::op_result::Kind::Object(found(large))),
@@ -490,13 +503,14 @@ mod tests {
         let [message] = &messages[..] else {
             panic!("{} messages", messages.len());
         };
-        let told = |kind: &AnswerKind| match kind {
+        let failure_of = |kind: &AnswerKind| match kind {
             AnswerKind::Failure(failure) => {
                 (failure.reason.clone(), failure.metadata["applied"].clone())
             }
             _ => Default::default(),
         };
-        let told: Vec<(String, String)> = message.iter().map(|(_, kind)| told(kind)).collect();
+        let failures: Vec<(String, String)> =
+            message.iter().map(|(_, kind)| failure_of(kind)).collect();
         let none = (String::new(), String::new());
         let expected = [
             none.clone(),
@@ -504,6 +518,6 @@ mod tests {
             ("NOT_ALLOWED".into(), "unknown".into()),
             none,
         ];
-        assert_eq!(told, expected);
+        assert_eq!(failures, expected);
     }
 }

@@ -1,7 +1,9 @@
-//! `Objects.Watch`: the changes of keys with a prefix, over all shards of a namespace, from a position of each.
+//! `Objects.Watch`: streams the changes of keys with a prefix, over all shards of a namespace, starting at a log
+//! position per shard.
 //!
-//! One task for each shard reads the log at its primary, here or through the primary's `RequestLog.Follow`; all send into
-//! one stream. What is no longer kept is an explicit gap, after which the watch goes on. One more task tells how far all of them are.
+//! One task per shard reads the primary's log, locally or through `RequestLog.Follow`. All tasks send into one stream.
+//! If records are no longer kept, the watch reports an explicit gap and continues. One further task reports the
+//! progress of all shards.
 
 use crate::data_node::node::{Node, request_log_client};
 use crate::data_node::services::request_log::{RecordReader, until_touched};
@@ -13,22 +15,22 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use understudy_ports::channels::Apart;
-use understudy_ports::wire;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::follow_request::View;
 use understudy_proto::v1::watch_response::{Change, Gap, Kind, Progress};
 use understudy_proto::{LogPosition, NodeId, ShardId, Version, v1};
+use understudy_runtime::channels::DedicatedChannels;
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
 
 pub type WatchOut = Pin<Box<dyn futures::Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
 type Out = mpsc::Sender<Result<v1::WatchResponse, Status>>;
-/// By the index of each shard that is being read: up to where its changes were sent.
+/// The log position up to which changes were sent, by shard index, for the shards that are being read.
 type Positions = Arc<Mutex<HashMap<u32, v1::Pair>>>;
 
-/// Before a shard without a primary is asked again.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often a watch tells how far its shards were looked through.
+/// The delay before a failed read of a shard is retried, for example while the shard has no primary.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The interval between progress messages.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 struct ShardWatch {
@@ -37,60 +39,60 @@ struct ShardWatch {
     index: u32,
     shard: ShardId,
     prefix: bytes::Bytes,
-    /// After this the changes are wanted; `None`: what comes next.
+    /// The log position after which changes are sent. `None` means the current end of the log.
     after: Option<LogPosition>,
-    /// The watcher is to be told that changes are missing, together with the place where it goes on.
-    gap: bool,
+    /// Whether a gap still has to be reported, together with the position at which the watch resumes.
+    gap_pending: bool,
     positions: Positions,
     out: Out,
     /// The watch's connections to other nodes.
-    apart: Apart,
+    connections: DedicatedChannels,
 }
 
-pub(super) fn start(node: Arc<Node>, asked: v1::WatchRequest) -> Result<WatchOut, Failure> {
-    wire::check_prefix("prefix", &asked.prefix)?;
-    let namespace = node.namespace(&asked.namespace)?;
+pub(super) fn start(node: Arc<Node>, request: v1::WatchRequest) -> Result<WatchOut, Failure> {
+    wire::check_prefix("prefix", &request.prefix)?;
+    let namespace = node.namespace(&request.namespace)?;
     let (out, stream) = mpsc::channel(16);
-    let (apart, positions) = (node.channels.apart(), Positions::default());
+    let (connections, positions) = (node.channels.dedicated(), Positions::default());
     for index in 0..namespace.shards {
         let Some(shard) = namespace.shard(index) else {
             continue;
         };
         let watch = ShardWatch {
             node: node.clone(),
-            namespace: asked.namespace.clone(),
+            namespace: request.namespace.clone(),
             index,
             shard,
-            prefix: asked.prefix.clone(),
-            after: asked
+            prefix: request.prefix.clone(),
+            after: request
                 .after
                 .get(&index)
-                .map(|pair| wire::to_log_position(Some(*pair))),
-            gap: false,
+                .map(|position| wire::to_log_position(Some(*position))),
+            gap_pending: false,
             positions: positions.clone(),
             out: out.clone(),
-            apart: apart.clone(),
+            connections: connections.clone(),
         };
         tokio::spawn(watch.run());
     }
-    tokio::spawn(tell_progress(positions, out.downgrade()));
+    tokio::spawn(send_progress(positions, out.downgrade()));
     Ok(Box::pin(ReceiverStream::new(stream)))
 }
 
-/// Until the watcher goes, or all shards have ended.
-async fn tell_progress(
+/// Sends progress messages until the watcher disconnects or all shard tasks have ended.
+async fn send_progress(
     positions: Positions,
     out: mpsc::WeakSender<Result<v1::WatchResponse, Status>>,
 ) -> Option<()> {
     loop {
         tokio::time::sleep(PROGRESS_EVERY).await;
         let out = out.upgrade()?;
-        let place = out.reserve().await.ok()?;
-        // Sent under the lock: no position may come after a change or a gap that lies beyond it.
+        let permit = out.reserve().await.ok()?;
+        // The message is sent under the lock, so that a position never follows a change or gap that lies beyond it.
         let positions = positions.lock();
         if !positions.is_empty() {
             let kind = Some(progress(positions.clone()));
-            place.send(Ok(v1::WatchResponse { kind }));
+            permit.send(Ok(v1::WatchResponse { kind }));
         }
     }
 }
@@ -102,58 +104,60 @@ fn progress(positions: HashMap<u32, v1::Pair>) -> Kind {
 impl ShardWatch {
     async fn run(mut self) {
         while !self.out.is_closed() {
-            let ended = match self.node.other_primary(self.shard) {
-                Some(primary) => self.there(primary).await,
-                None => self.here().await,
+            let result = match self.node.other_primary(self.shard) {
+                Some(primary) => self.follow_remote(primary).await,
+                None => self.follow_local().await,
             };
             self.positions.lock().remove(&self.index);
-            let Err(failure) = ended else { return };
-            if let Err(gone) = self.check_shard() {
-                let _ = self.out.send(Err(gone.into())).await;
+            let Err(failure) = result else { return };
+            if let Err(deleted) = self.check_shard() {
+                let _ = self.out.send(Err(deleted.into())).await;
                 return;
             }
             match failure.reason {
-                // It goes on at the log's end, once that is known: what is written before it is missing as well.
+                // The watch resumes at the end of the log, once that is known. All writes before that point belong to
+                // the gap.
                 Reason::Compacted | Reason::Forked => {
                     self.after = None;
-                    self.gap = true;
+                    self.gap_pending = true;
                 }
-                _ => tokio::time::sleep(PAUSE).await,
+                _ => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    /// An error: the namespace was deleted, whatever has its name now.
+    /// Fails if the namespace was deleted, even if a new namespace has the same name.
     fn check_shard(&self) -> Result<(), Failure> {
         let namespace = self.node.namespace(&self.namespace)?;
         if namespace.shard(self.index) == Some(self.shard) {
             return Ok(());
         }
         let why = format!(
-            "the namespace '{}' was deleted, and another one has its name now; watch it anew",
+            "the namespace '{}' was deleted, and another one has its name now; start a new watch",
             self.namespace
         );
         Err(Failure::no(Reason::NamespaceUnknown, why))
     }
 
-    /// Begins at the log's end, unless there is a position; a hole is told with the place after it.
+    /// Returns the start position, which is `end` unless one is set. Reports a pending gap. Returns `None` if the
+    /// watcher is gone.
     async fn begin_at(&mut self, end: LogPosition) -> Option<LogPosition> {
         let after = *self.after.get_or_insert(end);
-        if self.gap {
+        if self.gap_pending {
             self.send(Kind::Gap(Gap {
                 shard: self.index,
                 first: Some(wire::log_position(after)),
             }))
             .await?;
-            self.gap = false;
+            self.gap_pending = false;
         }
-        // The watcher learns at once where it stands in every shard.
+        // The watcher learns its start position in each shard at once.
         let position = (self.index, wire::log_position(after));
         self.send(progress([position].into())).await?;
         Some(after)
     }
 
-    async fn here(&mut self) -> Result<(), Failure> {
+    async fn follow_local(&mut self) -> Result<(), Failure> {
         let end = self
             .node
             .host
@@ -172,7 +176,7 @@ impl ShardWatch {
             for encoded in records {
                 let record = log_record(&encoded)
                     .map_err(|e| Failure::no(Reason::StorageCorrupt, e.to_string()))?;
-                if self.give(record).await.is_none() {
+                if self.send_changes(record).await.is_none() {
                     return Ok(());
                 }
             }
@@ -183,27 +187,31 @@ impl ShardWatch {
                 }
                 self.after = reader.last().or(self.after);
             }
-            self.note_position();
+            self.record_position();
         }
     }
 
-    async fn there(&mut self, primary: NodeId) -> Result<(), Failure> {
-        let mut client = request_log_client(self.node.channel_apart(&self.apart, primary)?);
-        let broken = |status: Status| {
+    async fn follow_remote(&mut self, primary: NodeId) -> Result<(), Failure> {
+        let mut client = request_log_client(self.node.own_channel(&self.connections, primary)?);
+        let to_failure = |status: Status| {
             Failure::from_status(&status)
                 .unwrap_or_else(|| Failure::no(Reason::PeerUnreachable, status.message()))
         };
         let mut end = LogPosition::ZERO;
         if self.after.is_none() {
-            // The end of the log is in the first answer.
-            let ask = v1::FollowRequest {
+            // The first response carries the end of the log.
+            let request = v1::FollowRequest {
                 namespace: self.namespace.clone(),
                 shard: self.index,
                 from_version: u64::MAX,
                 ..v1::FollowRequest::default()
             };
-            let mut stream = client.follow(ask).await.map_err(broken)?.into_inner();
-            let first = stream.message().await.map_err(broken)?;
+            let mut stream = client
+                .follow(request)
+                .await
+                .map_err(to_failure)?
+                .into_inner();
+            let first = stream.message().await.map_err(to_failure)?;
             let first = first.ok_or_else(|| {
                 Failure::no(Reason::PeerUnreachable, "the primary ended the stream")
             })?;
@@ -212,7 +220,7 @@ impl ShardWatch {
         let Some(after) = self.begin_at(end).await else {
             return Ok(());
         };
-        let ask = v1::FollowRequest {
+        let request = v1::FollowRequest {
             namespace: self.namespace.clone(),
             shard: self.index,
             after: Some(wire::log_position(after)),
@@ -221,10 +229,14 @@ impl ShardWatch {
             view: View::Changes.into(),
             ..v1::FollowRequest::default()
         };
-        let mut stream = client.follow(ask).await.map_err(broken)?.into_inner();
+        let mut stream = client
+            .follow(request)
+            .await
+            .map_err(to_failure)?
+            .into_inner();
         loop {
             let message = tokio::select! {
-                message = stream.message() => message.map_err(broken)?,
+                message = stream.message() => message.map_err(to_failure)?,
                 () = self.out.closed() => return Ok(()),
             };
             let Some(response) = message else {
@@ -234,22 +246,22 @@ impl ShardWatch {
                 ));
             };
             for record in response.records {
-                if self.give(record).await.is_none() {
+                if self.send_changes(record).await.is_none() {
                     return Ok(());
                 }
             }
             if response.through.is_some() {
                 self.after = response
                     .through
-                    .map(|pair| wire::to_log_position(Some(pair)));
+                    .map(|position| wire::to_log_position(Some(position)));
             }
-            self.note_position();
+            self.record_position();
         }
     }
 
-    async fn give(&mut self, record: v1::LogRecord) -> Option<()> {
+    async fn send_changes(&mut self, record: v1::LogRecord) -> Option<()> {
         self.after = Some(wire::to_log_position(record.pair));
-        let (pair, request_id, primary_time_ms) = (
+        let (position, request_id, primary_time_ms) = (
             record.pair,
             record.request_id.clone(),
             record.primary_time_ms,
@@ -260,7 +272,7 @@ impl ShardWatch {
         }
         let change = Change {
             shard: self.index,
-            pair,
+            pair: position,
             request_id,
             changes,
             primary_time_ms,
@@ -268,8 +280,8 @@ impl ShardWatch {
         self.send(Kind::Change(change)).await
     }
 
-    /// Only when all changes up to there were sent.
-    fn note_position(&self) {
+    /// Records the shard's progress. All changes up to `after` must have been sent.
+    fn record_position(&self) {
         self.positions.lock().extend(self.position());
     }
 
@@ -277,18 +289,18 @@ impl ShardWatch {
         Some((self.index, wire::log_position(self.after?)))
     }
 
-    /// What leads the watcher to where the shard stands.
+    /// Sends a message and records the shard's position in one step. Returns `None` if the watcher is gone.
     async fn send(&self, kind: Kind) -> Option<()> {
-        let place = self.out.reserve().await.ok()?;
+        let permit = self.out.reserve().await.ok()?;
         let mut positions = self.positions.lock();
         positions.extend(self.position());
-        place.send(Ok(v1::WatchResponse { kind: Some(kind) }));
+        permit.send(Ok(v1::WatchResponse { kind: Some(kind) }));
         Some(())
     }
 }
 
-/// What the record changed in objects with such keys. What a failover cut off and was not applied again bears what it would
-/// have changed, and changed nothing.
+/// Returns the record's changes to keys with the prefix. A conflict or discarded record stands for an orphan that was
+/// not applied again. Such a record lists the changes that the orphan would have made, but changed nothing.
 fn changes_of(record: v1::LogRecord, prefix: &[u8]) -> Vec<v1::ObjectChange> {
     use v1::log_record::Kind;
     if matches!(record.kind(), Kind::Conflict | Kind::Discarded) {
@@ -305,13 +317,13 @@ mod tests {
     use v1::log_record::Kind;
 
     #[test]
-    fn a_conflict_is_no_change_and_what_was_only_read_is_none() {
+    fn conflicts_discarded_records_and_read_keys_are_not_changes() {
         let change = |key: &'static str, components: usize| v1::ObjectChange {
             key: key.into(),
             components: vec![v1::ComponentChange::default(); components],
             ..v1::ObjectChange::default()
         };
-        let told = |kind: Kind| {
+        let changed_keys = |kind: Kind| {
             let record = v1::LogRecord {
                 kind: kind.into(),
                 changes: vec![change("a1", 1), change("a2", 0), change("b", 1)],
@@ -320,9 +332,9 @@ mod tests {
             let changes = changes_of(record, b"a").into_iter();
             changes.map(|change| change.key).collect::<Vec<_>>()
         };
-        assert_eq!(told(Kind::Request), ["a1"]);
-        assert_eq!(told(Kind::RecordedAgain), ["a1"]);
-        assert!(told(Kind::Conflict).is_empty());
-        assert!(told(Kind::Discarded).is_empty());
+        assert_eq!(changed_keys(Kind::Request), ["a1"]);
+        assert_eq!(changed_keys(Kind::RecordedAgain), ["a1"]);
+        assert!(changed_keys(Kind::Conflict).is_empty());
+        assert!(changed_keys(Kind::Discarded).is_empty());
     }
 }

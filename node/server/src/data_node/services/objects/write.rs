@@ -1,76 +1,81 @@
-//! One write of a client: checked, handed to its shard's thread here, or forwarded to the shard's primary.
+//! Validates a client's write, and passes it to the shard's local thread or forwards it to the shard's primary.
+//!
+//! A write is one of three kinds: a list of operations, a list of operations that also resolves a conflict, or a
+//! *function call*. A function call names a built-in function, from which the primary computes the operations. The etcd
+//! API uses function calls.
 
-use crate::data_node::node::{Node, forwarded_again};
+use crate::data_node::node::{Node, forwarded_with_retry};
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use understudy_ports::access::Who;
-use understudy_ports::clock;
-use understudy_ports::traces::{Kind, Span, TRACEPARENT, TraceContext, Value};
-use understudy_ports::wire;
-use understudy_ports::wire::deadline::deadline_ms;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
 use understudy_proto::{ClientId, NodeId, Sequence, ShardId, v1};
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Request as ShardRequest};
 use understudy_protocol::shard::effect::{DurabilityLevel, WriteAnswer};
-use understudy_protocol::time::{Duration as Length, Instant};
+use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_runtime::access::Principal;
+use understudy_runtime::clock;
+use understudy_runtime::traces::{Kind, Span, TRACEPARENT, TraceContext, Value};
+use understudy_wire as wire;
+use understudy_wire::deadline::deadline_ms;
 
-/// For the way back of an answer that a primary gives at the deadline.
+/// The time reserved for the return trip of a response that the primary sends at its deadline.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 
-/// A write that was checked and is ready for its shard.
+/// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
     pub shard: ShardId,
     pub write: ClientWrite,
-    /// Of each operation, when one of them reads.
+    /// The key of each operation, for the objects in the response. Empty if no operation reads.
     pub keys: Vec<Bytes>,
 }
 
-/// Where a write stands in a trace.
+/// The tracing state of a write.
 pub(super) struct Trace {
-    /// If it is traced here.
+    /// The write's span, if this node traces the write.
     pub span: Option<Arc<Span>>,
-    /// Of whoever sent the write, if he told it.
-    caller: Option<TraceContext>,
+    /// The sender's trace context, if the sender supplied one.
+    parent: Option<TraceContext>,
 }
 
 impl Trace {
-    /// Of a write that came in.
-    pub fn begin(node: &Node, asked: &v1::ExecuteRequest, caller: Option<TraceContext>) -> Trace {
-        let span = node.tracer.begin("write", Kind::Server, caller);
+    /// Starts tracing an incoming write.
+    pub fn begin(node: &Node, request: &v1::ExecuteRequest, parent: Option<TraceContext>) -> Trace {
+        let span = node.tracer.begin("write", Kind::Server, parent);
         if let Some(span) = &span {
-            // It is not checked yet.
-            let namespace = asked.namespace.chars().take(NAME_BYTES_MAX).collect();
-            span.tell("understudy.namespace", Value::Text(namespace));
-            if let Ok(id) = wire::to_request_id(asked.request_id.clone()) {
-                span.tell("understudy.request_id", Value::Text(id.to_string()));
+            // The namespace is not validated yet, so its length is capped.
+            let namespace = request.namespace.chars().take(NAME_BYTES_MAX).collect();
+            span.set_attribute("understudy.namespace", Value::Text(namespace));
+            if let Ok(id) = wire::to_request_id(request.request_id.clone()) {
+                span.set_attribute("understudy.request_id", Value::Text(id.to_string()));
             }
         }
         let span = span.map(Arc::new);
-        Trace { span, caller }
+        Trace { span, parent }
     }
 }
 
-/// `arrived`: from when its deadline counts.
+/// Validates a write and converts it for its shard. The write's deadline counts from `arrived`.
 pub(super) fn check(
     node: &Node,
-    asked: v1::ExecuteRequest,
+    request: v1::ExecuteRequest,
     arrived: Instant,
 ) -> Result<CheckedWrite, Failure> {
-    let consent = wire::to_consent(&asked)?;
-    let id = wire::to_request_id(asked.request_id.clone())?;
-    let namespace = node.namespace(&asked.namespace)?;
-    if asked.copies >= COPIES_MAX {
+    // In a distribution, a write may require the subscribers' consent before it takes effect.
+    let consent = wire::to_consent(&request)?;
+    let id = wire::to_request_id(request.request_id.clone())?;
+    let namespace = node.namespace(&request.namespace)?;
+    if request.copies >= COPIES_MAX {
         return Err(Failure::field(
             "copies",
             format!("at most {} secondaries", COPIES_MAX - 1),
         ));
     }
-    let site = &asked.site;
+    let site = &request.site;
     if site.len() > NAME_BYTES_MAX || site.chars().any(char::is_control) {
         let why = format!("at most {NAME_BYTES_MAX} bytes, without control characters");
         return Err(Failure::field("site", why));
@@ -78,62 +83,62 @@ pub(super) fn check(
     if consent.is_some() {
         node.check_consent(&namespace)?;
     }
-    let counts = namespace.settings.primary_near_writers && !site.is_empty();
-    let site = counts.then(|| site.as_str().into());
-    let deadline = arrived + Length::from_millis(deadline_ms(asked.deadline_ms));
-    let answered = Sequence(asked.answered_upto);
-    if let Some((call, index)) = wire::to_call(&asked, namespace.shards)? {
+    let track_site = namespace.settings.primary_near_writers && !site.is_empty();
+    let site = track_site.then(|| site.as_str().into());
+    let deadline = arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms));
+    let floor = Sequence(request.answered_upto);
+    if let Some((function_call, index)) = wire::to_call(&request, namespace.shards)? {
         node.check_calls()?;
         let shard = namespace
             .shard(index)
             .expect("the index is below the count");
-        let request = ShardRequest::call(id, namespace.id, call, answered);
+        let shard_request = ShardRequest::call(id, namespace.id, function_call, floor);
         let write = ClientWrite {
-            request,
-            copies: asked.copies,
+            request: shard_request,
+            copies: request.copies,
             deadline,
             consent: None,
             site,
         };
-        // The answer is an object without a key.
+        // A function returns its output as an object without a key, so the response needs no keys.
         let keys = Vec::new();
         return Ok(CheckedWrite { shard, write, keys });
     }
-    let shown = asked.resolves.map(wire::to_shown).transpose()?;
-    let to_content = match shown {
+    let conflict = request.resolves.map(wire::to_conflict_ref).transpose()?;
+    let parse_ops = match conflict {
         Some(_) => wire::to_resolution,
         None => wire::to_content,
     };
-    let content = to_content(
-        asked.ops,
-        asked.preconditions,
-        asked.shard,
+    let content = parse_ops(
+        request.ops,
+        request.preconditions,
+        request.shard,
         namespace.shards,
     )?;
     let shard = namespace
         .shard(content.shard_index)
         .expect("the index is below the count");
-    // Else it is counted where it runs.
+    // Only the node that runs the write counts it in the usage statistics.
     if node.other_primary(shard).is_none() {
         let usage = &node.counts.usage;
-        usage.update(namespace.id, &asked.site, &content.ops);
+        usage.count_update(namespace.id, &request.site, &content.ops);
     }
-    let reads = content.ops.iter().any(|op| matches!(op, Op::Get { .. }));
-    let keys = if reads {
+    let has_reads = content.ops.iter().any(|op| matches!(op, Op::Get { .. }));
+    let keys = if has_reads {
         content.ops.iter().map(|op| op.key().clone()).collect()
     } else {
         Vec::new()
     };
     let (ops, preconditions) = (content.ops, content.preconditions);
-    let request = match shown {
-        None => ShardRequest::new(id, namespace.id, ops, preconditions, answered),
-        Some(shown) => resolution(id, namespace.id, shown, ops, preconditions, answered),
+    let shard_request = match conflict {
+        None => ShardRequest::new(id, namespace.id, ops, preconditions, floor),
+        Some(conflict) => resolution(id, namespace.id, conflict, ops, preconditions, floor),
     };
     Ok(CheckedWrite {
         shard,
         write: ClientWrite {
-            request,
-            copies: asked.copies,
+            request: shard_request,
+            copies: request.copies,
             deadline,
             consent,
             site,
@@ -142,35 +147,39 @@ pub(super) fn check(
     })
 }
 
-/// Has the managers register a client that nobody knows, as long as its request may wait.
+/// Registers an unknown client with the managers, waiting at most until the request's deadline.
 pub(super) async fn admit(
     node: &Node,
-    who: &Who,
+    caller: &Principal,
     client: ClientId,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let left = left(deadline)?;
-    let admitted = tokio::time::timeout(left, node.sessions.admit(client, who)).await;
-    admitted.unwrap_or_else(|_| Err(too_late()))
+    let left = time_left(deadline)?;
+    let admitted = tokio::time::timeout(left, node.sessions.admit(client, caller)).await;
+    admitted.unwrap_or_else(|_| Err(deadline_passed()))
 }
 
-async fn run_here(
+async fn run_locally(
     node: &Node,
-    who: &Who,
+    caller: &Principal,
     write: CheckedWrite,
     span: Option<Arc<Span>>,
 ) -> Result<v1::ExecuteResponse, Failure> {
     let CheckedWrite { shard, write, keys } = write;
     let client = write.request.id.client;
-    match node.sessions.known(client, who) {
-        // The copy judges the deadline: it first looks whether the request ran before.
-        Some(known) => known?,
-        None => admit(node, who, client, write.deadline).await?,
+    match node.sessions.check_cached(client, caller) {
+        // The deadline is not checked here. The replica checks it, after looking for an earlier outcome of this
+        // request.
+        Some(verdict) => verdict?,
+        None => admit(node, caller, client, write.deadline).await?,
     }
-    node.sessions.active(client);
-    let noted = node.leases.note(&write.request, clock::now());
+    node.sessions.mark_active(client);
+    // If the write operates on an etcd lease, this node's table of etcd leases is updated before and after it.
+    let lease_op = node
+        .etcd_leases
+        .before_request(&write.request, clock::now());
     let (reply, answer) = oneshot::channel();
-    let responder = Responder::Call(reply).traced(span);
+    let responder = Responder::Unary(reply).traced(span);
     node.host.write(shard, write, responder);
     let answer = answer.await.map_err(|_| stopping())??;
     let directory = node.directory.read();
@@ -179,13 +188,14 @@ async fn run_here(
         primary_address: address.unwrap_or_default(),
         ..response(node, shard, answer, &keys)
     };
-    if let Some(noted) = noted {
-        node.leases.complete(&noted, clock::now(), &mut answer);
+    if let Some(lease_op) = lease_op {
+        node.etcd_leases
+            .on_response(&lease_op, clock::now(), &mut answer);
     }
     Ok(answer)
 }
 
-/// The answer of a copy as clients get it.
+/// Converts a replica's result to the client's response.
 pub(super) fn response(
     node: &Node,
     shard: ShardId,
@@ -210,110 +220,113 @@ pub(super) fn response(
     }
 }
 
-/// Here, or at the primary.
+/// Runs the write on the local replica, or forwards it to the primary.
 pub(super) async fn run(
     node: &Node,
-    who: &Who,
-    asked: v1::ExecuteRequest,
+    caller: &Principal,
+    request: v1::ExecuteRequest,
     arrived: Instant,
     trace: Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
     let span = trace.span.clone();
-    let answer = run_somewhere(node, who, asked, arrived, trace).await;
+    let answer = run_or_forward(node, caller, request, arrived, trace).await;
     if let (Some(span), Err(failure)) = (&span, &answer) {
         span.fail(failure.reason.as_str());
     }
     answer
 }
 
-async fn run_somewhere(
+async fn run_or_forward(
     node: &Node,
-    who: &Who,
-    asked: v1::ExecuteRequest,
+    caller: &Principal,
+    request: v1::ExecuteRequest,
     arrived: Instant,
     trace: Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    node.look_for_namespace(&asked.namespace).await;
-    let forwards = !asked.refuse_forwarding;
-    let again = forwards.then(|| asked.clone());
-    let write = check(node, asked, arrived)?;
+    node.wait_for_namespace(&request.namespace).await;
+    let may_forward = !request.refuse_forwarding;
+    let for_forwarding = may_forward.then(|| request.clone());
+    let write = check(node, request, arrived)?;
     let (shard, deadline) = (write.shard, write.write.deadline);
-    let refused = match run_here(node, who, write, trace.span.clone()).await {
+    let local_failure = match run_locally(node, caller, write, trace.span.clone()).await {
         Ok(answer) => return Ok(answer),
-        Err(refused) => refused,
+        Err(local_failure) => local_failure,
     };
-    match (node.elsewhere(shard, &refused), again) {
-        (Some(primary), Some(asked)) => forward(node, who, primary, asked, deadline, trace).await,
-        _ => Err(node.with_primary(shard, refused)),
+    match (node.forward_target(shard, &local_failure), for_forwarding) {
+        (Some(primary), Some(request)) => {
+            forward(node, caller, primary, request, deadline, trace).await
+        }
+        _ => Err(node.with_primary(shard, local_failure)),
     }
 }
 
 async fn forward(
     node: &Node,
-    who: &Who,
+    caller: &Principal,
     to: NodeId,
-    asked: v1::ExecuteRequest,
+    request: v1::ExecuteRequest,
     deadline: Instant,
     trace: Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    let limit = left(deadline)?;
-    // A little less, so that the primary's own word arrives in time.
-    let theirs = limit - (limit / 20).min(ANSWER_MARGIN);
-    let client = node.objects_client_for(to, prost::Message::encoded_len(&asked))?;
-    let asked = v1::ExecuteRequest {
+    let timeout = time_left(deadline)?;
+    // The primary gets a slightly shorter deadline, so that its response arrives in time.
+    let primary_timeout = timeout - (timeout / 20).min(ANSWER_MARGIN);
+    let client = node.objects_client_for(to, prost::Message::encoded_len(&request))?;
+    let request = v1::ExecuteRequest {
         refuse_forwarding: true,
-        // 0 would stand for the default.
-        deadline_ms: (theirs.as_millis() as u32).max(1),
-        ..asked
+        // A deadline of 0 would mean the default.
+        deadline_ms: (primary_timeout.as_millis() as u32).max(1),
+        ..request
     };
     let span = trace
         .span
-        .map(|span| span.place().begin("forward", Kind::Client));
+        .map(|span| span.handle().begin("forward", Kind::Client));
     let context = match &span {
         Some(span) => {
-            span.tell("understudy.node", Value::Number(to.0));
+            span.set_attribute("understudy.node", Value::Number(to.0));
             Some(span.context())
         }
-        None => node.tracer.without_span(trace.caller),
+        None => node.tracer.without_span(trace.parent),
     };
-    // Its id keeps it from running twice.
-    let mut asked = asked;
+    // Retries are safe, because the request id prevents a second execution.
+    let mut request = request;
     let execute = || {
-        let (mut client, mut request) = (client.clone(), who.asks(asked.clone()));
-        if let Some(call) = &mut asked.call {
-            // If it is called again, this one may arrive after that.
+        let (mut client, mut attempt) = (client.clone(), caller.forwarded(request.clone()));
+        if let Some(call) = &mut request.call {
+            // Only one attempt of a function call may be marked as the first. This attempt may still arrive after its
+            // retries.
             call.first_attempt = false;
         }
         if let Some(context) = &context {
             let context = context.to_string().parse();
-            let context = context.expect("it has digits, letters and hyphens");
-            request.metadata_mut().insert(TRACEPARENT, context);
+            let context = context.expect("a traceparent has only digits, letters and hyphens");
+            attempt.metadata_mut().insert(TRACEPARENT, context);
         }
-        async move { client.execute(request).await }
+        async move { client.execute(attempt).await }
     };
-    let answer = forwarded_again(limit, execute).await;
+    let answer = forwarded_with_retry(timeout, execute).await;
     answer.map_err(|failure| node.with_address(to, failure))
 }
 
-/// What a request may still take; none: it does not begin any more.
-fn left(deadline: Instant) -> Result<Duration, Failure> {
+/// Returns the time until the deadline. Fails if the deadline has passed, so that the attempt does not start.
+fn time_left(deadline: Instant) -> Result<Duration, Failure> {
     match deadline.since(clock::now()) {
-        Length::ZERO => Err(too_late()),
+        CoreDuration::ZERO => Err(deadline_passed()),
         left => Ok(Duration::from_micros(left.0)),
     }
 }
 
-fn too_late() -> Failure {
+fn deadline_passed() -> Failure {
     Failure::no(
         Reason::DeadlinePassed,
         "the request's deadline passed before this attempt could begin, so the attempt did not run",
     )
 }
 
-/// It may have reached the mailbox.
+/// The failure for a shutdown. The outcome is unknown, because the write may have reached the shard's mailbox.
 pub(super) fn stopping() -> Failure {
     Failure::unknown(
         Reason::Stopping,
-        "this node is stopping; ask another under the same id",
+        "this node is stopping; retry at another node with the same request id",
     )
 }

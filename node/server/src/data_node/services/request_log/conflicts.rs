@@ -1,18 +1,16 @@
-//! `RequestLog.ListConflicts` and `GetConflict`: what a failover cut off and a person has to decide.
+//! `RequestLog.ListConflicts` and `GetConflict`. A conflict is a write that a failover cut off and that could not be
+//! applied again, so the operator has to resolve it.
 //!
-//! A conflict is an object of its shard under a key that no client can name, so both read at the shards' primaries, under
-//! their leases. A list asks every node for the shards that it serves and puts the parts in order; a shard that nobody
-//! serves is named.
+//! A conflict is stored as an object of its shard under a reserved key. Both calls therefore read at the primaries,
+//! under their leases. A listing queries every node for the shards whose primary it is, and merges the parts. Shards
+//! without a reachable primary are reported as unserved.
 
-use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded, stopping, store_failure};
+use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, stopping, store_failure};
 use crate::shard::{ReadMode, ReadResponder};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use tokio::sync::oneshot;
-use understudy_ports::access::Who;
-use understudy_ports::wire;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::limits::{
     CONFLICT_VALUES_BYTES_MAX, CONFLICTS_PAGE_MAX, SHARDS_PER_NAMESPACE_MAX,
@@ -27,60 +25,64 @@ use understudy_protocol::record::conflict::{
 use understudy_protocol::shard::{ReadAnswer, ReadLevel};
 use understudy_protocol::store::{Page, StoreError, Stored};
 use understudy_protocol::tables::Namespace;
+use understudy_runtime::access::Principal;
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
 
-/// Conflicts of a page when the caller does not say.
+/// The default number of conflicts per page.
 const DEFAULT_LIMIT: usize = 100;
-/// Bytes of conflicts that are read from the disk at a time.
+/// The number of bytes of conflicts per disk read.
 const READ_BYTES: usize = 1024 * 1024;
-/// Bytes of keys that a listed conflict shows; the first is shown whatever its length.
+/// The maximum total size of the keys shown for a listed conflict. The first key is shown whatever its length.
 const KEYS_BYTES: usize = 1024;
-/// How often a conflict that changes while it is read is read again.
-const ROUNDS: usize = 5;
-/// A read occupies the shard's data thread, and a thread that stalls loses its leases.
+/// The maximum number of attempts to read a conflict that keeps changing.
+const READ_ATTEMPTS_MAX: usize = 5;
+/// Reads are kept small because each occupies the shard's data thread, and a stalled thread loses its leases.
 const KEYS_PER_READ_MAX: usize = 1_000;
 
-/// Where a conflict stands in a list: the shard's index, then its key.
-type Place = (u32, Bytes);
+/// The sort key of a conflict in a listing: the shard's index, then the conflict's key.
+type SortKey = (u32, Bytes);
 
-/// A part of a list: its conflicts in order, and whether there are more after them.
+/// One node's part of a listing: its conflicts in order, whether more follow, and the shards that the node does not
+/// serve.
 struct Part {
-    conflicts: Vec<(Place, Listed)>,
+    conflicts: Vec<(SortKey, Listed)>,
     more: bool,
     unserved: BTreeSet<u32>,
 }
 
 pub(super) async fn list(
     node: &Node,
-    asked: v1::ListConflictsRequest,
+    request: v1::ListConflictsRequest,
 ) -> Result<v1::ListConflictsResponse, Failure> {
-    let namespace = node.new_namespace(&asked.namespace).await?;
-    let limit = match asked.limit as usize {
+    let namespace = node.resolve_namespace(&request.namespace).await?;
+    let limit = match request.limit as usize {
         0 => DEFAULT_LIMIT,
         limit => limit.min(CONFLICTS_PAGE_MAX),
     };
-    let after = place_of(&asked.page_token)?;
-    let indexes = indexes(&namespace, asked.shard, after.as_ref())?;
-    let here = at_this_node(node, &namespace, indexes, after.as_ref(), limit).await?;
-    if asked.local_only {
-        return Ok(page(vec![here], limit));
+    let after = decode_token(&request.page_token)?;
+    let indexes = indexes(&namespace, request.shard, after.as_ref())?;
+    let local = at_this_node(node, &namespace, indexes, after.as_ref(), limit).await?;
+    if request.local_only {
+        return Ok(merge_page(vec![local], limit));
     }
     let others = node.others();
-    let asking = others
+    let calls = others
         .iter()
-        .map(|other| there(node, *other, &asked, limit));
-    let mut parts: Vec<Part> = futures::future::join_all(asking).await;
-    parts.push(here);
-    Ok(page(parts, limit))
+        .map(|other| at_other_node(node, *other, &request, limit));
+    let mut parts: Vec<Part> = futures::future::join_all(calls).await;
+    parts.push(local);
+    Ok(merge_page(parts, limit))
 }
 
-/// The shards that may still have something to list.
+/// Returns the indexes of the shards that remain to be listed.
 fn indexes(
     namespace: &Namespace,
-    asked: Option<u32>,
-    after: Option<&Place>,
+    only: Option<u32>,
+    after: Option<&SortKey>,
 ) -> Result<Range<u32>, Failure> {
     let first = after.map_or(0, |(index, _)| *index);
-    match asked {
+    match only {
         None => Ok(first.min(namespace.shards)..namespace.shards),
         Some(index) if index < namespace.shards => Ok(index.max(first)..index + 1),
         Some(_) => {
@@ -94,7 +96,7 @@ async fn at_this_node(
     node: &Node,
     namespace: &Namespace,
     indexes: Range<u32>,
-    after: Option<&Place>,
+    after: Option<&SortKey>,
     limit: usize,
 ) -> Result<Part, Failure> {
     let shard = |index: u32| {
@@ -108,11 +110,11 @@ async fn at_this_node(
         unserved: BTreeSet::new(),
     };
     let host = &node.host;
-    let looks = indexes.clone().map(|index| {
+    let checks = indexes.clone().map(|index| {
         let shard = shard(index);
         async move { host.view(shard, ReadLevel::Primary).await.is_ok() }
     });
-    let served = futures::future::join_all(looks).await;
+    let served = futures::future::join_all(checks).await;
     for (index, served) in indexes.zip(served) {
         let left = limit - part.conflicts.len();
         if !served {
@@ -124,7 +126,7 @@ async fn at_this_node(
             continue;
         }
         let from = after.filter(|(at, _)| *at == index).map(|(_, key)| key);
-        match of_shard(node, index, shard(index), from.cloned(), left).await? {
+        match list_shard(node, index, shard(index), from.cloned(), left).await? {
             None => drop(part.unserved.insert(index)),
             Some((conflicts, more)) => {
                 part.conflicts.extend(conflicts);
@@ -135,24 +137,25 @@ async fn at_this_node(
     Ok(part)
 }
 
-/// The conflicts of a shard whose primary is here; `None`: it is not any more.
-async fn of_shard(
+/// Lists up to `limit` conflicts of a shard, and whether more follow. Returns `None` if the primary is no longer on
+/// this node.
+async fn list_shard(
     node: &Node,
     index: u32,
     shard: ShardId,
     mut after: Option<Bytes>,
     limit: usize,
-) -> Result<Option<(Vec<(Place, Listed)>, bool)>, Failure> {
+) -> Result<Option<(Vec<(SortKey, Listed)>, bool)>, Failure> {
     let Ok(view) = node.host.view(shard, ReadLevel::Primary).await else {
         return Ok(None);
     };
     let generation = view.log.generation;
-    let mut found = Vec::new();
+    let mut conflicts = Vec::new();
     let mut done = false;
-    while !done && found.len() < limit {
+    while !done && conflicts.len() < limit {
         let from = after.unwrap_or(Bytes::from_static(CONFLICT_PREFIX));
         let reading = node.read_store(move |database| {
-            listed(
+            summarize(
                 index,
                 database.objects_after(shard, generation, Some(&from[..]), READ_BYTES)?,
             )
@@ -161,17 +164,20 @@ async fn of_shard(
         let page = page.map_err(|error| store_failure(&error))?;
         done = page.done;
         after = page.items.last().map(|((_, key), _)| key.clone());
-        found.extend(page.items);
+        conflicts.extend(page.items);
     }
-    done &= found.len() <= limit;
-    found.truncate(limit);
-    // Under the lease, also after they were read.
-    let again = node.host.view(shard, ReadLevel::Primary).await;
-    let still = again.is_ok_and(|view| view.log.generation == generation);
-    Ok(still.then_some((found, !done)))
+    done &= conflicts.len() <= limit;
+    conflicts.truncate(limit);
+    // The lease must still hold after the read.
+    let recheck = node.host.view(shard, ReadLevel::Primary).await;
+    let unchanged = recheck.is_ok_and(|view| view.log.generation == generation);
+    Ok(unchanged.then_some((conflicts, !done)))
 }
 
-fn listed(index: u32, page: Page<(Bytes, Object)>) -> Result<Page<(Place, Listed)>, StoreError> {
+fn summarize(
+    index: u32,
+    page: Page<(Bytes, Object)>,
+) -> Result<Page<(SortKey, Listed)>, StoreError> {
     let mut items = Vec::with_capacity(page.items.len());
     let mut done = page.done;
     for (key, object) in page.items {
@@ -182,7 +188,7 @@ fn listed(index: u32, page: Page<(Bytes, Object)>) -> Result<Page<(Place, Listed
         let conflict = decode(&key, &object)?;
         let keys = keys_of(&conflict);
         let mut bytes = 0;
-        let fits = keys.iter().take_while(|key| {
+        let shown_keys = keys.iter().take_while(|key| {
             bytes += key.len();
             bytes <= KEYS_BYTES || bytes == key.len()
         });
@@ -191,16 +197,16 @@ fn listed(index: u32, page: Page<(Bytes, Object)>) -> Result<Page<(Place, Listed
             id: parse_conflict_key(&key).map(wire::conflict_id),
             pair: Some(wire::log_position(object.last.pair)),
             reason: conflict.reason.as_str().to_string(),
-            keys: fits.cloned().collect(),
+            keys: shown_keys.cloned().collect(),
             key_count: keys.len() as u32,
-            primary_time_ms: conflict.cut_off.time_ms,
+            primary_time_ms: conflict.orphan.time_ms,
         };
         items.push(((index, key), listed));
     }
     Ok(Page { items, done })
 }
 
-/// The objects that a client can name.
+/// Returns the user keys that the conflict's request changed, without reserved keys.
 fn keys_of(conflict: &Conflict) -> Vec<Bytes> {
     let changes = conflict.request().changes.iter();
     changes
@@ -216,23 +222,28 @@ fn decode(key: &Bytes, object: &Object) -> Result<Conflict, StoreError> {
     })
 }
 
-/// What another node serves. One that does not answer serves nothing.
-async fn there(node: &Node, other: NodeId, asked: &v1::ListConflictsRequest, limit: usize) -> Part {
+/// Fetches another node's part. If the node does not respond, all shards count as unserved by that node.
+async fn at_other_node(
+    node: &Node,
+    other: NodeId,
+    query: &v1::ListConflictsRequest,
+    limit: usize,
+) -> Part {
     let request = v1::ListConflictsRequest {
         local_only: true,
         limit: limit as u32,
-        ..asked.clone()
+        ..query.clone()
     };
     let answer = async {
         let mut client = node.request_log_client(other)?;
-        forwarded(OTHERS_LIMIT, client.list_conflicts(request)).await
+        forwarded(OTHER_NODES_TIMEOUT, client.list_conflicts(request)).await
     };
     match answer.await {
         Ok(answer) => Part {
             more: !answer.page_token.is_empty(),
             unserved: answer.unserved_shards.into_iter().collect(),
             conflicts: (answer.conflicts.into_iter())
-                .filter_map(|listed| Some((place(&listed)?, listed)))
+                .filter_map(|listed| Some((sort_key_of(&listed)?, listed)))
                 .collect(),
         },
         Err(_) => Part {
@@ -243,8 +254,9 @@ async fn there(node: &Node, other: NodeId, asked: &v1::ListConflictsRequest, lim
     }
 }
 
-/// The first conflicts of all parts. A part that has more bounds the page: what lies after its last is not known yet.
-fn page(parts: Vec<Part>, limit: usize) -> v1::ListConflictsResponse {
+/// Merges the parts into one page. The page ends no later than the last conflict of a part that has more, because later
+/// conflicts of that part are not known yet.
+fn merge_page(parts: Vec<Part>, limit: usize) -> v1::ListConflictsResponse {
     let unserved = parts
         .iter()
         .map(|part| part.unserved.clone())
@@ -254,111 +266,113 @@ fn page(parts: Vec<Part>, limit: usize) -> v1::ListConflictsResponse {
         .iter()
         .filter(|part| part.more)
         .filter_map(|part| part.conflicts.last())
-        .map(|(place, _)| place.clone())
+        .map(|(sort_key, _)| sort_key.clone())
         .min();
-    let mut all: Vec<(Place, Listed)> = parts.into_iter().flat_map(|part| part.conflicts).collect();
+    let mut all: Vec<(SortKey, Listed)> =
+        parts.into_iter().flat_map(|part| part.conflicts).collect();
     all.sort_by(|(a, _), (b, _)| a.cmp(b));
-    // Two nodes may both have served a shard while the list was made.
+    // The primary may have moved during the listing, so that two nodes returned the same conflict.
     all.dedup_by(|(a, _), (b, _)| a == b);
     let total = all.len();
     if let Some(bound) = &bound {
-        all.retain(|(place, _)| place <= bound);
+        all.retain(|(sort_key, _)| sort_key <= bound);
     }
     all.truncate(limit);
-    let last = all.last().map(|(place, _)| place.clone());
+    let last = all.last().map(|(sort_key, _)| sort_key.clone());
     let last = last.filter(|_| bound.is_some() || all.len() < total);
     let upto = last.as_ref().map_or(u32::MAX, |(index, _)| *index);
     v1::ListConflictsResponse {
         conflicts: all.into_iter().map(|(_, listed)| listed).collect(),
-        page_token: last.map_or(Bytes::new(), |place| token(&place)),
+        page_token: last.map_or(Bytes::new(), |sort_key| encode_token(&sort_key)),
         unserved_shards: unserved.into_iter().filter(|index| *index < upto).collect(),
     }
 }
 
-fn place(listed: &Listed) -> Option<Place> {
+fn sort_key_of(listed: &Listed) -> Option<SortKey> {
     let (request, cut_off) = wire::to_conflict_id("id", listed.id.clone()).ok()?;
     Some((listed.shard, conflict_key(request, cut_off)))
 }
 
-fn token((index, key): &Place) -> Bytes {
+fn encode_token((index, key): &SortKey) -> Bytes {
     let mut out = BytesMut::with_capacity(4 + key.len());
     out.put_u32(*index);
     out.put_slice(key);
     out.freeze()
 }
 
-fn place_of(token: &Bytes) -> Result<Option<Place>, Failure> {
+fn decode_token(token: &Bytes) -> Result<Option<SortKey>, Failure> {
     if token.is_empty() {
         return Ok(None);
     }
-    let wrong = || Failure::field("page_token", "it is not one that a list gave");
-    let (index, key) = token.split_first_chunk::<4>().ok_or_else(wrong)?;
-    parse_conflict_key(key).ok_or_else(wrong)?;
+    let invalid = || Failure::field("page_token", "not a page token that a listing returned");
+    let (index, key) = token.split_first_chunk::<4>().ok_or_else(invalid)?;
+    parse_conflict_key(key).ok_or_else(invalid)?;
     Ok(Some((u32::from_be_bytes(*index), token.slice(4..))))
 }
 
 pub(super) async fn get(
     node: &Node,
-    who: &Who,
-    asked: v1::GetConflictRequest,
+    caller: &Principal,
+    query: v1::GetConflictRequest,
 ) -> Result<v1::GetConflictResponse, Failure> {
-    let namespace = node.new_namespace(&asked.namespace).await?;
-    let shard = namespace.shard(asked.shard).ok_or_else(|| {
+    let namespace = node.resolve_namespace(&query.namespace).await?;
+    let shard = namespace.shard(query.shard).ok_or_else(|| {
         let message = format!("the namespace has {} shards", namespace.shards);
         Failure::field("shard", message)
     })?;
-    let (request, cut_off) = wire::to_conflict_id("id", asked.id.clone())?;
-    let refused = match get_here(node, shard, conflict_key(request, cut_off)).await {
+    let (request, cut_off) = wire::to_conflict_id("id", query.id.clone())?;
+    let local_failure = match get_locally(node, shard, conflict_key(request, cut_off)).await {
         Ok(answer) => return Ok(answer),
-        Err(refused) => refused,
+        Err(local_failure) => local_failure,
     };
-    let primary = node.elsewhere(shard, &refused);
-    match primary.filter(|_| !asked.refuse_forwarding) {
+    let primary = node.forward_target(shard, &local_failure);
+    match primary.filter(|_| !query.refuse_forwarding) {
         Some(primary) => {
             let mut client = node.request_log_client(primary)?;
             let request = v1::GetConflictRequest {
                 refuse_forwarding: true,
-                ..asked
+                ..query
             };
-            let call = client.get_conflict(who.asks(request));
-            forwarded(OTHERS_LIMIT, call)
+            let call = client.get_conflict(caller.forwarded(request));
+            forwarded(OTHER_NODES_TIMEOUT, call)
                 .await
                 .map_err(|failure| Failure {
                     applied: Applied::No,
                     ..node.with_address(primary, failure)
                 })
         }
-        None => Err(node.with_primary(shard, refused)),
+        None => Err(node.with_primary(shard, local_failure)),
     }
 }
 
-async fn get_here(
+async fn get_locally(
     node: &Node,
     shard: ShardId,
     key: Bytes,
 ) -> Result<v1::GetConflictResponse, Failure> {
-    let mut found = read(node, shard, vec![key.clone()]).await?.objects.pop();
-    for _ in 0..ROUNDS {
-        let Some(object) = found.flatten() else {
-            let what = "there is no such conflict; it may be resolved";
-            return Err(Failure::no(Reason::NotFound, what));
+    let mut stored = read(node, shard, vec![key.clone()]).await?.objects.pop();
+    for _ in 0..READ_ATTEMPTS_MAX {
+        let Some(object) = stored.flatten() else {
+            let why = "there is no such conflict; it may be resolved";
+            return Err(Failure::no(Reason::NotFound, why));
         };
         let conflict = decode(&key, &object).map_err(|error| store_failure(&error))?;
-        // The conflict is read again after its objects, and together with them if one read holds all.
+        // The conflict is read again after its objects, to detect changes. If one read covers all keys, they are read
+        // together.
         let mut keys = keys_of(&conflict);
         keys.push(key.clone());
         let (mut objects, left_out) = read_all(node, shard, &keys).await?;
-        found = objects.pop();
-        if matches!(&found, Some(Some(again)) if again.last == object.last) {
-            return shown(&conflict, object.last.pair, objects, left_out);
+        stored = objects.pop();
+        if matches!(&stored, Some(Some(reread)) if reread.last == object.last) {
+            return to_response(&conflict, object.last.pair, objects, left_out);
         }
     }
-    let what = "the conflict changes while it is read; ask again";
-    Err(Failure::no(Reason::Overloaded, what))
+    let why = "the conflict kept changing while it was read; retry";
+    Err(Failure::no(Reason::Overloaded, why))
 }
 
-/// Reads the keys in as few reads as their size allows. True: the objects are too large to show, so all but the conflict have lost
-/// their components.
+/// Reads the keys, of which the last is the conflict, in as few reads as their size allows. The flag is true if the
+/// objects were too large to return, so that the components of all but the conflict were dropped.
 async fn read_all(
     node: &Node,
     shard: ShardId,
@@ -368,18 +382,18 @@ async fn read_all(
     let (mut batch, mut bytes, mut stripped) = (KEYS_PER_READ_MAX, 0, 0);
     while objects.len() < keys.len() {
         let rest = &keys[objects.len()..];
-        let some = &rest[..batch.min(rest.len())];
-        let answer = match read(node, shard, some.to_vec()).await {
-            Err(failure) if failure.reason == Reason::TooLarge && some.len() > 1 => {
-                batch = some.len() / 2;
+        let chunk = &rest[..batch.min(rest.len())];
+        let answer = match read(node, shard, chunk.to_vec()).await {
+            Err(failure) if failure.reason == Reason::TooLarge && chunk.len() > 1 => {
+                batch = chunk.len() / 2;
                 continue;
             }
             answer => answer?,
         };
-        let before = objects.len();
+        let start = objects.len();
         objects.extend(answer.objects);
         let upto = objects.len().min(keys.len() - 1);
-        let new = objects[before..upto].iter().flatten();
+        let new = objects[start..upto].iter().flatten();
         bytes += new.map(size).sum::<usize>();
         if bytes > CONFLICT_VALUES_BYTES_MAX {
             for object in objects[stripped..upto].iter_mut().flatten() {
@@ -393,36 +407,42 @@ async fn read_all(
 
 async fn read(node: &Node, shard: ShardId, keys: Vec<Bytes>) -> Result<ReadAnswer, Failure> {
     let (reply, answer) = oneshot::channel();
-    let wanted = ReadMode::Now(ReadLevel::Primary);
-    let responder = ReadResponder::Call(reply);
-    node.host.read(shard, keys, wanted, responder);
+    let mode = ReadMode::Now(ReadLevel::Primary);
+    let responder = ReadResponder::Unary(reply);
+    node.host.read(shard, keys, mode, responder);
     answer.await.map_err(|_| stopping())?
 }
 
-fn shown(
+fn to_response(
     conflict: &Conflict,
-    pair: LogPosition,
+    position: LogPosition,
     objects: Vec<Option<Object>>,
     left_out: bool,
 ) -> Result<v1::GetConflictResponse, Failure> {
-    let changes = conflict.request().changes.iter().zip(&conflict.stands);
-    let named = changes.filter(|(change, _)| !is_reserved(&change.key));
-    let here = named.zip(objects).map(|((change, stood), object)| Here {
-        key: change.key.clone(),
-        stood: stood.map(|last| wire::log_position(last.pair)),
-        left_out: left_out && object.is_some(),
-        object: object.map(|object| wire::object(&change.key, object)),
-    });
-    let record = log_record(&conflict.cut_off.encode()).map_err(|error| store_failure(&error))?;
+    let changes = conflict
+        .request()
+        .changes
+        .iter()
+        .zip(&conflict.last_writers);
+    let user_changes = changes.filter(|(change, _)| !is_reserved(&change.key));
+    let here = user_changes
+        .zip(objects)
+        .map(|((change, last_write), object)| Here {
+            key: change.key.clone(),
+            stood: last_write.map(|last| wire::log_position(last.pair)),
+            left_out: left_out && object.is_some(),
+            object: object.map(|object| wire::object(&change.key, object)),
+        });
+    let record = log_record(&conflict.orphan.encode()).map_err(|error| store_failure(&error))?;
     Ok(v1::GetConflictResponse {
-        pair: Some(wire::log_position(pair)),
+        pair: Some(wire::log_position(position)),
         reason: conflict.reason.as_str().to_string(),
         cut_off: Some(record),
         here: here.collect(),
     })
 }
 
-/// A lower bound of the object's size in a response: an empty component takes room, too.
+/// Returns a lower bound of the object's size in a response. Even an empty component takes some bytes.
 fn size(object: &Object) -> usize {
     object.size() + 8 * object.components.len()
 }
@@ -432,7 +452,7 @@ mod tests {
     use super::*;
     use understudy_proto::{ClientId, RequestId, Sequence};
 
-    fn conflict(shard: u32, sequence: u64) -> (Place, Listed) {
+    fn conflict(shard: u32, sequence: u64) -> (SortKey, Listed) {
         let id = RequestId {
             client: ClientId(7),
             sequence: Sequence(sequence),
@@ -468,30 +488,30 @@ mod tests {
             part(&[(0, 1), (2, 1)], true, &[1, 3, 4]),
             part(&[(1, 5), (3, 9)], false, &[0, 2, 4]),
         ];
-        let first = page(parts, 10);
+        let first = merge_page(parts, 10);
         assert_eq!(found(&first), [(0, 1), (1, 5), (2, 1)]);
-        assert_eq!(place_of(&first.page_token), Ok(Some(conflict(2, 1).0)));
-        // The shard that nobody serves stands on a later page.
+        assert_eq!(decode_token(&first.page_token), Ok(Some(conflict(2, 1).0)));
+        // The unserved shard is reported on a later page.
         assert!(first.unserved_shards.is_empty());
         let parts = vec![
             part(&[(2, 2)], false, &[1, 3, 4]),
             part(&[(3, 9)], false, &[0, 2, 4]),
         ];
-        let last = page(parts, 10);
+        let last = merge_page(parts, 10);
         assert_eq!(found(&last), [(2, 2), (3, 9)]);
         assert!(last.page_token.is_empty());
         assert_eq!(last.unserved_shards, [4]);
     }
 
     #[test]
-    fn a_page_ends_at_its_limit_and_names_nothing_twice() {
+    fn a_page_ends_at_its_limit_and_has_no_duplicates() {
         let parts = vec![
             part(&[(0, 1), (0, 2), (0, 3)], false, &[]),
             part(&[(0, 2)], false, &[0]),
         ];
-        let first = page(parts, 2);
+        let first = merge_page(parts, 2);
         assert_eq!(found(&first), [(0, 1), (0, 2)]);
-        assert_eq!(place_of(&first.page_token), Ok(Some(conflict(0, 2).0)));
-        assert!(place_of(&Bytes::from_static(b"abcdefgh")).is_err());
+        assert_eq!(decode_token(&first.page_token), Ok(Some(conflict(0, 2).0)));
+        assert!(decode_token(&Bytes::from_static(b"abcdefgh")).is_err());
     }
 }

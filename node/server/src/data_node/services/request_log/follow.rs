@@ -1,6 +1,7 @@
-//! A shard's request log as it is followed: what a follower wants of it, and the stream.
+//! `RequestLog.Follow`: the follower's filter, and the stream of a shard's log records.
 //!
-//! Of a filtered log each message also says how far it was looked through, so that a follower's position moves over what it does not want.
+//! Each message also reports how far the log was scanned, so that the follower's position advances over filtered-out
+//! records.
 
 use super::records::RecordReader;
 use super::scout::{touched_keys, until_touched};
@@ -8,13 +9,13 @@ use crate::data_node::node::store_failure;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Status;
-use understudy_ports::wire;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::Failure;
 use understudy_proto::v1::follow_request::View;
 use understudy_proto::{ClientId, v1};
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
 
-/// Which records a follower wants, and which side of them.
+/// Selects the records that a follower wants, and whether to send their requests, their changes or both.
 #[derive(Debug)]
 pub(super) struct Filter {
     prefix: Bytes,
@@ -23,20 +24,20 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub fn new(asked: &v1::FollowRequest) -> Result<Filter, Failure> {
-        let prefix = asked.key_prefix.clone();
+    pub fn new(request: &v1::FollowRequest) -> Result<Filter, Failure> {
+        let prefix = request.key_prefix.clone();
         wire::check_prefix("key_prefix", &prefix)?;
-        let client = match asked.client_id.is_empty() {
+        let client = match request.client_id.is_empty() {
             true => None,
-            false => Some(ClientId::from_slice(&asked.client_id).ok_or_else(|| {
+            false => Some(ClientId::from_slice(&request.client_id).ok_or_else(|| {
                 Failure::field(
                     "client_id",
                     "a client id has 16 bytes, or none for all clients",
                 )
             })?),
         };
-        let view = View::try_from(asked.view)
-            .map_err(|_| Failure::field("view", format!("there is no view {}", asked.view)))?;
+        let view = View::try_from(request.view)
+            .map_err(|_| Failure::field("view", format!("there is no view {}", request.view)))?;
         Ok(Filter {
             prefix,
             client,
@@ -44,13 +45,14 @@ impl Filter {
         })
     }
 
-    /// The record as the follower wants it; `None`: not at all.
+    /// Returns the record reduced to the requested view, or `None` if the filter rejects it.
     fn apply(&self, mut record: v1::LogRecord) -> Option<v1::LogRecord> {
         if let Some(client) = self.client {
             let client = client.to_bytes();
-            let theirs = |id: &v1::RequestId| id.client_id == client[..];
-            record.removed.retain(theirs);
-            if !record.request_id.as_ref().is_some_and(theirs) && record.removed.is_empty() {
+            let is_from_client = |id: &v1::RequestId| id.client_id == client[..];
+            record.removed.retain(is_from_client);
+            if !record.request_id.as_ref().is_some_and(is_from_client) && record.removed.is_empty()
+            {
                 return None;
             }
         }
@@ -68,37 +70,39 @@ impl Filter {
         Some(record)
     }
 
-    /// Whether the request named or changed an object with such a key.
+    /// Whether the request named or changed a key with the prefix.
     fn touches(&self, record: &v1::LogRecord) -> bool {
         touched_keys(record).any(|key| key.starts_with(&self.prefix))
     }
 }
 
-/// Streams what is wanted until the end, the limit or the caller's going.
+/// Streams the matching records until the end of the log, the limit, or the caller's disconnect.
 pub(super) async fn follow(
     mut reader: RecordReader,
     filter: Filter,
-    asked: v1::FollowRequest,
+    request: v1::FollowRequest,
     out: mpsc::Sender<Result<v1::FollowResponse, Status>>,
 ) -> Result<(), Failure> {
-    let mut left = match asked.limit {
+    let mut left = match request.limit {
         0 => u64::MAX,
         limit => limit,
     };
     let mut first = true;
-    // Up to where the follower knows that there is nothing for it.
-    let mut told = reader.last();
+    // The log position up to which progress was reported to the follower.
+    let mut reported = reader.last();
     loop {
-        let passed = reader.last();
-        let stored = reader.next().await?;
-        let empty = stored.is_empty();
+        let scanned = reader.last();
+        let records = reader.next().await?;
+        let empty = records.is_empty();
         let mut response = v1::FollowResponse {
             end: Some(wire::log_position(reader.end())),
             first_version: reader.first().0,
-            through: passed.filter(|_| passed != told).map(wire::log_position),
+            through: scanned
+                .filter(|_| scanned != reported)
+                .map(wire::log_position),
             ..v1::FollowResponse::default()
         };
-        for encoded in &stored {
+        for encoded in &records {
             if left == 0 {
                 break;
             }
@@ -109,11 +113,11 @@ pub(super) async fn follow(
                 left -= 1;
             }
         }
-        if (!empty || first || passed != told) && out.send(Ok(response)).await.is_err() {
+        if (!empty || first || scanned != reported) && out.send(Ok(response)).await.is_err() {
             return Ok(());
         }
-        (first, told) = (false, reader.last());
-        if left == 0 || (empty && !asked.follow) {
+        (first, reported) = (false, reader.last());
+        if left == 0 || (empty && !request.follow) {
             return Ok(());
         }
         if empty {
@@ -138,7 +142,7 @@ mod tests {
         }
     }
 
-    /// A put by that client, which found and left a value.
+    /// Returns the record of a put by `client`, with one operation and one change.
     fn put(client: u8, key: &'static str) -> v1::LogRecord {
         let key = Bytes::from_static(key.as_bytes());
         let put = v1::op::Put {
@@ -158,8 +162,8 @@ mod tests {
         }
     }
 
-    fn filter(asked: v1::FollowRequest) -> Filter {
-        Filter::new(&asked).unwrap()
+    fn filter(request: v1::FollowRequest) -> Filter {
+        Filter::new(&request).unwrap()
     }
 
     fn of_client(client: u8) -> Filter {
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_sees_its_requests_and_what_is_forgotten_of_them() {
+    fn a_client_filter_keeps_its_requests_and_their_expiry() {
         let mine = of_client(1);
         assert_eq!(mine.apply(put(1, "a")), Some(put(1, "a")));
         assert_eq!(mine.apply(put(2, "a")), None);
@@ -190,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_finds_what_was_named_tested_or_changed() {
+    fn a_prefix_matches_keys_in_operations_preconditions_and_changes() {
         assert!(with_prefix("or").apply(put(1, "order")).is_some());
         assert_eq!(with_prefix("orders").apply(put(1, "order")), None);
         let mut tested = put(1, "order");
@@ -208,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn a_view_leaves_the_other_side_out() {
+    fn a_view_omits_either_the_request_or_the_changes() {
         let seen = |view: View| {
-            let asked = v1::FollowRequest {
+            let request = v1::FollowRequest {
                 view: view.into(),
                 ..v1::FollowRequest::default()
             };
-            let record = filter(asked).apply(put(1, "a")).unwrap();
+            let record = filter(request).apply(put(1, "a")).unwrap();
             (record.ops.len(), record.changes.len())
         };
         assert_eq!(seen(View::Unspecified), (1, 1));
@@ -223,8 +227,8 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_field() {
-        let refused = |asked: v1::FollowRequest| Filter::new(&asked).unwrap_err();
+    fn invalid_filters_are_rejected() {
+        let refused = |request: v1::FollowRequest| Filter::new(&request).unwrap_err();
         let short = refused(v1::FollowRequest {
             client_id: vec![1; 15].into(),
             ..v1::FollowRequest::default()

@@ -1,7 +1,7 @@
-//! The `RequestLog` service of a data node: a shard's log from a version on ([`follow`]), outcomes by request id ([`outcome`]),
-//! [`orphans`] and [`conflicts`].
+//! The `RequestLog` service of a data node: a shard's log from a given version (`follow`), outcomes by request id
+//! (`outcome`), `orphans` and `conflicts`.
 //!
-//! `Follow` works at the shard's primary; another node passes it on. Only durable records are shown.
+//! `Follow` runs at the shard's primary, and other nodes forward it. It returns only durable records.
 
 mod conflicts;
 mod follow;
@@ -21,11 +21,11 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use understudy_ports::access::who;
-use understudy_ports::wire;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{Version, v1};
+use understudy_runtime::access::principal_of;
+use understudy_wire as wire;
 
 /// The service on a node's public port.
 #[derive(Clone, Debug)]
@@ -49,11 +49,11 @@ impl RequestLog for RequestLogServer {
         &self,
         request: Request<v1::FollowRequest>,
     ) -> Result<Response<FollowOut>, Status> {
-        let who = who(&request)?;
-        let asked = request.into_inner();
-        who.check_while_open(asked.clone())?;
-        let namespace = self.node.new_namespace(&asked.namespace).await?;
-        let shard = namespace.shard(asked.shard).ok_or_else(|| {
+        let caller = principal_of(&request)?;
+        let request = request.into_inner();
+        caller.check_while_open(request.clone())?;
+        let namespace = self.node.resolve_namespace(&request.namespace).await?;
+        let shard = namespace.shard(request.shard).ok_or_else(|| {
             Failure::field(
                 "shard",
                 format!(
@@ -62,15 +62,23 @@ impl RequestLog for RequestLogServer {
                 ),
             )
         })?;
-        let after = asked.after.map(|pair| wire::to_log_position(Some(pair)));
-        let filter = Filter::new(&asked)?;
-        match RecordReader::open(self.node.clone(), shard, after, Version(asked.from_version)).await
+        let after = request
+            .after
+            .map(|position| wire::to_log_position(Some(position)));
+        let filter = Filter::new(&request)?;
+        match RecordReader::open(
+            self.node.clone(),
+            shard,
+            after,
+            Version(request.from_version),
+        )
+        .await
         {
             Ok(reader) => {
                 let (out, stream) = mpsc::channel(4);
                 tokio::spawn(async move {
                     let errors = out.clone();
-                    if let Err(failure) = follow(reader, filter, asked, out).await {
+                    if let Err(failure) = follow(reader, filter, request, out).await {
                         let _ = errors.send(Err(failure.into())).await;
                     }
                 });
@@ -80,15 +88,16 @@ impl RequestLog for RequestLogServer {
                 let Some(primary) = self.node.other_primary(shard) else {
                     return Err(self.node.with_primary(shard, failure).into());
                 };
-                let apart = self.node.channels.apart();
-                let channel = self.node.channel_apart(&apart, primary)?;
+                let dedicated = self.node.channels.dedicated();
+                let channel = self.node.own_channel(&dedicated, primary)?;
                 let stream = request_log_client(channel)
-                    .follow(who.asks(asked))
+                    .follow(caller.forwarded(request))
                     .await?
                     .into_inner();
-                // Its connection is counted as long as it is read.
+                // The closure owns `dedicated`, so that the connection counts as in use for as long as the stream
+                // lives.
                 Ok(Response::new(Box::pin(stream.inspect(move |_| {
-                    let _counted = &apart;
+                    let _keep_alive = &dedicated;
                 }))))
             }
             Err(failure) => Err(failure.into()),
@@ -106,7 +115,7 @@ impl RequestLog for RequestLogServer {
         &self,
         request: Request<v1::ListOrphansRequest>,
     ) -> Result<Response<v1::ListOrphansResponse>, Status> {
-        who(&request)?.check(request.get_ref())?;
+        principal_of(&request)?.check(request.get_ref())?;
         Ok(Response::new(
             orphans::list(&self.node, request.into_inner()).await?,
         ))
@@ -116,7 +125,7 @@ impl RequestLog for RequestLogServer {
         &self,
         request: Request<v1::ListConflictsRequest>,
     ) -> Result<Response<v1::ListConflictsResponse>, Status> {
-        who(&request)?.check(request.get_ref())?;
+        principal_of(&request)?.check(request.get_ref())?;
         Ok(Response::new(
             conflicts::list(&self.node, request.into_inner()).await?,
         ))
@@ -126,10 +135,10 @@ impl RequestLog for RequestLogServer {
         &self,
         request: Request<v1::GetConflictRequest>,
     ) -> Result<Response<v1::GetConflictResponse>, Status> {
-        let who = who(&request)?;
-        who.check(request.get_ref())?;
+        let caller = principal_of(&request)?;
+        caller.check(request.get_ref())?;
         Ok(Response::new(
-            conflicts::get(&self.node, &who, request.into_inner()).await?,
+            conflicts::get(&self.node, &caller, request.into_inner()).await?,
         ))
     }
 }

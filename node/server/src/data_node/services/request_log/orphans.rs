@@ -1,11 +1,11 @@
-//! `RequestLog.ListOrphans`: the records that a failover cut off and whose outcome is not durable elsewhere yet.
+//! `RequestLog.ListOrphans`. An orphan is a record that a failover cut off, and whose outcome is not yet durable
+//! elsewhere.
 //!
-//! Fences are left out: one would look like the request whose id it bears, with a condition that failed.
+//! Fences (records that keep a request id from ever running) are omitted. A fence would look like the request with that
+//! id, failed on a precondition.
 
-use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded, store_failure};
+use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
 use prost::Message;
-use understudy_ports::wire;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{ORPHANS_PAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use understudy_proto::v1::list_orphans_response::Orphan as Listed;
@@ -15,14 +15,16 @@ use understudy_protocol::record::Record;
 use understudy_protocol::shard::{ReadLevel, branch};
 use understudy_protocol::store::{Orphan, StoreError};
 use understudy_protocol::tables::Namespace;
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
 
-/// Orphans of an answer when the caller does not say, and at most.
-const DEFAULT: usize = 1_000;
-const MOST: usize = 10_000;
-/// Bytes of them that are read at a time.
+/// The default and the maximum number of orphans per response.
+const DEFAULT_LIMIT: usize = 1_000;
+const LIMIT_MAX: usize = 10_000;
+/// The number of bytes of orphans per disk read.
 const READ_BYTES: usize = 256 * 1024;
 
-/// A response that is being filled. It always takes a first orphan, and none after one that did not fit.
+/// A response under construction. It always accepts the first orphan, and accepts none after one that did not fit.
 struct Page {
     response: v1::ListOrphansResponse,
     limit: usize,
@@ -31,14 +33,14 @@ struct Page {
 }
 
 impl Page {
-    fn new(asked: &v1::ListOrphansRequest) -> Page {
+    fn new(query: &v1::ListOrphansRequest) -> Page {
         Page {
             response: v1::ListOrphansResponse::default(),
-            limit: match asked.limit as usize {
-                0 => DEFAULT,
-                limit => limit.min(MOST),
+            limit: match query.limit as usize {
+                0 => DEFAULT_LIMIT,
+                limit => limit.min(LIMIT_MAX),
             },
-            bytes_left: match asked.in_pages {
+            bytes_left: match query.in_pages {
                 true => ORPHANS_PAGE_BYTES_MAX,
                 false => RECORD_BYTES_MAX,
             },
@@ -57,45 +59,45 @@ impl Page {
     }
 }
 
-/// Where the list of a node continues: after this record of this shard.
-fn position(asked: &v1::ListOrphansRequest, node: NodeId) -> Option<(ShardId, LogPosition)> {
-    let after = asked.after.iter().find(|after| after.node == node.0)?;
+/// Returns the shard and the log position after which the listing of `node` resumes.
+fn resume_point(query: &v1::ListOrphansRequest, node: NodeId) -> Option<(ShardId, LogPosition)> {
+    let after = query.after.iter().find(|after| after.node == node.0)?;
     Some((ShardId(after.shard), wire::to_log_position(after.pair)))
 }
 
 pub(super) async fn list(
     node: &Node,
-    asked: v1::ListOrphansRequest,
+    query: v1::ListOrphansRequest,
 ) -> Result<v1::ListOrphansResponse, Failure> {
-    let wanted = match asked.namespace.as_str() {
+    let only = match query.namespace.as_str() {
         "" => None,
-        name => Some(node.new_namespace(name).await?),
+        name => Some(node.resolve_namespace(name).await?),
     };
-    let mut page = Page::new(&asked);
-    let after = position(&asked, node.me.node);
-    at_this_node(node, wanted.as_deref(), after, &mut page).await?;
-    if asked.local_only {
+    let mut page = Page::new(&query);
+    let after = resume_point(&query, node.me.node);
+    at_this_node(node, only.as_deref(), after, &mut page).await?;
+    if query.local_only {
         return Ok(page.response);
     }
     let others = node.others();
-    let asking = others.iter().map(|other| {
+    let calls = others.iter().map(|other| {
         let request = v1::ListOrphansRequest {
             local_only: true,
-            ..asked.clone()
+            ..query.clone()
         };
         async move {
             let mut client = node.request_log_client(*other)?;
-            forwarded(OTHERS_LIMIT, client.list_orphans(request)).await
+            forwarded(OTHER_NODES_TIMEOUT, client.list_orphans(request)).await
         }
     });
-    let answers = futures::future::join_all(asking).await;
+    let answers = futures::future::join_all(calls).await;
     for (other, answer) in others.iter().zip(answers) {
         let Ok(answer) = answer else {
             page.response.unreachable_nodes.push(other.0);
             continue;
         };
-        // A node of an earlier version always begins with its first orphan.
-        let after = position(&asked, *other);
+        // A node of an older release ignores the resume point, and always starts at its first orphan.
+        let after = resume_point(&query, *other);
         let is_new = |orphan: &Listed| {
             let record = orphan.record.as_ref();
             record.map(|it| (ShardId(it.shard), wire::to_log_position(it.pair))) > after
@@ -110,11 +112,11 @@ pub(super) async fn list(
 
 async fn at_this_node(
     node: &Node,
-    wanted: Option<&Namespace>,
+    only: Option<&Namespace>,
     after: Option<(ShardId, LogPosition)>,
     page: &mut Page,
 ) -> Result<(), Failure> {
-    let mut shards: Vec<ShardId> = match wanted {
+    let mut shards: Vec<ShardId> = match only {
         Some(namespace) => namespace.shard_ids().collect(),
         None => {
             let reading = node.read_store(|database| database.shards());
@@ -125,7 +127,7 @@ async fn at_this_node(
     shards.retain(|shard| after.is_none_or(|(first, _)| *shard >= first));
     for shard in shards {
         let after = after.filter(|(first, _)| *first == shard);
-        of_shard(node, shard, after.map(|(_, pair)| pair), page).await?;
+        list_shard(node, shard, after.map(|(_, position)| position), page).await?;
         if page.is_full {
             break;
         }
@@ -133,19 +135,19 @@ async fn at_this_node(
     Ok(())
 }
 
-async fn of_shard(
+async fn list_shard(
     node: &Node,
     shard: ShardId,
     mut after: Option<LogPosition>,
     page: &mut Page,
 ) -> Result<(), Failure> {
-    // A copy that has no contents at the moment cannot tell where the branches part.
+    // The divergence point is unknown while the replica has no contents.
     let log = node.host.view(shard, ReadLevel::Any).await;
     let log = log.ok().map(|view| view.log);
     loop {
         let reading = node.read_store(move |database| database.orphans(shard, after, READ_BYTES));
         let read = reading.await?.map_err(|error| store_failure(&error))?;
-        after = read.items.last().map(|orphan| orphan.record.pair);
+        after = read.items.last().map(|orphan| orphan.record.position);
         for orphan in read.items {
             let record = decode(&orphan).map_err(|error| store_failure(&error))?;
             if is_about_fence(&record) {
@@ -155,9 +157,14 @@ async fn of_shard(
                 node: node.me.node.0,
                 record: Some(log_record(&orphan.record).map_err(|error| store_failure(&error))?),
                 cut: log.as_ref().map(|log| {
-                    let end = orphan.record.pair;
+                    let end = orphan.record.position;
                     let starts = &orphan.epoch_starts;
-                    wire::log_position(branch::cut(&log.epoch_starts, log.durable, starts, end))
+                    wire::log_position(branch::divergence_point(
+                        &log.epoch_starts,
+                        log.durable,
+                        starts,
+                        end,
+                    ))
                 }),
             });
         }
@@ -173,21 +180,21 @@ fn decode(orphan: &Orphan) -> Result<Record, StoreError> {
     Ok(record)
 }
 
-/// The orphans of a shard that fit, at most so many.
+/// Returns up to `limit` orphans of a shard that satisfy `predicate`.
 pub(super) async fn orphans_of(
     node: &Node,
     shard: ShardId,
     limit: usize,
-    fits: impl Fn(&Record) -> bool + Send + 'static,
+    predicate: impl Fn(&Record) -> bool + Send + 'static,
 ) -> Result<Vec<Orphan>, Failure> {
     let reading = node.read_store(move |database| {
         let mut found = Vec::new();
         let mut after = None;
         loop {
             let page = database.orphans(shard, after, READ_BYTES)?;
-            after = page.items.last().map(|orphan| orphan.record.pair);
+            after = page.items.last().map(|orphan| orphan.record.position);
             for orphan in page.items {
-                if fits(&decode(&orphan)?) && found.len() < limit {
+                if predicate(&decode(&orphan)?) && found.len() < limit {
                     found.push(orphan);
                 }
             }

@@ -1,11 +1,15 @@
-//! `GetOutcome`: what became of one request, wherever it is.
+//! `GetOutcome`: looks up the outcome of one request across the cluster.
 //!
-//! Every node is asked for its logs and orphans, and looks at its shards side by side. What nobody has may still be on its way, in a
-//! queue or on the network; so the primaries of the shards then record that it never runs ([`fence`]), and only what they recorded is
-//! told as final. Each round of questions may take longer with more shards, and never longer than the caller waits.
+//! Every node searches its logs and its orphans, several shards at a time. A request that no node has may still be in a
+//! queue or on the network. The primaries therefore write a [`fence`], a record that keeps the request from ever
+//! running. Only then is "not found" reported as final.
+//!
+//! A shard is *unserved* if no primary could give a final result for it. An *open update* is a request that waits for
+//! the consent of subscribers. The time limit of each round of queries grows with the number of shards, and is capped
+//! by the caller's timeout.
 
 use super::orphans::orphans_of;
-use crate::data_node::node::{Node, OTHERS_LIMIT, forwarded, store_failure};
+use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
 use crate::shard::{ClientWrite, DedupLookup, Responder};
 use futures::StreamExt;
 use std::ops::Range;
@@ -13,27 +17,27 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Request;
-use understudy_ports::access::{On, Outcome, who};
-use understudy_ports::clock;
-use understudy_ports::wire;
-use understudy_ports::wire::deadline::call_limit;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
 use understudy_proto::v1::get_outcome_response::{Found, found::Where};
 use understudy_proto::v1::op_result;
 use understudy_proto::{NodeId, RequestId, ShardId, v1};
-use understudy_protocol::fence::{fence, is_fenced, tells_of_request};
+use understudy_protocol::fence::{fence, has_outcome_of, is_fenced};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::shard::effect::DurabilityLevel;
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::tables::access::Right;
-use understudy_protocol::time::Duration as Length;
+use understudy_protocol::time::Duration as CoreDuration;
+use understudy_runtime::access::{OutcomeLookup, Resource, principal_of};
+use understudy_runtime::clock;
+use understudy_wire as wire;
+use understudy_wire::deadline::call_timeout;
+use understudy_wire::log_record::log_record;
 
-/// What each shard adds to the time of a round: a disk that is slow, and copies that are far, take it for every fence.
-const MORE_FOR_A_SHARD: Duration = Duration::from_millis(2);
+/// The time that each shard adds to a round's limit. Slow disks and distant replicas need it for each fence.
+const TIME_PER_SHARD: Duration = Duration::from_millis(2);
 
-/// The question, with its names looked up.
+/// The request, with its namespace and shards resolved.
 struct Query<'a> {
     request: &'a v1::GetOutcomeRequest,
     namespace: &'a Namespace,
@@ -45,19 +49,22 @@ pub(super) async fn get(
     node: &Node,
     request: Request<v1::GetOutcomeRequest>,
 ) -> Result<v1::GetOutcomeResponse, Failure> {
-    let until = Instant::now() + time(&request);
-    let who = who(&request)?;
+    let until = Instant::now() + caller_timeout(&request);
+    let caller = principal_of(&request)?;
     let request = request.into_inner();
     let id = wire::to_request_id(request.request_id.clone());
     let own = id.as_ref().is_ok_and(|id| {
         let directory = node.directory.read();
         let session = directory.session(id.client);
-        who.may_use(session.and_then(|session| session.owner.as_deref()))
+        caller.may_use(session.and_then(|session| session.owner.as_deref()))
     });
-    let asked = &request;
-    who.check(&Outcome { asked, own })?;
+    let lookup = &request;
+    caller.check(&OutcomeLookup {
+        request: lookup,
+        own,
+    })?;
     let id = id?;
-    let namespace = node.new_namespace(&request.namespace).await?;
+    let namespace = node.resolve_namespace(&request.namespace).await?;
     let indexes = match request.shard {
         Some(index) if index >= namespace.shards => {
             return Err(Failure::field(
@@ -68,104 +75,106 @@ pub(super) async fn get(
         Some(index) => index..index + 1,
         None => 0..namespace.shards,
     };
-    let asked = Query {
+    let query = Query {
         request: &request,
         namespace: &namespace,
         indexes,
         id,
     };
     let response = match request.local_only {
-        true => at_this_node(node, &asked, request.fence, until).await?,
-        false => everywhere(node, &asked, until).await?,
+        true => at_this_node(node, &query, request.fence, until).await?,
+        false => at_all_nodes(node, &query, until).await?,
     };
     if response.found.iter().any(has_objects) {
-        // It does not say of which keys.
+        // The outcome does not name the keys that were read, so the caller needs read access to the whole log.
         let namespace = &request.namespace;
-        who.may(Right::Read, On::Log { namespace })?;
+        caller.require(Right::Read, Resource::Log { namespace })?;
     }
     Ok(response)
 }
 
-/// Whether the request read, and its outcome tells what.
+/// Whether the outcome contains objects that the request read.
 fn has_objects(found: &Found) -> bool {
     let results = found.outcome.iter().flat_map(|outcome| &outcome.results);
     let mut kinds = results.filter_map(|result| result.kind.as_ref());
     kinds.any(|kind| matches!(kind, op_result::Kind::Object(_)))
 }
 
-/// How long the caller waits. Another node of an earlier version does not say it.
-fn time(request: &Request<v1::GetOutcomeRequest>) -> Duration {
-    let says = request.metadata().contains_key("grpc-timeout");
-    match request.get_ref().local_only && !says {
-        true => OTHERS_LIMIT,
-        false => call_limit(request),
+/// Returns the caller's timeout. A node of an older release sends none.
+fn caller_timeout(request: &Request<v1::GetOutcomeRequest>) -> Duration {
+    let has_timeout = request.metadata().contains_key("grpc-timeout");
+    match request.get_ref().local_only && !has_timeout {
+        true => OTHER_NODES_TIMEOUT,
+        false => call_timeout(request),
     }
 }
 
-/// How long a round of questions may take, with a rest for the way back to the caller.
+/// Returns the time limit of one round of queries, leaving time for the response to reach the caller.
 fn round_limit(shards: usize, left: Duration) -> Duration {
-    let wanted = OTHERS_LIMIT + MORE_FOR_A_SHARD * shards as u32;
-    wanted.min(left.mul_f64(0.9))
+    let needed = OTHER_NODES_TIMEOUT + TIME_PER_SHARD * shards as u32;
+    needed.min(left.mul_f64(0.9))
 }
 
-async fn everywhere(
+async fn at_all_nodes(
     node: &Node,
-    asked: &Query<'_>,
+    query: &Query<'_>,
     until: Instant,
 ) -> Result<v1::GetOutcomeResponse, Failure> {
     let complete = |response: &v1::GetOutcomeResponse| {
         response.unreachable_nodes.is_empty() && response.unserved_shards.is_empty()
     };
-    let mut response = ask_all(node, asked, false, until).await?;
+    let mut response = query_all(node, query, false, until).await?;
     if !response.found.iter().any(is_known) && complete(&response) {
-        // An orphan may have been given back meanwhile, to a log that was read before: then it is there now.
-        response = ask_all(node, asked, false, until).await?;
+        // An orphan may have been resubmitted meanwhile to a log that was already searched. A second round finds it.
+        response = query_all(node, query, false, until).await?;
     }
     if response.found.is_empty() && complete(&response) {
-        if asked.request.look_only {
-            let why = "nobody has it at the moment; an attempt that is on its way may still run";
+        if query.request.look_only {
+            let why =
+                "no node has the request at the moment; an attempt that is in flight may still run";
             response.reasons.push(why.to_string());
             return Ok(response);
         }
-        response = ask_all(node, asked, true, until).await?;
+        response = query_all(node, query, true, until).await?;
     }
     if response.found.iter().any(is_known) {
-        // It is in one shard; what others forgot was not about it.
+        // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
         response.found.retain(is_known);
     }
     response.fenced_shards.clear();
     Ok(response)
 }
 
-/// Whether that is the request itself, not that it may have been forgotten.
+/// Whether the entry is the request itself, rather than a notice that its outcome may have expired.
 fn is_known(found: &Found) -> bool {
     found.r#where() != Where::Expired
 }
 
-/// With `fence` a shard counts as served only when the request never runs there, or is there.
-async fn ask_all(
+/// Runs one round of queries at all nodes. With `fence`, a shard counts as served only if it has the request or has
+/// fenced it.
+async fn query_all(
     node: &Node,
-    asked: &Query<'_>,
+    query: &Query<'_>,
     fence: bool,
     until: Instant,
 ) -> Result<v1::GetOutcomeResponse, Failure> {
     let left = until.saturating_duration_since(Instant::now());
-    let until = Instant::now() + round_limit(asked.indexes.len(), left);
+    let until = Instant::now() + round_limit(query.indexes.len(), left);
     let others = node.others();
-    let asking = others.iter().copied().map(|other| {
+    let calls = others.iter().copied().map(|other| {
         let request = v1::GetOutcomeRequest {
             local_only: true,
             fence,
-            ..asked.request.clone()
+            ..query.request.clone()
         };
-        ask_one(node, other, request, until)
+        query_node(node, other, request, until)
     });
-    let asking = futures::stream::iter(asking).buffered(OUTCOME_NODES_MAX);
-    let (here, answers) = tokio::join!(
-        at_this_node(node, asked, fence, until),
-        asking.collect::<Vec<_>>()
+    let calls = futures::stream::iter(calls).buffered(OUTCOME_NODES_MAX);
+    let (local, answers) = tokio::join!(
+        at_this_node(node, query, fence, until),
+        calls.collect::<Vec<_>>()
     );
-    let mut response = here?;
+    let mut response = local?;
     for (other, answer) in others.iter().zip(answers) {
         match answer {
             Ok(answer) => {
@@ -181,16 +190,16 @@ async fn ask_all(
     }
     if fence && response.found.is_empty() {
         let fenced = &response.fenced_shards;
-        let open = asked
+        let unfenced = query
             .indexes
             .clone()
             .filter(|index| !fenced.contains(index));
-        response.unserved_shards = open.collect();
+        response.unserved_shards = unfenced.collect();
     }
     Ok(response)
 }
 
-async fn ask_one(
+async fn query_node(
     node: &Node,
     other: NodeId,
     request: v1::GetOutcomeRequest,
@@ -203,46 +212,47 @@ async fn ask_one(
     forwarded(left, client.get_outcome(request)).await
 }
 
-/// `until`: when the caller has to have the answer.
+/// Searches this node's shards. The response must reach the caller by `until`.
 async fn at_this_node(
     node: &Node,
-    asked: &Query<'_>,
+    query: &Query<'_>,
     fence: bool,
     until: Instant,
 ) -> Result<v1::GetOutcomeResponse, Failure> {
     let mut response = v1::GetOutcomeResponse::default();
-    let mut nowhere = Vec::new();
-    let looking = asked.indexes.clone().map(|index| {
-        let shard = asked.namespace.shard(index);
-        look(
+    let mut to_fence = Vec::new();
+    let lookups = query.indexes.clone().map(|index| {
+        let shard = query.namespace.shard(index);
+        search_shard(
             node,
             index,
             shard.expect("the index is below the count"),
-            asked,
+            query,
         )
     });
-    let mut looking = futures::stream::iter(looking).buffered(OUTCOME_SHARDS_MAX);
-    while let Some(looked) = looking.next().await {
-        let looked = looked?;
-        response.found.extend(looked.found);
-        if let Some(open) = looked.open {
-            // It may yet run: whoever does not know of consent is told so, too.
-            response.unserved_shards.push(looked.index);
+    let mut lookups = futures::stream::iter(lookups).buffered(OUTCOME_SHARDS_MAX);
+    while let Some(lookup) = lookups.next().await {
+        let result = lookup?;
+        response.found.extend(result.found);
+        if let Some(open) = result.open {
+            // The request may still run. Reporting the shard as unserved shows that even to clients that do not know
+            // about consent.
+            response.unserved_shards.push(result.index);
             response.reasons.push(why_open(&open));
             response.open.push(open);
-        } else if !looked.served {
-            response.unserved_shards.push(looked.index);
-        } else if looked.nothing {
-            nowhere.push((looked.index, looked.shard));
+        } else if !result.served {
+            response.unserved_shards.push(result.index);
+        } else if result.absent {
+            to_fence.push((result.index, result.shard));
         }
     }
     if fence {
-        // The answer needs its time as well.
+        // Half of the time is left for the response.
         let limit = until.saturating_duration_since(Instant::now()) / 2;
-        let deadline = clock::now() + Length(limit.as_micros() as u64);
-        let fencing = nowhere
+        let deadline = clock::now() + CoreDuration(limit.as_micros() as u64);
+        let fencing = to_fence
             .into_iter()
-            .map(|(index, shard)| fence_shard(node, index, shard, asked.id, deadline));
+            .map(|(index, shard)| fence_shard(node, index, shard, query.id, deadline));
         let mut fencing = futures::stream::iter(fencing).buffered(OUTCOME_SHARDS_MAX);
         while let Some((index, fenced)) = fencing.next().await {
             match fenced {
@@ -257,25 +267,25 @@ async fn at_this_node(
     Ok(response)
 }
 
-/// What this node knows of a request in one shard.
-struct Looked {
+/// The result of searching one shard on this node.
+struct ShardLookup {
     index: u32,
     shard: ShardId,
     found: Vec<Found>,
-    /// This node is the primary.
+    /// Whether this node is the shard's primary.
     served: bool,
-    /// As such it has nothing of it in its log.
-    nothing: bool,
-    /// It waits for the consent of subscribers.
+    /// Whether the primary's log has no trace of the request, apart from a fence.
+    absent: bool,
+    /// The open update, if the request waits for the consent of subscribers.
     open: Option<v1::OpenUpdate>,
 }
 
 fn why_open(open: &v1::OpenUpdate) -> String {
-    let (accepted, asked) = (open.accepted, open.asked);
-    format!("it waits for consent: {accepted} of {asked} subscribers accepted it so far")
+    let (accepted, total) = (open.accepted, open.asked);
+    format!("it waits for consent: {accepted} of {total} subscribers accepted it so far")
 }
 
-/// As the primary of a distribution knows it.
+/// Returns the request's open update from the local primary of a distribution.
 async fn open_update(node: &Node, shard: ShardId, id: RequestId) -> Option<v1::OpenUpdate> {
     let report = node.host.distribution(shard).await.ok()?;
     let mut open = wire::open_updates(&report).into_iter();
@@ -283,46 +293,46 @@ async fn open_update(node: &Node, shard: ShardId, id: RequestId) -> Option<v1::O
     open.find(|open| open.request_id == id)
 }
 
-async fn look(
+async fn search_shard(
     node: &Node,
     index: u32,
     shard: ShardId,
-    asked: &Query<'_>,
-) -> Result<Looked, Failure> {
-    let id = asked.id;
+    query: &Query<'_>,
+) -> Result<ShardLookup, Failure> {
+    let id = query.id;
     let mut found = Vec::new();
-    let mut nothing = false;
+    let mut absent = false;
     let mut served = is_primary(node, shard).await;
-    // Asked first: what is decided meanwhile has its entry then.
-    let open = match served && asked.namespace.is_distribution() {
+    // Open updates are checked first, so that an update decided in between is found by its dedup entry.
+    let open = match served && query.namespace.is_distribution() {
         true => open_update(node, shard, id).await,
         false => None,
     };
     if served && open.is_none() {
-        let known = node.host.dedup(shard, id).await?;
-        // As long as it is still the primary nobody else can have accepted the request meanwhile.
+        let lookup = node.host.dedup(shard, id).await?;
+        // If this node is still the primary, no other node can have accepted the request meanwhile.
         served = is_primary(node, shard).await;
-        let here = node.me.node.0;
-        match known {
-            DedupLookup::Entry(entry) if is_fenced(&entry) => nothing = true,
+        let node_id = node.me.node.0;
+        match lookup {
+            DedupLookup::Entry(entry) if is_fenced(&entry) => absent = true,
             DedupLookup::Entry(entry) => found.push(Found {
                 shard: index,
-                pair: Some(wire::log_position(entry.pair)),
+                pair: Some(wire::log_position(entry.position)),
                 outcome: Some(wire::outcome(entry.outcome, &[])),
                 r#where: Where::Log as i32,
-                node: here,
+                node: node_id,
             }),
             DedupLookup::Forgotten => found.push(Found {
                 shard: index,
                 r#where: Where::Expired as i32,
-                node: here,
+                node: node_id,
                 ..Found::default()
             }),
-            DedupLookup::Nothing => nothing = true,
+            DedupLookup::Nothing => absent = true,
         }
     }
     let orphans = orphans_of(node, shard, usize::MAX, move |record| {
-        tells_of_request(record, id)
+        has_outcome_of(record, id)
     })
     .await?;
     for orphan in orphans {
@@ -335,12 +345,12 @@ async fn look(
             node: node.me.node.0,
         });
     }
-    Ok(Looked {
+    Ok(ShardLookup {
         index,
         shard,
         found,
         served,
-        nothing,
+        absent,
         open,
     })
 }
@@ -349,8 +359,8 @@ async fn is_primary(node: &Node, shard: ShardId) -> bool {
     node.host.view(shard, ReadLevel::Primary).await.is_ok()
 }
 
-/// Has the primary record that the request never runs, and waits until every copy that may be promoted has that. An error says
-/// what stands in the way.
+/// Makes the primary record that the request must never run, and waits until every replica that can be promoted has
+/// that record. The error explains why the fence is not in place.
 async fn fence_shard(
     node: &Node,
     index: u32,
@@ -359,8 +369,8 @@ async fn fence_shard(
     deadline: understudy_protocol::time::Instant,
 ) -> (u32, Result<(), String>) {
     let (reply, answer) = oneshot::channel();
-    // Whether the client is registered does not matter: what it sent may run once it is.
-    let responder = Responder::Call(reply);
+    // The fence is written even for an unregistered client, whose request could run after its registration.
+    let responder = Responder::Unary(reply);
     let write = ClientWrite {
         request: fence(id),
         copies: 0,
@@ -371,9 +381,11 @@ async fn fence_shard(
     node.host.write(shard, write, responder);
     let fenced = match answer.await {
         Ok(Ok(answer)) if answer.level != DurabilityLevel::Primary => Ok(()),
-        Ok(Ok(_)) => Err("not every copy knows yet that it is not to run; ask again".to_string()),
+        Ok(Ok(_)) => {
+            Err("not every copy has recorded yet that the request must not run; retry".to_string())
+        }
         Ok(Err(failure)) if failure.reason == Reason::RequestIdReused => {
-            Err("the request is just being recorded; ask again".to_string())
+            Err("the request is being recorded right now; retry".to_string())
         }
         Ok(Err(failure)) => Err(failure.message),
         Err(_) => Err("this node is stopping; ask another".to_string()),
@@ -388,7 +400,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn more_shards_get_more_time_and_never_more_than_the_caller_has() {
+    fn the_round_limit_grows_with_shards_up_to_the_callers_timeout() {
         let ms = |shards, left| round_limit(shards, left).as_millis();
         assert_eq!(ms(1, LONG), 2_002);
         assert_eq!(ms(4_096, LONG), 10_192);
@@ -397,8 +409,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_say_how_long_it_waits_waits_two_seconds() {
-        let asks = |local_only, timeout: Option<Duration>| {
+    fn a_node_call_without_a_timeout_gets_two_seconds() {
+        let timeout_for = |local_only, timeout: Option<Duration>| {
             let mut request = Request::new(v1::GetOutcomeRequest {
                 local_only,
                 ..v1::GetOutcomeRequest::default()
@@ -406,10 +418,10 @@ mod tests {
             if let Some(timeout) = timeout {
                 request.set_timeout(timeout);
             }
-            time(&request)
+            caller_timeout(&request)
         };
-        assert_eq!(asks(true, None), OTHERS_LIMIT);
-        assert_eq!(asks(true, Some(LONG)), LONG);
-        assert_eq!(asks(false, None), Duration::from_secs(10));
+        assert_eq!(timeout_for(true, None), OTHER_NODES_TIMEOUT);
+        assert_eq!(timeout_for(true, Some(LONG)), LONG);
+        assert_eq!(timeout_for(false, None), Duration::from_secs(10));
     }
 }

@@ -1,7 +1,8 @@
-//! Reads a shard's log as it grows, where its primary is.
+//! Tails the log of a shard whose primary is on this node.
 //!
-//! Records come in order and without a gap. What is no longer kept is `COMPACTED` with the first version that is, a position on a branch
-//! that was cut off `FORKED` with the cut.
+//! Records are returned in order and without gaps. If records are no longer kept, the reader fails with `COMPACTED` and
+//! the first kept version. If a failover cut off the reader's position, it fails with `FORKED` and the divergence
+//! point.
 
 use crate::data_node::node::{Node, stopping, store_failure};
 use crate::shard::ShardView;
@@ -14,38 +15,41 @@ use understudy_protocol::record::EncodedRecord;
 use understudy_protocol::shard::{LogView, ReadLevel, branch};
 use understudy_protocol::store::Stored;
 
-/// Bytes of records in one message to a follower.
+/// The number of bytes of records per message to a follower.
 const MESSAGE_BYTES: usize = 256 * 1024;
-/// How long a log that does not move is waited for before it is looked at whether its primary is still here.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The interval at which a reader of an idle log checks that the primary is still on this node.
+pub(super) const IDLE_POLL: Duration = Duration::from_secs(1);
 
-/// Reads the log of a shard whose primary is here, and goes on as it grows.
+/// A cursor on the growing log of a local primary.
 pub(crate) struct RecordReader {
     node: Arc<Node>,
     shard: ShardId,
-    /// The last version that was given.
-    at: Version,
-    /// Its pair, once it is known: it must stay on this branch, also when the primary was another one meanwhile.
+    /// The last version that was returned.
+    version: Version,
+    /// The log position of `at`, once known. It must stay part of this log, even if another node was primary in
+    /// between.
     last: Option<LogPosition>,
-    /// Where the log ended when it was last looked at. What was acknowledged before that is in it; the views may come later.
+    /// The end of the log at the last check. It covers all writes acknowledged before that check, whereas `views` may
+    /// lag.
     end: LogPosition,
     views: tokio::sync::watch::Receiver<LogView>,
 }
 
 impl RecordReader {
-    /// `after`: a position to go on from; it must be on this branch and its successor must still be kept.
+    /// Opens a reader after the position `after`, or else at version `from`. `after` must be part of this log, and the
+    /// next record must still be kept.
     pub async fn open(
         node: Arc<Node>,
         shard: ShardId,
         after: Option<LogPosition>,
         from: Version,
     ) -> Result<RecordReader, Failure> {
-        let view = acknowledged(node.host.view(shard, ReadLevel::Primary).await?);
+        let view = with_acked_end(node.host.view(shard, ReadLevel::Primary).await?);
         let at = match after {
-            Some(pair) if !branch::holds(&view.epoch_starts, view.durable, pair) => {
-                return Err(forked(&view, pair));
+            Some(position) if !branch::contains(&view.epoch_starts, view.durable, position) => {
+                return Err(forked(&view, position));
             }
-            Some(pair) => pair.version,
+            Some(position) => position.version,
             None if from.0 == 0 => view.base.version,
             None => Version(from.0 - 1),
         };
@@ -54,7 +58,7 @@ impl RecordReader {
         Ok(RecordReader {
             node,
             shard,
-            at,
+            version: at,
             last: after,
             end: view.durable,
             views,
@@ -73,7 +77,7 @@ impl RecordReader {
         self.end
     }
 
-    /// The last record that it looked at.
+    /// Returns the position of the last record that was read or skipped.
     pub fn last(&self) -> Option<LogPosition> {
         self.last
     }
@@ -82,95 +86,97 @@ impl RecordReader {
         self.views.borrow().base.version.next()
     }
 
-    /// The next durable records, perhaps none at the moment.
+    /// Returns the next durable records, or none if the reader is at the end.
     pub async fn next(&mut self) -> Result<Vec<EncodedRecord>, Failure> {
-        let mut view = self.look().await?;
-        while self.at < view.durable.version {
+        let mut view = self.checked_view().await?;
+        while self.version < view.durable.version {
             if let Some(records) = self.read(&view).await? {
                 return Ok(records);
             }
-            // The log was trimmed, or another copy of it moved in, between the look and the read.
-            let again = self.look().await?;
-            if (again.base, again.generation) == (view.base, view.generation) {
-                let what = format!("the record after version {} is missing", self.at);
-                return Err(Failure::no(Reason::StorageCorrupt, what));
+            // The log was trimmed, or replaced by a full copy, between the check and the read.
+            let newer = self.checked_view().await?;
+            if (newer.base, newer.generation) == (view.base, view.generation) {
+                let why = format!("the record after version {} is missing", self.version);
+                return Err(Failure::no(Reason::StorageCorrupt, why));
             }
-            view = again;
+            view = newer;
         }
         Ok(Vec::new())
     }
 
-    /// The log as it is now; an error when what was given last is not on it, or what follows is not kept.
-    async fn look(&mut self) -> Result<LogView, Failure> {
-        let view = acknowledged(self.node.host.view(self.shard, ReadLevel::Primary).await?);
+    /// Returns the current view of the log. Fails if the last returned record was cut off, or if the next one is no
+    /// longer kept.
+    async fn checked_view(&mut self) -> Result<LogView, Failure> {
+        let view = with_acked_end(self.node.host.view(self.shard, ReadLevel::Primary).await?);
         match self.last {
-            Some(last) if !branch::holds(&view.epoch_starts, view.durable, last) => {
+            Some(last) if !branch::contains(&view.epoch_starts, view.durable, last) => {
                 return Err(forked(&view, last));
             }
-            _ => check_kept(&view, self.at)?,
+            _ => check_kept(&view, self.version)?,
         }
         self.end = view.durable;
         Ok(view)
     }
 
-    /// The durable records that follow; `None`: they are not there.
+    /// Reads the next durable records. Returns `None` if the store does not have them.
     async fn read(&mut self, view: &LogView) -> Result<Option<Vec<EncodedRecord>>, Failure> {
         let generation = view.generation;
-        let (shard, from) = (self.shard, self.at.next());
+        let (shard, from) = (self.shard, self.version.next());
         let records = self
             .node
             .read_store(move |database| database.records(shard, generation, from, MESSAGE_BYTES))
             .await?;
         let mut records = records.map_err(|error| store_failure(&error))?;
-        records.retain(|record| record.pair <= view.durable);
-        if records.first().map(|first| first.pair.version) != Some(from) {
+        records.retain(|record| record.position <= view.durable);
+        if records.first().map(|first| first.position.version) != Some(from) {
             return Ok(None);
         }
         if let Some(last) = records.last() {
-            self.at = last.pair.version;
-            self.last = Some(last.pair);
+            self.version = last.position.version;
+            self.last = Some(last.position);
         }
         Ok(Some(records))
     }
 
-    /// What comes up to there is known, and not to be read.
-    pub(super) fn pass_over(&mut self, upto: LogPosition) {
-        (self.at, self.last) = (upto.version, Some(upto));
+    /// Skips all records up to `upto`, which the caller knows to be irrelevant.
+    pub(super) fn skip_to(&mut self, upto: LogPosition) {
+        (self.version, self.last) = (upto.version, Some(upto));
     }
 
-    /// Waits until the log moved, or a second.
-    pub async fn moved(&mut self) -> Result<(), Failure> {
-        match timeout(LOOK_AGAIN, self.views.changed()).await {
+    /// Waits until the log changes, for at most `IDLE_POLL`.
+    pub async fn wait_for_change(&mut self) -> Result<(), Failure> {
+        match timeout(IDLE_POLL, self.views.changed()).await {
             Ok(Err(_)) => Err(stopping()),
             _ => Ok(()),
         }
     }
 }
 
-/// The log up to where it was acknowledged. in_sync answers what is committed, and the disk notes that one sync later, or much later when
-/// it has no room; the records are there before.
-fn acknowledged(seen: ShardView) -> LogView {
+/// Returns the view with its end raised to the last acknowledged record. An `in_sync` shard acknowledges a write when
+/// the commit point reaches it. The store records that point only with the next sync, or much later if the disk is
+/// full. The records themselves are already stored, so they can be read.
+fn with_acked_end(view: ShardView) -> LogView {
     LogView {
-        durable: seen.log.durable.max(seen.report.committed),
-        ..seen.log
+        durable: view.log.durable.max(view.report.committed),
+        ..view.log
     }
 }
 
-/// Whether the record after that version is still in the log.
+/// Fails if the record after version `at` is no longer in the log.
 fn check_kept(view: &LogView, at: Version) -> Result<(), Failure> {
     if at >= view.base.version {
         return Ok(());
     }
     let first = view.base.version.next();
     let message =
-        format!("the log begins at version {first}; begin there, or read the objects anew");
+        format!("the log begins at version {first}; begin there, or read the objects again");
     Err(Failure::no(Reason::Compacted, message).with("first", first.to_string()))
 }
 
-fn forked(view: &LogView, pair: LogPosition) -> Failure {
-    let cut = branch::end_before(&view.epoch_starts, view.durable, pair);
+fn forked(view: &LogView, position: LogPosition) -> Failure {
+    let cut = branch::end_before(&view.epoch_starts, view.durable, position);
     let message = format!(
-        "record {pair} was cut off by a failover; read the objects anew and begin at the log's end"
+        "record {position} was cut off by a failover; read the objects again and begin at the log's end"
     );
     Failure::no(Reason::Forked, message).with("cut", cut.to_string())
 }
@@ -181,8 +187,8 @@ mod tests {
     use understudy_protocol::shard::effect::Report;
 
     #[test]
-    fn what_was_acknowledged_is_shown_before_the_disk_has_noted_it() {
-        let shown = |durable, committed| {
+    fn acknowledged_records_are_visible_before_the_commit_point_is_stored() {
+        let visible_end = |durable, committed| {
             let seen = ShardView {
                 log: LogView {
                     generation: 0,
@@ -203,14 +209,14 @@ mod tests {
                     committed,
                 },
             };
-            acknowledged(seen).durable
+            with_acked_end(seen).durable
         };
         assert_eq!(
-            shown(LogPosition::new(1, 4), LogPosition::new(1, 7)),
+            visible_end(LogPosition::new(1, 4), LogPosition::new(1, 7)),
             LogPosition::new(1, 7)
         );
         assert_eq!(
-            shown(LogPosition::new(1, 7), LogPosition::new(1, 7)),
+            visible_end(LogPosition::new(1, 7), LogPosition::new(1, 7)),
             LogPosition::new(1, 7)
         );
     }

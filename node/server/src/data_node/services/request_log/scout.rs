@@ -1,66 +1,68 @@
-//! Waits for what touches keys with a prefix: the [scout](crate::data_node::scouts) of a shard reads its log for all who do.
+//! Waits for records that touch keys with a given prefix. One task per shard, the [scout](crate::data_node::scouts),
+//! scans the log for all such waiters.
 
-use super::records::{LOOK_AGAIN, RecordReader};
+use super::records::{IDLE_POLL, RecordReader};
 use crate::data_node::node::Node;
-use crate::data_node::scouts::{Scout, Touched};
+use crate::data_node::scouts::{RecordKeys, Scout};
 use bytes::Bytes;
 use std::sync::Arc;
-use understudy_ports::wire;
-use understudy_ports::wire::log_record::log_record;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ShardId, Version, v1};
 use understudy_protocol::record::EncodedRecord;
+use understudy_wire as wire;
+use understudy_wire::log_record::log_record;
 
-/// Waits until a record touches such a key, or a second, and longer in a crowd. What comes before that is passed over.
+/// Waits until a record touches a key with the prefix, and skips the records before it. Times out after a second, or
+/// later if there are many waiters.
 pub(crate) async fn until_touched(
     reader: &mut RecordReader,
     prefix: &Bytes,
 ) -> Result<(), Failure> {
     let Some(at) = reader.last().filter(|_| !prefix.is_empty()) else {
-        return reader.moved().await;
+        return reader.wait_for_change().await;
     };
     let (node, shard) = (reader.node(), reader.shard());
-    let (scout, is_new) = node.scouts.of(shard, at);
+    let (scout, is_new) = node.scouts.get_or_create(shard, at);
     if is_new {
         tokio::spawn(run(node.clone(), shard, scout.clone()));
     }
-    match scout.until_touched(at, prefix, LOOK_AGAIN).await {
-        Some(clear) => {
-            reader.pass_over(clear);
+    match scout.wait_for_match(at, prefix, IDLE_POLL).await {
+        Some(skippable) => {
+            reader.skip_to(skippable);
             Ok(())
         }
-        None => reader.moved().await,
+        None => reader.wait_for_change().await,
     }
 }
 
 async fn run(node: Arc<Node>, shard: ShardId, scout: Arc<Scout>) {
-    // Whatever went wrong, each reader meets it himself.
-    let _ = look_through(&node, shard, &scout).await;
-    node.scouts.ended(shard, &scout);
+    // The error can be ignored, because each waiter's own reader will run into it.
+    let _ = scan_log(&node, shard, &scout).await;
+    node.scouts.on_ended(shard, &scout);
 }
 
-/// As long as somebody waits for what it finds.
-async fn look_through(node: &Arc<Node>, shard: ShardId, scout: &Scout) -> Result<(), Failure> {
+/// Scans the log for as long as the scout has users.
+async fn scan_log(node: &Arc<Node>, shard: ShardId, scout: &Scout) -> Result<(), Failure> {
     let from = Some(scout.through());
     let mut reader = RecordReader::open(node.clone(), shard, from, Version::ZERO).await?;
-    while scout.is_used() {
+    while scout.check_used() {
         let records = reader.next().await?;
         if records.is_empty() {
-            reader.moved().await?;
+            reader.wait_for_change().await?;
             continue;
         }
-        scout.note(records.iter().map(touched).collect::<Result<_, _>>()?);
+        scout.on_records(records.iter().map(keys_of).collect::<Result<_, _>>()?);
     }
     Ok(())
 }
 
-fn touched(encoded: &EncodedRecord) -> Result<Touched, Failure> {
+fn keys_of(encoded: &EncodedRecord) -> Result<RecordKeys, Failure> {
     let record = log_record(encoded)
         .map_err(|error| Failure::no(Reason::StorageCorrupt, error.to_string()))?;
-    Ok((encoded.pair, touched_keys(&record).cloned().collect()))
+    Ok((encoded.position, touched_keys(&record).cloned().collect()))
 }
 
-/// What the request named or changed; a key may come several times.
+/// Returns the keys that the request named, tested or changed. A key may occur more than once.
 pub(super) fn touched_keys(record: &v1::LogRecord) -> impl Iterator<Item = &Bytes> {
     let named = record.ops.iter().filter_map(wire::key_of);
     let tested = record.preconditions.iter().map(|tested| &tested.key);

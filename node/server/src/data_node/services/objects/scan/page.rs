@@ -1,27 +1,29 @@
-//! One page made of what many shards have: how much each is asked for, and which has to give more.
+//! Assembles one page of a scan from the parts of many shards. Decides how much to request from each shard (its share),
+//! and which shards to query again.
 //!
-//! Keys are spread evenly, so each shard is asked for little more than its share. What lies behind the end of the page is let go as
-//! soon as that is known, and no later shard is asked for it. So a page costs about what it holds, however many shards there are. Where
-//! objects are large, few shards are read at once: the first ones tell how little is wanted of the others.
+//! Keys are spread evenly, so each shard's share is little more than an even split. Objects beyond the end of the page
+//! are dropped as soon as that end is known, and later shards are not queried for them. The cost of a page is therefore
+//! close to its size, whatever the number of shards. If objects are large, few shards are read at once, because the
+//! first parts narrow the range for the others.
 //!
-//! Pure: whoever drives it reads the parts.
+//! This module does no I/O. The caller reads the parts.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
 use understudy_proto::limits::SCAN_PAGE_BYTES_MAX;
 use understudy_proto::v1;
 
-/// Beyond its share a shard gives so much, since objects have different sizes.
-const MORE_BYTES: usize = 16 * 1024;
-/// What may be read at once for one page.
-const READ_AT_ONCE: usize = 2 * SCAN_PAGE_BYTES_MAX;
-/// Shards that are read at once as long as nobody knows how large objects are, and the most.
-const PARTS_FIRST: usize = 4;
-const PARTS_MOST: usize = 64;
-/// A shard that gave too little is asked again, for so much more.
-const AGAIN: usize = 4;
+/// The bytes added to each share, because object sizes vary.
+const EXTRA_BYTES: usize = 16 * 1024;
+/// The target for the bytes that one page reads concurrently.
+const IN_FLIGHT_BYTES: usize = 2 * SCAN_PAGE_BYTES_MAX;
+/// The bounds on the number of shards read at once. The minimum applies while the object size is unknown.
+const CONCURRENCY_MIN: usize = 4;
+const CONCURRENCY_MAX: usize = 64;
+/// The factor by which a shard's share grows if its part was too short.
+const GROWTH_FACTOR: usize = 4;
 
-/// What one shard is asked for. It gives at least one object, if it has one.
+/// The amount requested from one shard. A shard returns at least one object, if it has any.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
     pub objects: usize,
@@ -29,73 +31,73 @@ pub struct Share {
 }
 
 impl Share {
-    /// A page alone.
-    fn all(limit: usize) -> Share {
+    /// Returns the size of a full page.
+    fn full_page(limit: usize) -> Share {
         Share {
             objects: limit,
             bytes: SCAN_PAGE_BYTES_MAX,
         }
     }
 
-    /// Of a page that so many shards give together.
-    fn of(limit: usize, shards: usize) -> Share {
+    /// Returns one shard's share of a page that `shards` shards fill together.
+    fn split(limit: usize, shards: usize) -> Share {
         let even = limit.div_ceil(shards.max(1));
-        // Four times how much chance spreads it: hardly ever a shard is asked twice.
+        // A margin of four standard deviations, so that a shard is rarely queried twice.
         let spread = 8 + 4 * even.isqrt();
         Share {
             objects: even + spread,
-            bytes: 2 * SCAN_PAGE_BYTES_MAX / shards.max(1) + MORE_BYTES,
+            bytes: 2 * SCAN_PAGE_BYTES_MAX / shards.max(1) + EXTRA_BYTES,
         }
         .at_most(limit)
     }
 
-    fn more(self, limit: usize) -> Share {
+    fn grown(self, limit: usize) -> Share {
         Share {
-            objects: self.objects * AGAIN,
-            bytes: self.bytes * AGAIN,
+            objects: self.objects * GROWTH_FACTOR,
+            bytes: self.bytes * GROWTH_FACTOR,
         }
         .at_most(limit)
     }
 
     fn at_most(self, limit: usize) -> Share {
-        let all = Share::all(limit);
+        let full = Share::full_page(limit);
         Share {
-            objects: self.objects.min(all.objects),
-            bytes: self.bytes.min(all.bytes),
+            objects: self.objects.min(full.objects),
+            bytes: self.bytes.min(full.bytes),
         }
     }
 }
 
-/// What one shard gave: its first objects of the range, in key order, of one state.
+/// One shard's first objects in the range, in key order, read from one consistent state.
 #[derive(Debug)]
 pub struct Part {
     pub objects: Vec<v1::Object>,
-    /// It may have more behind this key; `None`: that is all.
+    /// The key after which the shard may have more objects. `None` if the part reaches the end of the range.
     pub upto: Option<Bytes>,
-    /// The state that they are of.
+    /// The log position of the state that was read.
     pub token: Option<v1::Pair>,
 }
 
-/// A shard that was asked.
+/// The last query of one shard, and the extent of its result.
 #[derive(Debug)]
-struct Asked {
+struct ShardQuery {
     share: Share,
     upto: Option<Bytes>,
     token: Option<v1::Pair>,
 }
 
-/// The page as far as it is known.
+/// A page under construction.
 #[derive(Debug)]
 pub struct Page {
     limit: usize,
     objects: BTreeMap<Bytes, (u32, v1::Object)>,
-    /// Of all objects.
+    /// The total size of `objects`.
     bytes: usize,
-    /// No object behind this key is in the page.
+    /// The last key that can be in the page, once objects have been dropped.
     end: Option<Bytes>,
-    asked: BTreeMap<u32, Asked>,
-    /// Of all parts that came, also what was let go.
-    read: usize,
+    queries: BTreeMap<u32, ShardQuery>,
+    /// The total size of all received parts, including dropped objects.
+    bytes_read: usize,
     parts: usize,
 }
 
@@ -106,92 +108,99 @@ impl Page {
             objects: BTreeMap::new(),
             bytes: 0,
             end: None,
-            asked: BTreeMap::new(),
-            read: 0,
+            queries: BTreeMap::new(),
+            bytes_read: 0,
             parts: 0,
         }
     }
 
-    /// What each of so many shards is asked for at first.
+    /// Returns the initial share of each of `shards` shards.
     pub fn share(&self, shards: usize) -> Share {
         match shards {
-            1 => Share::all(self.limit),
-            shards => Share::of(self.limit, shards),
+            1 => Share::full_page(self.limit),
+            shards => Share::split(self.limit, shards),
         }
     }
 
-    /// How many shards may be read at once. Each gives an object at least, however large.
+    /// Returns how many shards may be read at once. Each returns at least one object, however large.
     pub fn parts_at_once(&self) -> usize {
         match self.parts {
-            0 => PARTS_FIRST,
+            0 => CONCURRENCY_MIN,
             parts => {
-                let one = (self.read / parts).max(1);
-                (READ_AT_ONCE / one).clamp(PARTS_FIRST, PARTS_MOST)
+                let part_bytes = (self.bytes_read / parts).max(1);
+                (IN_FLIGHT_BYTES / part_bytes).clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
             }
         }
     }
 
-    /// Before which key a shard has to give anything. `wanted`: by the caller; empty: to the end.
-    pub fn end(&self, wanted: &Bytes) -> Bytes {
+    /// Returns the exclusive end key for the next shard query. `requested` is the caller's end key, or empty for no
+    /// bound.
+    pub fn end(&self, requested: &Bytes) -> Bytes {
         let Some(last) = &self.end else {
-            return wanted.clone();
+            return requested.clone();
         };
-        // The smallest key behind it.
+        // Appending a zero byte gives the next larger key.
         let mut end = BytesMut::with_capacity(last.len() + 1);
         end.put_slice(last);
         end.put_u8(0);
         let end = end.freeze();
-        match wanted.is_empty() {
+        match requested.is_empty() {
             true => end,
-            false => end.min(wanted.clone()),
+            false => end.min(requested.clone()),
         }
     }
 
-    /// Takes what a shard gave, in place of what it gave before.
+    /// Adds a shard's part, which replaces any earlier part of that shard.
     pub fn add(&mut self, index: u32, share: Share, part: Part) {
         let Part {
             objects,
             upto,
             token,
         } = part;
-        let asked = Asked { share, upto, token };
-        if self.asked.insert(index, asked).is_some() {
-            self.objects.retain(|_, (of, _)| *of != index);
+        let query = ShardQuery { share, upto, token };
+        if self.queries.insert(index, query).is_some() {
+            self.objects.retain(|_, (shard, _)| *shard != index);
             self.bytes = self.objects.values().map(|(_, object)| size(object)).sum();
         }
         self.parts += 1;
         for object in objects {
-            self.read += size(&object);
+            self.bytes_read += size(&object);
             self.bytes += size(&object);
             self.objects.insert(object.key.clone(), (index, object));
         }
         while self.objects.len() > self.limit
             || (self.bytes > SCAN_PAGE_BYTES_MAX && self.objects.len() > 1)
         {
-            let (_, (_, object)) = self.objects.pop_last().expect("there are two");
+            let (_, (_, object)) = self
+                .objects
+                .pop_last()
+                .expect("the page has at least two objects");
             self.bytes -= size(&object);
             let last = self.objects.last_key_value();
             self.end = last.map(|(key, _)| key.clone());
         }
     }
 
-    /// Which shards have to give more before the page is whole, and how much.
+    /// Returns the shards that must be queried again to complete the page, with their larger shares.
     pub fn too_short(&self) -> Vec<(u32, Share)> {
-        let all = Share::all(self.limit);
-        let ends_early = |asked: &&Asked| match (&asked.upto, &self.end) {
+        let full = Share::full_page(self.limit);
+        let ends_early = |query: &&ShardQuery| match (&query.upto, &self.end) {
             (Some(upto), Some(end)) => upto < end,
             (upto, _) => upto.is_some(),
         };
-        let asked = self.asked.iter();
-        let short = asked.filter(|(_, asked)| ends_early(asked) && asked.share != all);
+        let query = self.queries.iter();
+        let short = query.filter(|(_, query)| ends_early(query) && query.share != full);
         short
-            .map(|(index, asked)| (*index, asked.share.more(self.limit)))
+            .map(|(index, query)| (*index, query.share.grown(self.limit)))
             .collect()
     }
 
-    /// `keys_only`: without components.
+    /// Builds the response. With `keys_only`, the objects have no components.
     pub fn finish(mut self, keys_only: bool) -> v1::ScanResponse {
-        let uptos = self.asked.values().filter_map(|asked| asked.upto.as_ref());
+        let uptos = self
+            .queries
+            .values()
+            .filter_map(|query| query.upto.as_ref());
         let upto = uptos.chain(&self.end).min().cloned();
         if let Some(upto) = &upto {
             self.objects.retain(|key, _| key <= upto);
@@ -203,9 +212,9 @@ impl Page {
             object
         });
         let objects: Vec<v1::Object> = objects.collect();
-        let tokens = self.asked.iter();
-        let tokens = tokens.filter_map(|(index, asked)| Some((*index, asked.token?)));
-        // What was behind the last object is known to be gone, up to there.
+        let tokens = self.queries.iter();
+        let tokens = tokens.filter_map(|(index, query)| Some((*index, query.token?)));
+        // The next page starts after the last object, or after `upto` if this page is empty.
         let last = objects.last().map(|object| object.key.clone());
         v1::ScanResponse {
             page_token: upto.map(|upto| last.unwrap_or(upto)).unwrap_or_default(),
@@ -236,7 +245,7 @@ mod tests {
         }
     }
 
-    /// Shards whose objects have so many bytes each, read as a node reads them.
+    /// Fake shards whose objects have `bytes` bytes each, and which are read as a node reads them.
     struct Shards {
         all: Vec<Vec<String>>,
         bytes: usize,
@@ -244,7 +253,7 @@ mod tests {
     }
 
     impl Shards {
-        /// Keys in order, dealt out at random.
+        /// Spreads ascending keys pseudo-randomly over the shards.
         fn new(shards: usize, keys: usize, bytes: usize) -> Shards {
             let mut all = vec![Vec::new(); shards];
             for number in 0..keys {
@@ -280,11 +289,11 @@ mod tests {
         fn page(&mut self, limit: usize, after: &[u8]) -> v1::ScanResponse {
             let mut page = Page::new(limit);
             let share = page.share(self.all.len());
-            let mut wanted: Vec<_> = (0..self.all.len() as u32).map(|i| (i, share)).collect();
-            while !wanted.is_empty() {
-                let mut rest = &wanted[..];
+            let mut pending: Vec<_> = (0..self.all.len() as u32).map(|i| (i, share)).collect();
+            while !pending.is_empty() {
+                let mut rest = &pending[..];
                 while !rest.is_empty() {
-                    // All of them are asked before the first one answers.
+                    // All queries of a batch start before the first result arrives.
                     let (now, later) = rest.split_at(page.parts_at_once().min(rest.len()));
                     let end = page.end(&Bytes::new());
                     let parts = now.iter().map(|(index, share)| {
@@ -296,12 +305,12 @@ mod tests {
                     }
                     rest = later;
                 }
-                wanted = page.too_short();
+                pending = page.too_short();
             }
             page.finish(false)
         }
 
-        /// All pages: how many objects each had.
+        /// Scans all pages, and returns the number of objects in each.
         fn pages(&mut self, limit: usize) -> Vec<usize> {
             let (mut counts, mut after, mut keys) = (Vec::new(), Bytes::new(), Vec::new());
             loop {
@@ -321,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_full_and_together_everything_once() {
+    fn pages_are_full_and_return_every_object_once() {
         for (shards, limit) in [(1, 10), (3, 10), (16, 100), (128, 100), (128, 1_000)] {
             let counts = Shards::new(shards, 2_500, 10).pages(limit);
             let full = counts.iter().take(2_500 / limit);
@@ -330,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_costs_about_what_it_holds_however_many_shards_there_are() {
+    fn bytes_read_per_page_are_bounded_for_any_shard_count() {
         let large = SCAN_PAGE_BYTES_MAX / 11;
         for (shards, keys, bytes) in [
             (128, 20_000, 1_000),
@@ -340,20 +349,20 @@ mod tests {
         ] {
             let mut shards = Shards::new(shards, keys, bytes);
             shards.page(1_000, b"");
-            // Where one object fills the page, the first shards give theirs for nothing.
+            // If one object fills the page, the objects of the first shards are read in vain.
             let most = 8 * SCAN_PAGE_BYTES_MAX;
             assert!(shards.read < most, "{bytes}: {}", shards.read);
         }
     }
 
     #[test]
-    fn an_object_larger_than_a_page_comes_alone() {
+    fn an_object_larger_than_a_page_is_returned_alone() {
         let counts = Shards::new(3, 5, SCAN_PAGE_BYTES_MAX).pages(100);
         assert_eq!(counts[..5], [1; 5]);
     }
 
     #[test]
-    fn a_shard_whose_objects_went_away_meanwhile_ends_no_scan() {
+    fn objects_deleted_between_two_queries_do_not_end_the_scan() {
         let mut page = Page::new(2);
         let share = page.share(2);
         let part = |keys: &[&str], upto: Option<&'static str>| Part {

@@ -1,0 +1,77 @@
+//! The time limit for a cluster to converge after its last fault.
+//!
+//! With chunks of two entries and a disk that needs 200 ms for each, one full copy takes minutes. So the limit is
+//! doubled if a full copy began early and is still making progress. A full copy that restarts or stalls earns no extra
+//! time.
+
+use super::simulation::Simulation;
+use std::collections::BTreeMap;
+use understudy_proto::{LogPosition, ShardId};
+use understudy_protocol::store::CopyProgress;
+
+/// The time within which the cluster must converge after the last fault. It covers lease expiry, elections, retries and
+/// full copies.
+pub(super) const CONVERGE_US: u64 = 60_000_000;
+/// Full copies are sampled this long after the start and this long before the limit.
+const MARGIN_US: u64 = 5_000_000;
+
+/// The progress of each running full copy, by host, shard and starting position.
+type FullCopies = BTreeMap<(usize, ShardId, LogPosition), CopyProgress>;
+
+pub(super) struct ConvergenceTimeout {
+    pub began_us: u64,
+    early: Option<FullCopies>,
+    late: Option<FullCopies>,
+    doubled: bool,
+}
+
+impl ConvergenceTimeout {
+    pub fn new(began_us: u64) -> ConvergenceTimeout {
+        ConvergenceTimeout {
+            began_us,
+            early: None,
+            late: None,
+            doubled: false,
+        }
+    }
+
+    /// Returns whether the limit has passed. Must be called repeatedly while the cluster has not converged, because it
+    /// takes the samples.
+    pub fn poll_expired(&mut self, simulation: &Simulation) -> bool {
+        let passed_us = simulation.env.now_us() - self.began_us;
+        if self.doubled {
+            return passed_us >= 2 * CONVERGE_US;
+        }
+        if passed_us < MARGIN_US {
+            return false;
+        }
+        let early = self.early.get_or_insert_with(|| full_copies(simulation));
+        if passed_us < CONVERGE_US - MARGIN_US {
+            return false;
+        }
+        let late = self.late.get_or_insert_with(|| full_copies(simulation));
+        if passed_us < CONVERGE_US {
+            return false;
+        }
+        self.doubled = full_copies(simulation).iter().any(|(copy, progress)| {
+            early.contains_key(copy) && late.get(copy).is_some_and(|before| before != progress)
+        });
+        !self.doubled
+    }
+}
+
+fn full_copies(simulation: &Simulation) -> FullCopies {
+    let mut copies = FullCopies::new();
+    for host in &simulation.hosts {
+        // The store is cloned, because opening a shard resets its batch numbers.
+        let mut store = host.disk.store.clone();
+        for shard in store.shards().unwrap_or_default() {
+            let staging = store.open_shard(shard).ok().and_then(|it| it.meta.staging);
+            if let Some(staging) = staging {
+                let copy = (host.number, shard, staging.contents.base);
+                copies.insert(copy, staging.progress);
+            }
+        }
+    }
+    copies
+}

@@ -1,0 +1,345 @@
+//! Creates and opens backup directories. A backup is complete once its manifest is in place. The directory of an
+//! interrupted backup can be reused.
+
+use super::BadBackup;
+use super::manifest::{Manifest, SavedFile};
+use super::parts::{PartReader, PartWriter};
+use rustix::fs::FlockOperation;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+const MANIFEST: &str = "manifest.json";
+const UNFINISHED: &str = "manifest.json.unfinished";
+/// Owner only, because the files contain all data of the cluster.
+const MODE: u32 = 0o700;
+/// Owner only as well, in case the files are copied to a directory with another mode.
+pub(super) const FILE_MODE: u32 = 0o600;
+
+/// A backup that is being written.
+pub struct NewBackup {
+    path: PathBuf,
+    files: Vec<SavedFile>,
+    /// The file that becomes the manifest. Its lock keeps other processes from writing a backup to the same directory.
+    unfinished: File,
+}
+
+impl NewBackup {
+    /// Starts a backup in a directory that does not exist, is empty, or contains only an interrupted backup.
+    pub fn begin(path: &Path) -> Result<NewBackup, BadBackup> {
+        let created = DirBuilder::new().mode(MODE).create(path);
+        match created {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => drop(leftovers(path)?),
+            Err(error) => return Err(BadBackup::io(path, "created", &error)),
+        }
+        let unfinished = lock(path)?;
+        clear(path)?;
+        // Truncate only after `clear`: the locked file may have become the manifest of a backup that has just finished.
+        unfinished
+            .set_len(0)
+            .map_err(|error| BadBackup::io(&path.join(UNFINISHED), "written", &error))?;
+        Ok(NewBackup {
+            path: path.to_path_buf(),
+            files: Vec::new(),
+            unfinished,
+        })
+    }
+
+    /// Creates a file, replacing any file of that name.
+    pub fn write(&self, name: &str) -> io::Result<PartWriter> {
+        PartWriter::create(&self.path, name)
+    }
+
+    /// Adds a finished file to the list for the manifest.
+    pub fn add_file(&mut self, file: SavedFile) {
+        self.files.push(file);
+    }
+
+    /// Removes a file from the list and from the disk.
+    pub fn drop_file(&mut self, name: &str) -> io::Result<()> {
+        self.files.retain(|file| file.name != name);
+        match fs::remove_file(self.path.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Completes the backup by writing the manifest with the list of files. The files must already be synced.
+    pub fn finish(mut self, mut manifest: Manifest) -> io::Result<Manifest> {
+        manifest.files = self.files;
+        let encoded = manifest.encode();
+        let dir = File::open(&self.path)?;
+        dir.sync_all()?;
+        self.unfinished.write_all(&encoded)?;
+        self.unfinished.sync_all()?;
+        fs::rename(self.path.join(UNFINISHED), self.path.join(MANIFEST))?;
+        dir.sync_all()?;
+        // Also sync the parent, because the directory itself is new. The parent may be unreadable for this user.
+        let parent = self.path.canonicalize()?;
+        if let Some(Ok(parent)) = parent.parent().map(File::open) {
+            parent.sync_all()?;
+        }
+        Manifest::decode(&self.path.join(MANIFEST), &encoded).map_err(io::Error::other)
+    }
+}
+
+/// Creates and locks the file that marks a backup in progress.
+fn lock(path: &Path) -> Result<File, BadBackup> {
+    let file_path = path.join(UNFINISHED);
+    let mut options = File::options();
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(FILE_MODE);
+    let file = file
+        .open(&file_path)
+        .map_err(|error| BadBackup::io(&file_path, "created", &error))?;
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            return Err(BadBackup::new(
+                format!("another backup is being written to {}", path.display()),
+                "wait for it, or name another directory",
+            ));
+        }
+        Err(error) => return Err(BadBackup::io(&file_path, "locked", &error.into())),
+    }
+    Ok(file)
+}
+
+/// Removes the files of an interrupted backup, and nothing else.
+fn clear(path: &Path) -> Result<(), BadBackup> {
+    // The marker of an unfinished backup stays.
+    for name in leftovers(path)?.iter().filter(|name| *name != UNFINISHED) {
+        let file = path.join(name);
+        fs::remove_file(&file).map_err(|error| BadBackup::io(&file, "removed", &error))?;
+    }
+    fs::set_permissions(path, Permissions::from_mode(MODE))
+        .map_err(|error| BadBackup::io(path, "restricted to its owner", &error))
+}
+
+/// Lists the files of an interrupted backup. Fails if the directory contains anything else.
+fn leftovers(path: &Path) -> Result<Vec<String>, BadBackup> {
+    let read_error = |error: &io::Error| BadBackup::io(path, "read", error);
+    let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let entries = entries.map_err(|error| read_error(&error))?;
+    let names: Vec<String> = entries
+        .iter()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
+    let unfinished = names.iter().any(|name| name == UNFINISHED);
+    let interrupted = unfinished && names.iter().all(|name| is_backup_file(name));
+    if !names.is_empty() && !interrupted {
+        return Err(BadBackup::new(
+            format!("{} is not empty", path.display()),
+            "name a directory that does not exist yet",
+        ));
+    }
+    Ok(names)
+}
+
+fn is_backup_file(name: &str) -> bool {
+    let numbered = ["shard-", "records-", "orphans-"]
+        .iter()
+        .find_map(|kind| name.strip_prefix(kind));
+    name == UNFINISHED
+        || name == "tables"
+        || numbered.is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+/// A complete backup.
+#[derive(Debug)]
+pub struct BackupDir {
+    path: PathBuf,
+    pub manifest: Manifest,
+}
+
+impl BackupDir {
+    /// Opens a backup. Reads only the manifest.
+    pub fn open(path: &Path) -> Result<BackupDir, BadBackup> {
+        let file_path = path.join(MANIFEST);
+        let bytes = fs::read(&file_path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound if !path.exists() => BadBackup {
+                absent: true,
+                ..BadBackup::new(
+                    format!("{} does not exist", path.display()),
+                    "name the directory of a backup",
+                )
+            },
+            io::ErrorKind::NotFound if path.join(UNFINISHED).exists() => BadBackup::new(
+                format!(
+                    "{} is not complete: its backup was interrupted",
+                    path.display()
+                ),
+                "make it again with `understudy backup create`, or use another one",
+            ),
+            io::ErrorKind::NotFound => BadBackup::new(
+                format!("{} has no {MANIFEST}", path.display()),
+                "name the directory of a backup, or copy it again with all its files",
+            ),
+            io::ErrorKind::NotADirectory => BadBackup::new(
+                format!("{} is a file", path.display()),
+                "name the directory of a backup",
+            ),
+            _ => BadBackup::io(&file_path, "read", &error),
+        })?;
+        Ok(BackupDir {
+            path: path.to_path_buf(),
+            manifest: Manifest::decode(&file_path, &bytes)?,
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Checks all files against the manifest. Calls `on_file` before reading each file.
+    pub fn verify(&self, mut on_file: impl FnMut(&SavedFile)) -> Result<(), BadBackup> {
+        let shards = self.manifest.shards.iter().map(|shard| shard.file());
+        for name in shards.chain(["tables".to_string()]) {
+            if self.manifest.file(&name).is_none() {
+                let what = format!("does not name {name}");
+                return Err(BadBackup::damaged(&self.path.join(MANIFEST), &what));
+            }
+        }
+        self.check_sizes()?;
+        for file in &self.manifest.files {
+            on_file(file);
+            let mut parts = PartReader::open(&self.path, file)?;
+            while parts.next_part()?.is_some() {}
+        }
+        Ok(())
+    }
+
+    /// Fails if a file is missing or has the wrong size. This check is quick; only `verify` checks the contents.
+    pub fn check_sizes(&self) -> Result<(), BadBackup> {
+        for file in &self.manifest.files {
+            PartReader::open(&self.path, file)?;
+        }
+        Ok(())
+    }
+
+    pub fn read(&self, file: &SavedFile) -> Result<PartReader, BadBackup> {
+        PartReader::open(&self.path, file)
+    }
+
+    /// Returns a handle with which the file can be opened later.
+    pub fn file_ref(&self, file: &SavedFile) -> FileRef {
+        FileRef {
+            dir: self.path.clone(),
+            file: file.clone(),
+        }
+    }
+}
+
+/// The location of a backup file, with its expected size and checksum.
+#[derive(Clone, Debug)]
+pub struct FileRef {
+    dir: PathBuf,
+    file: SavedFile,
+}
+
+impl FileRef {
+    #[cfg(test)]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn read(&self) -> Result<PartReader, BadBackup> {
+        PartReader::open(&self.dir, &self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::SavedShard;
+
+    fn add(backup: &mut NewBackup, name: &str) {
+        let mut file = backup.write(name).unwrap();
+        file.add(name.as_bytes()).unwrap();
+        backup.add_file(file.finish().unwrap());
+    }
+
+    fn make(path: &Path) -> BackupDir {
+        let mut backup = NewBackup::begin(path).unwrap();
+        add(&mut backup, "shard-1");
+        add(&mut backup, "tables");
+        let manifest = Manifest {
+            shards: vec![SavedShard {
+                shard_id: 1,
+                ..SavedShard::default()
+            }],
+            ..Manifest::default()
+        };
+        let manifest = backup.finish(manifest).unwrap();
+        let dir = BackupDir::open(path).unwrap();
+        assert_eq!(dir.manifest, manifest);
+        dir
+    }
+
+    #[test]
+    fn a_finished_backup_verifies_and_is_readable_only_by_its_owner() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("b");
+        let mut seen = Vec::new();
+        make(&path)
+            .verify(|file| seen.push(file.name.clone()))
+            .unwrap();
+        assert_eq!(seen, ["shard-1", "tables"]);
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
+        for name in ["tables", MANIFEST] {
+            let mode = fs::metadata(path.join(name)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o777, 0o600, "{name}");
+        }
+        let again = NewBackup::begin(&path).err().unwrap().to_string();
+        assert!(again.contains("is not empty"), "{again}");
+    }
+
+    #[test]
+    fn an_interrupted_backup_cannot_be_opened_and_can_be_overwritten() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("b");
+        let mut backup = NewBackup::begin(&path).unwrap();
+        add(&mut backup, "shard-7");
+        add(&mut backup, "records-8");
+        drop(backup);
+        let bad = BackupDir::open(&path).unwrap_err().to_string();
+        assert!(bad.contains("was interrupted"), "{bad}");
+        let under_way = NewBackup::begin(&path).unwrap();
+        let second = NewBackup::begin(&path).err().unwrap().to_string();
+        assert!(second.contains("another backup is being"), "{second}");
+        drop(under_way);
+        make(&path).verify(|_| {}).unwrap();
+        assert!(!path.join("shard-7").exists() && !path.join("records-8").exists());
+    }
+
+    #[test]
+    fn foreign_files_are_not_deleted() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join(UNFINISHED), "").unwrap();
+        fs::write(root.path().join("letter"), "dear").unwrap();
+        assert!(NewBackup::begin(root.path()).is_err());
+        assert!(root.path().join("letter").exists());
+    }
+
+    #[test]
+    fn errors_name_the_missing_file() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("b");
+        let dir = make(&path);
+        fs::remove_file(path.join("tables")).unwrap();
+        let bad = dir.verify(|_| {}).unwrap_err().to_string();
+        assert!(bad.contains("tables is missing"), "{bad}");
+        let absent = BackupDir::open(&root.path().join("c")).unwrap_err();
+        assert!(absent.absent);
+        let none = BackupDir::open(root.path()).unwrap_err().to_string();
+        assert!(none.contains("has no manifest.json"), "{none}");
+        let file = BackupDir::open(&path.join("manifest.json")).unwrap_err();
+        assert!(file.to_string().contains("is a file; name"), "{file}");
+    }
+}

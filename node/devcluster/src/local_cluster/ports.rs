@@ -1,0 +1,79 @@
+//! Assigns ports to the processes of a cluster: three each, in steps of ten from a base, or random free ones.
+
+use super::ClusterError;
+use std::net::{Ipv4Addr, TcpListener};
+
+/// The three ports of a process, on 127.0.0.1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ports {
+    pub public: u16,
+    pub internal: u16,
+    pub admin: u16,
+}
+
+impl Ports {
+    fn starting_at(public: u16) -> Ports {
+        Ports {
+            public,
+            internal: public + 1,
+            admin: public + 2,
+        }
+    }
+
+    pub(super) fn all(self) -> [u16; 3] {
+        [self.public, self.internal, self.admin]
+    }
+}
+
+/// Returns the ports of the process with this zero-based index.
+pub(super) fn ports_from(base: u16, index: usize) -> Result<Ports, ClusterError> {
+    let first = usize::from(base) + 10 * index;
+    let public = u16::try_from(first)
+        .ok()
+        .filter(|port| *port <= u16::MAX - 2);
+    let public = public.ok_or_else(|| {
+        ClusterError(format!(
+            "--port-base {base} is too high for this number of processes"
+        ))
+    })?;
+    Ok(Ports::starting_at(public))
+}
+
+/// The range is below the system's ephemeral ports, so that a process that is down for a while finds its ports free
+/// again.
+const FREE_FROM: u16 = 20_000;
+const FREE_TO: u16 = 32_000;
+
+pub fn free_ports(count: usize) -> Result<Vec<Ports>, ClusterError> {
+    let mut ports = Vec::new();
+    // Keep the ports bound until all are found, so that none is chosen twice.
+    let mut held = Vec::new();
+    for _ in 0..10_000 {
+        if ports.len() == count {
+            return Ok(ports);
+        }
+        let public = rand::random_range(FREE_FROM..FREE_TO);
+        let three = (public..public + 3).map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
+        if let Ok(listeners) = three.collect::<Result<Vec<_>, _>>() {
+            held.push(listeners);
+            ports.push(Ports::starting_at(public));
+        }
+    }
+    Err(ClusterError(format!(
+        "no free ports between {FREE_FROM} and {FREE_TO}; stop other processes"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_ports_are_distinct() {
+        let ports = free_ports(6).unwrap();
+        let mut all: Vec<u16> = ports.iter().flat_map(|ports| ports.all()).collect();
+        all.sort_unstable();
+        all.dedup();
+        assert_eq!(all.len(), 18);
+    }
+}

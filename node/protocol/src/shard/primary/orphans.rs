@@ -1,0 +1,90 @@
+//! Handles *orphans*: records that a failover left on a replica and that the new primary lacks. Followers submit their
+//! orphans, and the primary reconciles its own. `reconcile.rs` decides each outcome.
+//!
+//! A submission may arrive long after the follower has resent it, on a connection that the follower has abandoned. By
+//! then the failover may be settled, and the dedup entry that identifies the orphan may have expired. So only the
+//! follower's newest stream counts, and on that stream no orphan is reconciled twice.
+
+use super::Primary;
+use crate::record::Record;
+use crate::shard::effect::{Context, Effect};
+use crate::shard::local::LocalCopy;
+use crate::shard::message::{Message, Submit, Submitted};
+use crate::store::StoreError;
+use understudy_proto::NodeId;
+use understudy_proto::limits::PENDING_RECORDS_MAX;
+
+impl Primary {
+    /// Reconciles the orphans that a follower submitted, and responds with their outcomes.
+    pub(super) fn on_submit(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        from: NodeId,
+        submit: &Submit,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        if !local.assignment().has_follower(submit.copy) || !self.may_log(local, context) {
+            // The follower will retry.
+            return Ok(());
+        }
+        let Some(progress) = self.streams.reconciled(submit.copy, submit.stream) else {
+            // The submission is stale, or the follower will resubscribe after the next heartbeat (pulse).
+            return Ok(());
+        };
+        let (log, distribution) = (&mut self.log, &self.distribution);
+        let is_blocked = |record: &Record| distribution.blocks_orphan(record);
+        let mut reconciled = progress.repeat_results(&submit.orphans);
+        let new = &submit.orphans[reconciled.len()..];
+        let new = self
+            .reconciler
+            .reconcile(local, context, log, new, &is_blocked, out)?;
+        if !new.is_empty() {
+            self.expiry.on_reconciled();
+        }
+        progress.on_reconciled(&new);
+        reconciled.extend(new);
+        let answer = Submitted {
+            epoch: submit.epoch,
+            stream: submit.stream,
+            reconciled,
+            durable_on_all: self.tracker.durable_on_all(local),
+        };
+        out.push(Effect::Send {
+            to: from,
+            message: Message::Submitted(answer),
+        });
+        Ok(())
+    }
+
+    /// Reconciles the orphans that this replica acquired before it became primary.
+    pub(super) fn reconcile_own(
+        &mut self,
+        local: &mut LocalCopy,
+        context: &Context<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        if local.orphans() == 0 || !self.may_log(local, context) {
+            return Ok(());
+        }
+        let on_all = self.tracker.durable_on_all(local);
+        let (log, distribution) = (&mut self.log, &self.distribution);
+        let is_blocked = |record: &Record| distribution.blocks_orphan(record);
+        let progressed =
+            self.reconciler
+                .reconcile_own(local, context, log, on_all, &is_blocked, out)?;
+        if progressed {
+            self.expiry.on_reconciled();
+        }
+        Ok(())
+    }
+
+    /// Whether the primary may log records on its own initiative. It needs a lease, and no hand-over may be in
+    /// progress. An `in_sync` shard must also be able to commit, and not have too many uncommitted records.
+    pub(super) fn may_log(&self, local: &LocalCopy, context: &Context<'_>) -> bool {
+        !self.hand_over.is_active()
+            && self.may_answer(local, context)
+            && !local.too_few_in_sync()
+            && local.uncommitted() < PENDING_RECORDS_MAX
+    }
+}

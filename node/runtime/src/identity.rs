@@ -1,0 +1,137 @@
+//! The server's side of the identity check: refuses a request that is for another cluster or member, and names this process in every
+//! response. `understudy_client::identity` describes the whole mechanism, and has the caller's side.
+
+use axum::http::{HeaderMap, HeaderValue};
+use std::fmt;
+use std::sync::Arc;
+use understudy_proto::failure::Failure;
+
+pub use understudy_client::identity::{
+    CLUSTER_HEADER, Channel, MEMBER_HEADER, MISMATCH_HEADER, MemberId, Mismatch, ServerId,
+};
+
+/// Services that have to see requests from other clusters, or before this process knows its cluster. Their messages carry the cluster id,
+/// and they compare it before they do anything else.
+const CHECK_CLUSTER_THEMSELVES: [&str; 4] = [
+    // A new manager learns its cluster from the leader's first request. Also, a manager that has lost its data
+    // directory may have created a new, empty cluster. It notices that mistake when requests of its old cluster arrive.
+    "/understudy.v1.Raft/",
+    "/understudy.v1.Heartbeat/",
+    // A recovery of the managers also queries nodes that have never registered.
+    "/understudy.v1.Inventory/",
+    // An agent belongs to no cluster. A manager's request names a random launch id instead.
+    "/understudy.v1.Agent/",
+];
+
+/// This call finds out which manager is at an address, so every manager has to respond.
+const GREET: &str = "/understudy.v1.Raft/Greet";
+
+/// Returns the ids of this process. Managers and relays learn their cluster only after their ports are open. The default has no ids, and
+/// refuses nothing.
+#[derive(Clone)]
+pub struct OwnId(Arc<dyn Fn() -> ServerId + Send + Sync>);
+
+/// The reason why a request is not passed to its service.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub failure: Failure,
+    /// `None` if a header is malformed.
+    pub mismatch: Option<Mismatch>,
+}
+
+impl OwnId {
+    pub fn new(get: impl Fn() -> ServerId + Send + Sync + 'static) -> OwnId {
+        OwnId(Arc::new(get))
+    }
+
+    pub(crate) fn check(&self, path: &str, request: &HeaderMap) -> Result<(), Refusal> {
+        let expected = ServerId::read(request).map_err(|failure| Refusal {
+            failure,
+            mismatch: None,
+        })?;
+        let checks_itself = |service: &&str| path.starts_with(service);
+        let checked = match CHECK_CLUSTER_THEMSELVES.iter().any(checks_itself) {
+            true if path == GREET => return Ok(()),
+            true => ServerId {
+                cluster: None,
+                ..expected
+            },
+            false => expected,
+        };
+        let own = (self.0)();
+        match Mismatch::between(checked, own) {
+            None => Ok(()),
+            Some(mismatch) => Err(Refusal {
+                failure: mismatch.failure(expected, own),
+                mismatch: Some(mismatch),
+            }),
+        }
+    }
+
+    /// Also overwrites what a forwarded response says about another process.
+    pub(crate) fn write(&self, response: &mut HeaderMap, mismatch: Option<Mismatch>) {
+        (self.0)().write(response);
+        match mismatch.map(Mismatch::as_str) {
+            Some(value) => response.insert(MISMATCH_HEADER, HeaderValue::from_static(value)),
+            None => response.remove(MISMATCH_HEADER),
+        };
+    }
+}
+
+impl Default for OwnId {
+    fn default() -> OwnId {
+        OwnId::new(ServerId::default)
+    }
+}
+
+impl fmt::Debug for OwnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (self.0)().fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use understudy_proto::{ClusterId, NodeId};
+
+    const OURS: ClusterId = ClusterId(7);
+    const THEIRS: ClusterId = ClusterId(8);
+    const STATUS: &str = "/understudy.v1.Cluster/Status";
+    const RAFT: &str = "/understudy.v1.Raft/Call";
+
+    fn check(own: ServerId, expected: ServerId, path: &str) -> Option<Mismatch> {
+        let mut headers = HeaderMap::new();
+        expected.write(&mut headers);
+        let checked = OwnId::new(move || own).check(path, &headers);
+        checked.err().map(|refusal| refusal.mismatch.unwrap())
+    }
+
+    #[test]
+    fn a_request_is_refused_if_an_id_that_it_names_differs() {
+        let manager = |cluster, id| ServerId::new(cluster, MemberId::Manager(id));
+        let own = manager(OURS, 1);
+        for (expected, path, mismatch) in [
+            (ServerId::default(), STATUS, None),
+            (ServerId::any_member(OURS), STATUS, None),
+            (own, STATUS, None),
+            (manager(THEIRS, 1), STATUS, Some(Mismatch::Cluster)),
+            (manager(OURS, 2), STATUS, Some(Mismatch::Member)),
+            (ServerId::node(OURS, NodeId(1)), "/", Some(Mismatch::Member)),
+            (manager(OURS, 2), RAFT, Some(Mismatch::Member)),
+            (manager(THEIRS, 1), RAFT, None),
+            (manager(THEIRS, 2), GREET, None),
+        ] {
+            assert_eq!(check(own, expected, path), mismatch, "{expected:?} {path}");
+        }
+    }
+
+    #[test]
+    fn a_process_without_a_cluster_serves_no_request_for_a_particular_cluster() {
+        let own = ServerId::new(None, MemberId::Manager(1));
+        let expected = ServerId::any_member(OURS);
+        assert_eq!(check(own, expected, STATUS), Some(Mismatch::ClusterUnknown));
+        assert_eq!(check(own, ServerId::default(), STATUS), None);
+        assert_eq!(check(own, expected, RAFT), None, "it is being added");
+    }
+}

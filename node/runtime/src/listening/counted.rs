@@ -1,0 +1,408 @@
+//! The layer that puts a port's routes behind its access guard, and counts each call towards its client's *share* (the
+//! per-client limit on requests and bytes) until the response is sent.
+
+use super::pieces::PacedBody;
+use crate::access::audit::Outcome;
+use crate::access::{Guard, Principal, StreamGuard, status_of, with_challenge};
+use crate::share::{Call, MEMBER, PeerKind};
+use crate::tls::{Caller, Role};
+use axum::Json;
+use axum::http::header::{CONTENT_TYPE, USER_AGENT};
+use axum::http::{HeaderMap, Request, Response, StatusCode, Version};
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service};
+use tonic::service::Routes;
+use understudy_proto::failure::{Applied, Failure, Reason};
+use understudy_wire::json::failure_json;
+
+/// Adds the caller's [`Principal`] to the extensions of each request, and the [`Call`] if the request counts towards a
+/// share.
+#[derive(Clone, Debug)]
+pub(super) struct GuardLayer {
+    routes: Routes,
+    guard: Guard,
+}
+
+impl GuardLayer {
+    pub fn new(routes: Routes, guard: Guard) -> GuardLayer {
+        GuardLayer { routes, guard }
+    }
+}
+
+impl Service<Request<Body>> for GuardLayer {
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<ResponseBody>, Infallible>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Service::<Request<Body>>::poll_ready(&mut self.routes, context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let is_grpc = is_grpc(request.headers());
+        if !(is_grpc && request.version() == Version::HTTP_2) && is_grpc_path(request.uri().path())
+        {
+            return respond_with(not_grpc_response());
+        }
+        if self.guard.must_wait(request.uri().path()) {
+            let mut service = self.clone();
+            return Box::pin(async move {
+                service.guard.wait_for_grants().await;
+                service.handle(request, is_grpc).await
+            });
+        }
+        self.handle(request, is_grpc)
+    }
+}
+
+impl GuardLayer {
+    fn handle(
+        &mut self,
+        request: Request<Body>,
+        is_grpc: bool,
+    ) -> BoxFuture<Response<ResponseBody>, Infallible> {
+        let refuse = |failure: Failure| match !is_grpc && has_request_id(request.uri().query()) {
+            true => respond_with(refusal(is_grpc, failure.for_callers_id())),
+            false => respond_with(refusal(is_grpc, failure)),
+        };
+        let caller = request.extensions().get::<Caller>();
+        let path = request.uri().path();
+        let principal = match self.guard.admit(caller, request.headers(), path) {
+            Ok(principal) => principal,
+            Err(failure) => return refuse(failure),
+        };
+        let call = match begin_call(&request, &principal) {
+            Ok(call) => call,
+            Err(failure) => {
+                principal.end_command(|| Outcome::Failed(failure.message.clone()));
+                return refuse(failure);
+            }
+        };
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(principal.clone());
+        let answer = match call.clone() {
+            None => self.routes.call(Request::from_parts(parts, body)),
+            Some(call) => {
+                parts.extensions.insert(call.clone());
+                let messages = is_grpc.then(Messages::default);
+                let body = RequestBody {
+                    body,
+                    call,
+                    messages,
+                };
+                self.routes.call(Request::from_parts(parts, body))
+            }
+        };
+        Box::pin(async move {
+            let mut answer = answer.await?;
+            if !principal.was_checked() && is_success(&answer) {
+                let why = "the service did not check the caller's rights";
+                answer = refusal(is_grpc, Failure::unknown(Reason::Internal, why));
+            }
+            principal.end_command(|| outcome(&answer));
+            Ok(with_challenge(answer).map(|body| ResponseBody {
+                body: PacedBody::new(body),
+                guard: (!principal.is_member()).then(|| StreamGuard::new(principal)),
+                is_grpc,
+                _call: call,
+            }))
+        })
+    }
+}
+
+/// Whether the response is a success. A gRPC refusal has its status in the headers.
+fn is_success(answer: &Response<Body>) -> bool {
+    let grpc_status = answer.headers().get("grpc-status");
+    answer.status().is_success() && grpc_status.is_none_or(|status| status == "0")
+}
+
+/// Derives the audit outcome of an admin command from its response.
+fn outcome(answer: &Response<Body>) -> Outcome {
+    if is_success(answer) {
+        return Outcome::Done;
+    }
+    let status = Status::from_header_map(answer.headers());
+    let failure = status.as_ref().and_then(Failure::from_status);
+    match (failure, status) {
+        (Some(failure), _) if failure.applied == Applied::No => Outcome::Failed(failure.message),
+        (Some(failure), _) => Outcome::Unknown(failure.message),
+        (None, Some(status)) => Outcome::Unknown(status.message().to_string()),
+        (None, None) => Outcome::Unknown(answer.status().to_string()),
+    }
+}
+
+pub(super) fn refusal(is_grpc: bool, failure: Failure) -> Response<Body> {
+    match is_grpc {
+        true => Status::from(failure).into_http(),
+        false => json_error(status_of(&failure), &failure),
+    }
+}
+
+/// Whether the caller of an HTTP write chose its request id, so that an earlier attempt may have run.
+fn has_request_id(query: Option<&str>) -> bool {
+    query.is_some_and(|query| query.split('&').any(|it| it.starts_with("request_id=")))
+}
+
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Whether the path names a method, `/package.Service/Method`. No path of docs/http.md looks like that.
+fn is_grpc_path(path: &str) -> bool {
+    let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    service.is_some_and(|(service, _)| service.contains('.'))
+}
+
+/// The refusal of a non-gRPC request to a gRPC method. The services would parse any body as a message, so a web page
+/// could call them, since browsers may send plain text to any host. Also, HTTP/1 cannot detect a stream whose peer is
+/// gone.
+fn not_grpc_response() -> Response<Body> {
+    let why = "this is a method of a gRPC service: it needs HTTP/2 with the content type application/grpc";
+    let failure = Failure::no(Reason::Unimplemented, why);
+    json_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &failure)
+}
+
+/// Returns an error response for a plain HTTP client, in the format of docs/http.md.
+fn json_error(status: StatusCode, failure: &Failure) -> Response<Body> {
+    let refusal = (status, Json(failure_json(failure)));
+    refusal.into_response().map(Body::new)
+}
+
+pub(super) fn respond_with(
+    refusal: Response<Body>,
+) -> BoxFuture<Response<ResponseBody>, Infallible> {
+    let refusal = with_challenge(refusal).map(|body| ResponseBody {
+        body: PacedBody::new(body),
+        guard: None,
+        is_grpc: false,
+        _call: None,
+    });
+    Box::pin(std::future::ready(Ok(refusal)))
+}
+
+/// Counts the call towards its client's share. Returns `None` if it is exempt.
+fn begin_call(
+    request: &Request<Body>,
+    principal: &Principal,
+) -> Result<Option<Arc<Call>>, Failure> {
+    let caller = request.extensions().get::<Caller>();
+    match caller.and_then(|caller| Some((caller, caller.slot()?))) {
+        Some((caller, slot)) => slot.call(|| peer_kind(caller, principal, request.headers())),
+        None => Ok(None),
+    }
+}
+
+/// Classifies the peer of the connection, regardless of the caller on whose behalf it calls.
+fn peer_kind(caller: &Caller, principal: &Principal, headers: &HeaderMap) -> PeerKind {
+    let is_member = |role: &Role| matches!(role, Role::Manager | Role::Node | Role::Agent);
+    match caller.certificate() {
+        Some(certificate) if certificate.roles.iter().any(is_member) => PeerKind::Member,
+        Some(certificate) => PeerKind::Client(Some(certificate.name.clone())),
+        // The client authenticated by token.
+        None if caller.is_encrypted() => PeerKind::Client(Some(principal.name().to_string())),
+        None => {
+            let agent = headers.get(USER_AGENT);
+            let claims_member =
+                agent.is_some_and(|agent| agent.as_bytes().starts_with(MEMBER.as_bytes()));
+            match claims_member {
+                true => PeerKind::Member,
+                false => PeerKind::Client(None),
+            }
+        }
+    }
+}
+
+/// A request body whose bytes count towards the client's share.
+struct RequestBody {
+    body: Body,
+    call: Arc<Call>,
+    /// Tracks gRPC message boundaries. Without it, the entire body is one message.
+    messages: Option<Messages>,
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            let messages = self.messages.as_mut();
+            let complete = messages.map_or(0, |messages| messages.consume(data));
+            if let Err(failure) = self.call.receive(data.len() as u64, complete) {
+                return Poll::Ready(Some(Err(failure.into())));
+            }
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A response body. The call counts towards the client's share until the body is sent.
+pub(super) struct ResponseBody {
+    body: PacedBody,
+    /// Rechecks the caller's rights. `None` if no further checks are needed.
+    guard: Option<StreamGuard>,
+    is_grpc: bool,
+    _call: Option<Arc<Call>>,
+}
+
+impl ResponseBody {
+    /// Ends the response with `failure`. Dropping the inner body notifies its producer.
+    fn end(&mut self, failure: Failure) -> Option<Result<Frame<Bytes>, Status>> {
+        self.body = PacedBody::new(Body::empty());
+        self.guard = None;
+        let mut trailers = HeaderMap::new();
+        let added = Status::from(failure).add_header(&mut trailers);
+        (self.is_grpc && added.is_ok()).then(|| Ok(Frame::trailers(trailers)))
+    }
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(failure) = self.guard.as_mut().and_then(StreamGuard::recheck) {
+            return Poll::Ready(self.end(failure));
+        }
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        if frame.is_pending()
+            && let Some(guard) = &mut self.guard
+        {
+            let failure = ready!(guard.poll_revoked(context));
+            return Poll::Ready(self.end(failure));
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The size of a gRPC message header: the compression flag and a four-byte length.
+const HEADER_LEN: usize = 5;
+
+/// Tracks the boundaries of gRPC messages in a byte stream.
+#[derive(Debug, Default)]
+struct Messages {
+    head: [u8; HEADER_LEN],
+    /// The number of header bytes received.
+    header_len: usize,
+    /// The number of payload bytes still to come.
+    missing: usize,
+}
+
+impl Messages {
+    /// Consumes a piece, and returns the total size of the messages that it completes.
+    fn consume(&mut self, mut piece: &[u8]) -> u64 {
+        let mut complete = 0;
+        while !piece.is_empty() {
+            if self.header_len < HEADER_LEN {
+                let (prefix, rest) = piece.split_at(piece.len().min(HEADER_LEN - self.header_len));
+                self.head[self.header_len..][..prefix.len()].copy_from_slice(prefix);
+                self.header_len += prefix.len();
+                self.missing = self.length();
+                piece = rest;
+            } else {
+                let count = piece.len().min(self.missing);
+                self.missing -= count;
+                piece = &piece[count..];
+            }
+            if self.header_len == HEADER_LEN && self.missing == 0 {
+                complete += (HEADER_LEN + self.length()) as u64;
+                self.header_len = 0;
+            }
+        }
+        complete
+    }
+
+    fn length(&self) -> usize {
+        let [_, length @ ..] = self.head;
+        u32::from_be_bytes(length) as usize
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn grpc_methods_reject_non_grpc_requests() {
+        let mut routes = GuardLayer::new(Routes::default().prepare(), Guard::default());
+        let mut status = async |version: Version, kind: &str, path: &str| {
+            let request = Request::post(path)
+                .version(version)
+                .header(CONTENT_TYPE, kind);
+            let request = request.body(Body::empty()).unwrap();
+            let Ok(answer) = routes.call(request).await;
+            answer.status()
+        };
+        let (one, two) = (Version::HTTP_11, Version::HTTP_2);
+        let execute = "/understudy.v1.Objects/Execute";
+        let unsupported = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        assert_eq!(status(one, "text/plain", execute).await, unsupported);
+        assert_eq!(status(one, "application/grpc", execute).await, unsupported);
+        assert_eq!(status(two, "text/plain", execute).await, unsupported);
+        // These get as far as the routes, of which there are none.
+        for (version, kind, path) in [
+            (two, "application/grpc", execute),
+            (two, "application/grpc+proto", execute),
+            (one, "application/json", "/v1/shop/objects/a.b/c"),
+            (one, "text/plain", "/openapi.json"),
+        ] {
+            assert_ne!(status(version, kind, path).await, unsupported, "{path}");
+        }
+    }
+
+    #[test]
+    fn message_boundaries_are_found_for_any_chunk_size() {
+        let message = |length: usize| {
+            let head = [&[0][..], &(length as u32).to_be_bytes()].concat();
+            [head, vec![255; length]].concat()
+        };
+        let all = [message(0), message(300), message(1)].concat();
+        for size in 1..all.len() {
+            let mut messages = Messages::default();
+            let completed: Vec<u64> = all.chunks(size).map(|c| messages.consume(c)).collect();
+            assert_eq!(completed.iter().sum::<u64>(), all.len() as u64, "{size}");
+            assert_eq!(messages.header_len, 0);
+            if size == 1 {
+                let ends: Vec<u64> = completed
+                    .into_iter()
+                    .filter(|complete| *complete > 0)
+                    .collect();
+                assert_eq!(ends, [5, 305, 6]);
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The properties of the machine that change how a process behaves. No other module queries the number of processors.
+//!
+//! Tests simulate another machine with a variable, in which every key is optional:
+//!
+//! ```text
+//! UNDERSTUDY_MACHINE=processors=128,disk_bytes=536870912,block_bytes=16384
+//! ```
+//!
+//! | key | decides |
+//! |---|---|
+//! | `processors` | the number of data threads, runtime threads and parallel compactions |
+//! | `disk_bytes` | the reserve, the write buffers, and the free space that a start needs. Writes beyond this size do not fail |
+//! | `block_bytes` | whether the journal can use direct writes |
+//!
+//! The size of the memory decides nothing: all caches and buffers have fixed or configured sizes.
+
+use std::io;
+use std::str::FromStr;
+use std::sync::OnceLock;
+use tokio::runtime::{Builder, Runtime};
+
+pub const VARIABLE: &str = "UNDERSTUDY_MACHINE";
+/// With more, the default number of data threads would exceed the limit of `shard_threads`.
+const PROCESSORS_MAX: u64 = 2_048;
+
+static CURRENT: OnceLock<Machine> = OnceLock::new();
+
+/// A simulated machine. A field that is `None` takes the real machine's value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Machine {
+    processors: Option<usize>,
+    pub disk_bytes: Option<u64>,
+    pub block_bytes: Option<u64>,
+}
+
+impl Machine {
+    /// Reads [`VARIABLE`], once for the process. The program calls this before it starts any thread.
+    pub fn load() -> Result<Machine, String> {
+        let text = std::env::var_os(VARIABLE).unwrap_or_default();
+        let machine = text.to_string_lossy().parse()?;
+        Ok(*CURRENT.get_or_init(|| machine))
+    }
+
+    /// The machine that [`Machine::load`] has read, or else the real one.
+    pub fn current() -> Machine {
+        CURRENT.get().copied().unwrap_or_default()
+    }
+
+    /// The real number respects the CPU affinity and the quota of the cgroup.
+    pub fn processors(&self) -> usize {
+        #[expect(clippy::disallowed_methods)]
+        let real = || std::thread::available_parallelism().map_or(1, usize::from);
+        self.processors.unwrap_or_else(real)
+    }
+
+    /// The number of data threads of a node with this setting of `shard_threads`.
+    pub fn data_threads(&self, shard_threads: u32) -> usize {
+        match shard_threads {
+            // The other half is for the disk and for long calls, and larger batches on fewer threads cost less.
+            0 => self.processors().div_ceil(2),
+            threads => threads as usize,
+        }
+    }
+
+    /// A runtime with one thread for each processor.
+    pub fn runtime(&self) -> io::Result<Runtime> {
+        let mut builder = Builder::new_multi_thread();
+        if let Some(processors) = self.processors {
+            builder.worker_threads(processors);
+        }
+        builder.enable_all().build()
+    }
+}
+
+impl FromStr for Machine {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Machine, String> {
+        let mut machine = Machine::default();
+        for part in text.split(',').filter(|part| !part.is_empty()) {
+            let (key, value) = part.split_once('=').unwrap_or((part, ""));
+            let number = |max: u64| match value.parse() {
+                Ok(number) if (1..=max).contains(&number) => Ok(number),
+                _ => Err(format!("{key} must be a number from 1 to {max}")),
+            };
+            match key {
+                "processors" => machine.processors = Some(number(PROCESSORS_MAX)? as usize),
+                "disk_bytes" => machine.disk_bytes = Some(number(u64::MAX)?),
+                "block_bytes" => machine.block_bytes = Some(number(u64::MAX)?),
+                _ => {
+                    return Err(format!(
+                        "unknown key '{key}'; the keys are processors, disk_bytes and block_bytes"
+                    ));
+                }
+            }
+        }
+        Ok(machine)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_simulated_machine_replaces_only_the_given_properties() {
+        assert_eq!("".parse(), Ok(Machine::default()));
+        let machine: Machine = "processors=5,block_bytes=16384".parse().unwrap();
+        assert_eq!(machine.processors(), 5);
+        assert_eq!(machine.runtime().unwrap().metrics().num_workers(), 5);
+        assert_eq!(machine.block_bytes, Some(16_384));
+        assert_eq!(machine.disk_bytes, None);
+    }
+
+    #[test]
+    fn invalid_descriptions_are_rejected() {
+        for text in [
+            "processors",
+            "processors=0",
+            "processors=2049",
+            "block_bytes=0",
+            "disk_bytes=1G",
+            "cpus=4",
+        ] {
+            assert!(text.parse::<Machine>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Executes an etcd command on the primary, and retries across failovers. The command is sent as the input of a
+//! built-in function, which the primary evaluates. A write keeps its request id over all attempts, so it runs at most
+//! once.
+
+use super::answer::answer_of;
+use super::caller::EtcdCaller;
+use super::status::{failed, refused, status};
+use super::{EtcdServer, NAMESPACE};
+use bytes::Bytes;
+use prost::Message;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+use understudy_etcd::messages::answer::Kind as Answered;
+use understudy_etcd::messages::command::Kind;
+use understudy_etcd::messages::{Answer, Command};
+use understudy_etcd::{ETCD, ETCD_LEASE, refusal};
+use understudy_proto::failure::{Advice, Applied, Failure, Reason};
+use understudy_proto::{LogPosition, v1};
+use understudy_wire as wire;
+
+/// The timeout for a request, the same as etcd's.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+/// The delay between attempts. A failover takes about a second.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
+
+/// The reason why a command has no response.
+#[derive(Debug)]
+pub enum CommandError {
+    /// The command was refused with the status that etcd would return.
+    Refused(Status),
+    Failed(Failure),
+}
+
+impl From<CommandError> for Status {
+    fn from(error: CommandError) -> Status {
+        match error {
+            CommandError::Refused(status) => status,
+            CommandError::Failed(failure) => failed(&failure),
+        }
+    }
+}
+
+/// Returns the name of the function that evaluates the command. Lease commands need the lease state on the primary's
+/// node.
+fn function_name(kind: &Kind) -> &'static str {
+    match kind {
+        Kind::Grant(_) | Kind::Revoke(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_) => ETCD_LEASE,
+        _ => ETCD,
+    }
+}
+
+fn is_read_only(kind: &Kind) -> bool {
+    matches!(
+        kind,
+        Kind::Range(_) | Kind::KeepAlive(_) | Kind::TimeToLive(_)
+    )
+}
+
+impl EtcdServer {
+    /// Executes the command. Returns the response, and the log position of the state that the response reflects.
+    pub(super) async fn execute(
+        &self,
+        caller: &EtcdCaller,
+        kind: Kind,
+    ) -> Result<(Answered, LogPosition), CommandError> {
+        self.check_namespace().await.map_err(CommandError::Failed)?;
+        let (function, read_only) = (function_name(&kind), is_read_only(&kind));
+        let (kind, credentials) = (Some(kind), Some(caller.credentials()));
+        let input: Bytes = Command {
+            kind,
+            shown: credentials,
+        }
+        .encode_to_vec()
+        .into();
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut call = self.sessions.open(&caller.identity);
+        let mut is_first = true;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                let why = "no primary answered in time";
+                return Err(CommandError::Failed(Failure::unknown(
+                    Reason::DeadlinePassed,
+                    why,
+                )));
+            }
+            let req = v1::ExecuteRequest {
+                request_id: Some(wire::request_id(call.id)),
+                namespace: NAMESPACE.to_string(),
+                shard: Some(0),
+                deadline_ms: (left.as_millis() as u32).max(1),
+                answered_upto: call.answered_upto,
+                call: Some(v1::Call {
+                    function: function.to_string(),
+                    input: input.clone(),
+                    first_attempt: is_first,
+                }),
+                ..v1::ExecuteRequest::default()
+            };
+            let failure = match self.objects.execute_for(&caller.identity, req).await {
+                Ok(answer) => return decode_response(answer),
+                Err(failure) => failure,
+            };
+            let may_have_run = !is_first || failure.applied == Applied::Unknown;
+            match failure.reason.advice() {
+                // No earlier attempt under this id can have run, so a new id cannot make the request run twice.
+                Advice::NewClientId | Advice::TellUnknown if is_first => {
+                    call.discard_session();
+                    call = self.sessions.open(&caller.identity);
+                }
+                Advice::TryElsewhere | Advice::Follow if read_only => {
+                    call = self.sessions.open(&caller.identity);
+                }
+                Advice::TryElsewhere | Advice::Follow => is_first = !may_have_run,
+                _ => return Err(CommandError::Failed(failure.for_request(!is_first))),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Retries a read until a primary responds or the timeout ends.
+    pub(super) async fn retry_read<T, F>(&self, mut read: impl FnMut() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            let failure = match read().await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
+            let is_retryable = matches!(
+                failure.reason.advice(),
+                Advice::TryElsewhere | Advice::Follow
+            );
+            if !is_retryable || Instant::now() >= deadline {
+                return Err(failure);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Checks the namespace's settings. etcd's guarantees need one order of all updates, stored on several disks.
+    pub(super) async fn check_namespace(&self) -> Result<(), Failure> {
+        let namespace = self.node.resolve_namespace(NAMESPACE).await?;
+        // `is_distribution` tests for the required settings: mode `in_sync` and a single shard.
+        match namespace.is_distribution() {
+            true => Ok(()),
+            false => {
+                let why = format!(
+                    "the namespace '{NAMESPACE}' is not of mode in_sync with one shard, as etcd's clients need it: delete it, and make it with `understudy etcd enable`"
+                );
+                Err(Failure::no(Reason::NotAllowed, why))
+            }
+        }
+    }
+}
+
+fn decode_response(answer: v1::ExecuteResponse) -> Result<(Answered, LogPosition), CommandError> {
+    let position = wire::to_log_position(answer.pair);
+    let data = answer.outcome.as_ref().and_then(answer_of);
+    let Some(data) = data else {
+        // The outcome has no response if the write does not fit into a log record.
+        return Err(CommandError::Refused(status(refusal::REQUEST_TOO_LARGE)));
+    };
+    let kind = Answer::decode(data.clone())
+        .ok()
+        .and_then(|answer| answer.kind);
+    match kind {
+        Some(Answered::Refusal(refusal)) => Err(CommandError::Refused(refused(refusal))),
+        Some(kind) => Ok((kind, position)),
+        None => Err(CommandError::Failed(Failure::unknown(
+            Reason::Internal,
+            "this node cannot decode the primary's response",
+        ))),
+    }
+}

@@ -1,9 +1,0 @@
-//! Clusters of processes on one machine, and what runs on them: the demo and the benchmarks.
-
-#[cfg(feature = "bench")]
-pub mod bench;
-pub mod demo;
-pub mod local_cluster;
-pub mod measure;
-pub mod parent_end;
-pub mod terminal;

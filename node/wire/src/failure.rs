@@ -1,0 +1,15 @@
+//! Converts a failure for a message with several responses, where it cannot be a gRPC status.
+
+use understudy_proto::failure::Failure;
+use understudy_proto::v1::StreamFailure;
+
+pub fn stream_failure(failure: Failure) -> StreamFailure {
+    let applied = failure.applied.as_str().to_string();
+    let metadata = failure.metadata.into_iter();
+    StreamFailure {
+        code: failure.reason.code() as u32,
+        reason: failure.reason.as_str().to_string(),
+        message: failure.message,
+        metadata: metadata.chain([("applied".to_string(), applied)]).collect(),
+    }
+}

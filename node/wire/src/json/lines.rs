@@ -1,0 +1,337 @@
+//! Parses the JSON lines that `txn` and `import` read: operations, conditions and entire objects. docs/cli.md specifies
+//! them.
+//!
+//! ```text
+//! {"op": "put", "key": "a", "value": "1"}            {"if": "absent", "key": "a"}
+//! {"op": "add", "key": "a", "name": "n", "delta": 2} {"if": "value", "key": "a", "value": "1"}
+//! {"key": "a", "value": "1"}                         {"key": "a", "components": [{"name": "n", "value": "1"}]}
+//! ```
+//!
+//! An unknown field is an error that suggests the most similar name. No part of such a line is used.
+
+use super::answers::position_from_json;
+use super::binary::from_json;
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use understudy_client::v1::{self, op, precondition};
+
+/// One parsed line.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Line {
+    Op(v1::Op),
+    Condition(v1::Precondition),
+    /// An object as `export` prints it, converted to the operations that recreate it from any previous state.
+    Object(Vec<v1::Op>),
+}
+
+/// Parses a line. The error says what is wrong with it.
+pub fn parse(text: &str) -> Result<Line, String> {
+    let value: Value =
+        serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    match value {
+        Value::Object(map) => parse_map(map),
+        _ => Err("has to be an object, {...}".to_string()),
+    }
+}
+
+/// Like `parse`, for a line that is already a JSON object.
+pub fn parse_map(map: Map<String, Value>) -> Result<Line, String> {
+    let mut fields = Fields(map);
+    let line = if let Some(kind) = fields.optional("op") {
+        Line::Op(parse_op(text_of("op", &kind)?, &mut fields)?)
+    } else if let Some(kind) = fields.optional("if") {
+        Line::Condition(parse_condition(text_of("if", &kind)?, &mut fields)?)
+    } else {
+        Line::Object(parse_object(&mut fields)?)
+    };
+    fields.reject_unknown(line.fields())?;
+    Ok(line)
+}
+
+impl Line {
+    /// Returns the valid field names, from which an error suggests the nearest.
+    fn fields(&self) -> &'static [&'static str] {
+        match self {
+            Line::Op(_) => &["op", "key", "name", "value", "delta"],
+            Line::Condition(_) => &["if", "key", "name", "value", "pair"],
+            Line::Object(_) => &["key", "value", "components", "pair", "op", "if"],
+        }
+    }
+}
+
+fn parse_op(kind: String, fields: &mut Fields) -> Result<v1::Op, String> {
+    let key = fields.bytes("key")?;
+    Ok(to_op(match kind.as_str() {
+        "put" => op::Kind::Put(op::Put {
+            key,
+            value: fields.bytes("value")?,
+        }),
+        "delete" => op::Kind::Delete(op::Delete { key }),
+        "set" => op::Kind::SetComponent(op::SetComponent {
+            key,
+            name: fields.name()?,
+            value: fields.bytes("value")?,
+        }),
+        "remove" => op::Kind::RemoveComponent(op::RemoveComponent {
+            key,
+            name: fields.name()?,
+        }),
+        "add" => op::Kind::Add(op::Add {
+            key,
+            name: fields.name()?,
+            delta: fields.number("delta")?,
+        }),
+        "append" => op::Kind::Append(op::Append {
+            key,
+            name: fields.name()?,
+            data: fields.bytes("value")?,
+        }),
+        "get" => op::Kind::Get(op::Get { key }),
+        other => {
+            let known = ["put", "delete", "set", "remove", "add", "append", "get"];
+            return Err(unknown_error("op", other, &known));
+        }
+    }))
+}
+
+fn parse_condition(kind: String, fields: &mut Fields) -> Result<v1::Precondition, String> {
+    let key = fields.bytes("key")?;
+    let kind = match kind.as_str() {
+        "absent" => precondition::Kind::Absent(true),
+        "present" => precondition::Kind::Absent(false),
+        "pair" => precondition::Kind::Pair(position_from_json(&fields.required("pair")?)?),
+        "value" => precondition::Kind::Component(precondition::ComponentValue {
+            name: fields.name()?,
+            value: Some(v1::Value {
+                kind: Some(parse_value(&fields.required("value")?)?),
+            }),
+        }),
+        other => {
+            return Err(unknown_error(
+                "if",
+                other,
+                &["absent", "present", "pair", "value"],
+            ));
+        }
+    };
+    Ok(v1::Precondition {
+        key,
+        kind: Some(kind),
+    })
+}
+
+fn parse_object(fields: &mut Fields) -> Result<Vec<v1::Op>, String> {
+    let key = fields.bytes("key")?;
+    // `export` prints the object's log position, which an import ignores.
+    fields.optional("pair");
+    let value = fields.optional("value");
+    let components = fields.optional("components");
+    match (value, components) {
+        (Some(value), None) => Ok(component_ops(&key, Bytes::new(), &value, true)?),
+        (None, Some(Value::Array(components))) => {
+            let mut ops = vec![to_op(op::Kind::Delete(op::Delete { key: key.clone() }))];
+            for component in components {
+                let Value::Object(map) = component else {
+                    return Err("components have to be objects with name and value".to_string());
+                };
+                let mut fields = Fields(map);
+                fields.optional("pair");
+                let (name, value) = (fields.bytes("name")?, fields.required("value")?);
+                fields.reject_unknown(&["name", "value", "pair"])?;
+                ops.extend(component_ops(&key, name, &value, false)?);
+            }
+            Ok(ops)
+        }
+        (None, Some(_)) => Err("components has to be a list".to_string()),
+        (Some(_), Some(_)) => Err("an object has a value or components, not both".to_string()),
+        (None, None) => Err("there is no field op, if, value or components".to_string()),
+    }
+}
+
+/// Returns the operations that write one component. `is_only` means that it is the object's only component.
+fn component_ops(
+    key: &Bytes,
+    name: Bytes,
+    value: &Value,
+    is_only: bool,
+) -> Result<Vec<v1::Op>, String> {
+    let key = key.clone();
+    Ok(match parse_value(value)? {
+        v1::value::Kind::Data(value) if is_only => {
+            vec![to_op(op::Kind::Put(op::Put { key, value }))]
+        }
+        v1::value::Kind::Data(value) => vec![to_op(op::Kind::SetComponent(op::SetComponent {
+            key,
+            name,
+            value,
+        }))],
+        v1::value::Kind::Counter(delta) => {
+            let delete = to_op(op::Kind::Delete(op::Delete { key: key.clone() }));
+            let add = to_op(op::Kind::Add(op::Add { key, name, delta }));
+            if is_only {
+                vec![delete, add]
+            } else {
+                vec![add]
+            }
+        }
+    })
+}
+
+/// Parses a component's value: bytes, or `{"counter": n}`.
+fn parse_value(value: &Value) -> Result<v1::value::Kind, String> {
+    if let Some(counter) = value.get("counter") {
+        let counter = counter.as_i64();
+        return counter
+            .map(v1::value::Kind::Counter)
+            .ok_or_else(|| format!("{value}: a counter is a whole number of 64 bits"));
+    }
+    from_json(value).map(v1::value::Kind::Data)
+}
+
+fn to_op(kind: op::Kind) -> v1::Op {
+    v1::Op { kind: Some(kind) }
+}
+
+fn text_of(field: &str, value: &Value) -> Result<String, String> {
+    let text = value.as_str().map(str::to_string);
+    text.ok_or_else(|| format!("{field} is {value}, has to be a text"))
+}
+
+fn unknown_error(field: &str, given: &str, known: &[&str]) -> String {
+    let nearest = known
+        .iter()
+        .min_by_key(|each| strsim::damerau_levenshtein(each, given));
+    let nearest = nearest.copied().unwrap_or_default();
+    format!(
+        "{field} '{given}' does not exist; the nearest is '{nearest}' (there are {})",
+        known.join(", ")
+    )
+}
+
+/// The fields of a line that have not been consumed yet.
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn optional(&mut self, name: &str) -> Option<Value> {
+        self.0.remove(name)
+    }
+
+    fn required(&mut self, name: &str) -> Result<Value, String> {
+        self.optional(name).ok_or_else(|| match self.0.is_empty() {
+            true => format!("the field '{name}' is missing"),
+            false => {
+                let remaining: Vec<&str> = self.0.keys().map(String::as_str).collect();
+                format!(
+                    "the field '{name}' is missing (there are {})",
+                    remaining.join(", ")
+                )
+            }
+        })
+    }
+
+    fn bytes(&mut self, name: &str) -> Result<Bytes, String> {
+        let value = self.required(name)?;
+        from_json(&value).map_err(|why| format!("{name}: {why}"))
+    }
+
+    /// Takes the component's name. Without one, the plain value is meant.
+    fn name(&mut self) -> Result<Bytes, String> {
+        match self.optional("name") {
+            Some(value) => from_json(&value).map_err(|why| format!("name: {why}")),
+            None => Ok(Bytes::new()),
+        }
+    }
+
+    fn number(&mut self, name: &str) -> Result<i64, String> {
+        let value = self.required(name)?;
+        let number = value.as_i64();
+        number.ok_or_else(|| format!("{name} is {value}, has to be a whole number of 64 bits"))
+    }
+
+    fn reject_unknown(&self, known: &[&str]) -> Result<(), String> {
+        match self.0.keys().next() {
+            Some(field) => Err(unknown_error("the field", field, known)),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json::object_json;
+    use understudy_client::{Component, LogPosition, Object, Value as ObjectValue};
+
+    fn error(text: &str) -> String {
+        parse(text).unwrap_err()
+    }
+
+    #[test]
+    fn operations_and_conditions_are_lines() {
+        let line = parse(r#"{"op": "put", "key": "a", "value": {"hex": "00ff"}}"#).unwrap();
+        let put = op::Put {
+            key: "a".into(),
+            value: Bytes::from_static(b"\x00\xff"),
+        };
+        assert_eq!(line, Line::Op(to_op(op::Kind::Put(put))));
+        let line = parse(r#"{"op": "add", "key": "a", "delta": -3}"#).unwrap();
+        let add = op::Add {
+            key: "a".into(),
+            name: Bytes::new(),
+            delta: -3,
+        };
+        assert_eq!(line, Line::Op(to_op(op::Kind::Add(add))));
+        let Line::Condition(condition) =
+            parse(r#"{"if": "pair", "key": "a", "pair": "2.9"}"#).unwrap()
+        else {
+            panic!("a condition");
+        };
+        let pair = v1::Pair {
+            epoch: 2,
+            version: 9,
+        };
+        assert_eq!(condition.kind, Some(precondition::Kind::Pair(pair)));
+    }
+
+    #[test]
+    fn an_invalid_line_gets_a_specific_error() {
+        assert!(error("{").starts_with("invalid JSON: "));
+        assert_eq!(error("[1]"), "has to be an object, {...}");
+        assert!(error(r#"{"op": "putt", "key": "a"}"#).contains("the nearest is 'put'"));
+        assert!(
+            error(r#"{"op": "put", "key": "a", "value": "1", "vale": "2"}"#)
+                .contains("the field 'vale' does not exist; the nearest is 'value'")
+        );
+        assert!(error(r#"{"op": "put", "key": "a"}"#).contains("'value' is missing"));
+        assert!(error(r#"{"op": "add", "key": "a", "delta": 1.5}"#).contains("whole number"));
+        assert!(error(r#"{"key": "a"}"#).contains("no field op"));
+        assert!(error(r#"{"if": "pair", "key": "a", "pair": "2"}"#).contains("EPOCH.VERSION"));
+    }
+
+    #[test]
+    fn import_reads_the_output_of_export() {
+        let component = |name: &'static str, value: ObjectValue| Component {
+            name: name.into(),
+            value,
+            pair: LogPosition::new(1, 2),
+        };
+        let object = |components| Object {
+            key: "k".into(),
+            pair: LogPosition::new(1, 2),
+            components,
+        };
+        let plain = object(vec![component("", ObjectValue::Data("v".into()))]);
+        let counter = object(vec![component("", ObjectValue::Counter(5))]);
+        let several = object(vec![
+            component("a", ObjectValue::Data("v".into())),
+            component("n", ObjectValue::Counter(-5)),
+        ]);
+        for (object, ops) in [(plain, 1), (counter, 2), (several, 3)] {
+            let line = parse(&object_json(&object).to_string()).unwrap();
+            let Line::Object(made) = line else {
+                panic!("an object")
+            };
+            assert_eq!(made.len(), ops);
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The JSON format of objects, requests and responses, which the commands read and print and the nodes' HTTP API uses.
+//!
+//! The format is a contract (docs/cli.md, pinned by tests): existing names never change, and additions get new names.
+
+mod answers;
+mod binary;
+mod lines;
+
+pub use answers::{
+    change_json, event_json, explained_json, failed_text, failure_json, found_json, level_text,
+    location_text, object_json, open_update_json, outcome_fields, outcome_text, position_from_json,
+    position_json, request_id_json, wire_value_json, written_json,
+};
+pub use binary::{from_base64, from_hex, from_json, to_json, to_text};
+pub use lines::{Line, parse, parse_map};

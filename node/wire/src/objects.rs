@@ -1,0 +1,392 @@
+//! Converts clients' requests on objects, and their outcomes.
+//!
+//! Requests are validated against the limits here, so that nothing malformed or oversized reaches a shard. Errors name
+//! fields as the `.proto` files do.
+
+use super::ids::{log_position, subscriber_id, to_conflict_id, to_log_position};
+use bytes::Bytes;
+use understudy_proto::failure::Failure;
+use understudy_proto::limits::{
+    COMPONENT_NAME_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, OPS_PER_REQUEST_MAX,
+    REQUEST_BYTES_MAX, RESOLUTION_OPS_MAX, VALUE_BYTES_MAX,
+};
+use understudy_proto::shard_of_key::shard_index;
+use understudy_proto::v1;
+use understudy_protocol::computed::Call;
+use understudy_protocol::declined::{DeclineCause, Declined, Refusal};
+use understudy_protocol::object::{Object, Value};
+use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
+use understudy_protocol::record::conflict::{ConflictRef, is_reserved};
+use understudy_protocol::request::{Op, Precondition};
+
+pub fn check_key(field: &str, key: &[u8]) -> Result<(), Failure> {
+    if key.is_empty() {
+        return Err(Failure::field(field, "a key has at least one byte"));
+    }
+    if is_reserved(key) {
+        return Err(Failure::field(
+            field,
+            "keys that begin with two bytes ff are reserved",
+        ));
+    }
+    check_size(field, key.len(), KEY_BYTES_MAX)
+}
+
+fn check_size(field: &str, size: usize, limit: usize) -> Result<(), Failure> {
+    if size > limit {
+        Err(Failure::too_large(field, size, limit))
+    } else {
+        Ok(())
+    }
+}
+
+/// The validated operations and preconditions of a request, with the index of their shard.
+pub struct Content {
+    pub ops: Vec<Op>,
+    pub preconditions: Vec<Precondition>,
+    pub shard_index: u32,
+}
+
+/// Validates and converts the content of a request.
+pub fn to_content(
+    ops: Vec<v1::Op>,
+    preconditions: Vec<v1::Precondition>,
+    requested_shard: Option<u32>,
+    shards: u32,
+) -> Result<Content, Failure> {
+    if ops.is_empty() {
+        return Err(Failure::field(
+            "ops",
+            "a request has at least one operation",
+        ));
+    }
+    let (ops, preconditions) = to_op_lists(ops, preconditions, OPS_PER_REQUEST_MAX)?;
+    let keys = ops
+        .iter()
+        .map(Op::key)
+        .chain(preconditions.iter().map(Precondition::key));
+    let shard_index = common_shard(keys, requested_shard, shards)?;
+    Ok(Content {
+        ops,
+        preconditions,
+        shard_index,
+    })
+}
+
+/// Rejects a prefix that is longer than any key, because it could match nothing.
+pub fn check_prefix(field: &str, prefix: &[u8]) -> Result<(), Failure> {
+    check_size(field, prefix.len(), KEY_BYTES_MAX)
+}
+
+/// Validates and converts the resolution of a conflict. It may have no operations, and has to name its shard.
+pub fn to_resolution(
+    ops: Vec<v1::Op>,
+    preconditions: Vec<v1::Precondition>,
+    requested_shard: Option<u32>,
+    shards: u32,
+) -> Result<Content, Failure> {
+    let no_shard = || {
+        Failure::field(
+            "shard",
+            "a resolution has to name the shard of its conflict",
+        )
+    };
+    let shard_index = requested_shard.filter(|index| *index < shards);
+    let shard_index = shard_index.ok_or_else(no_shard)?;
+    // The limit allows for all operations of the orphaned request, plus a condition for each of its objects.
+    let (ops, preconditions) = to_op_lists(ops, preconditions, RESOLUTION_OPS_MAX)?;
+    let keys = ops
+        .iter()
+        .map(Op::key)
+        .chain(preconditions.iter().map(Precondition::key));
+    let mut keys = keys.peekable();
+    if keys.peek().is_some() {
+        common_shard(keys, requested_shard, shards)?;
+    }
+    Ok(Content {
+        ops,
+        preconditions,
+        shard_index,
+    })
+}
+
+/// Returns the function that the primary is to run, if the request has one, and the index of its shard.
+pub fn to_call(request: &v1::ExecuteRequest, shards: u32) -> Result<Option<(Call, u32)>, Failure> {
+    let Some(call) = &request.call else {
+        return Ok(None);
+    };
+    let is_alone = request.ops.is_empty()
+        && request.preconditions.is_empty()
+        && request.resolves.is_none()
+        && request.consent_ms == 0;
+    if !is_alone {
+        let why = "a function cannot be combined with operations, conditions, a conflict or a time for consent";
+        return Err(Failure::field("call", why));
+    }
+    check_size("call.function", call.function.len(), NAME_BYTES_MAX)?;
+    check_size("call.input", call.input.len(), REQUEST_BYTES_MAX)?;
+    let shard = request.shard.filter(|index| *index < shards);
+    let no_shard = || Failure::field("shard", "a request with a function has to name its shard");
+    let call = Call {
+        function: call.function.clone(),
+        input: call.input.clone(),
+        first_attempt: call.first_attempt,
+    };
+    Ok(Some((call, shard.ok_or_else(no_shard)?)))
+}
+
+/// Converts the reference to the conflict that a request resolves.
+pub fn to_conflict_ref(resolution: v1::Resolution) -> Result<ConflictRef, Failure> {
+    let conflict = resolution.conflict;
+    let (request, cut_off) = to_conflict_id("resolves.conflict", conflict)?;
+    Ok(ConflictRef {
+        request,
+        orphan: cut_off,
+        position: to_log_position(resolution.shown),
+    })
+}
+
+fn to_op_lists(
+    ops: Vec<v1::Op>,
+    preconditions: Vec<v1::Precondition>,
+    count_max: usize,
+) -> Result<(Vec<Op>, Vec<Precondition>), Failure> {
+    let count = ops.len() + preconditions.len();
+    check_size("ops", count, count_max)?;
+    let ops = ops.into_iter().map(to_op).collect::<Result<Vec<_>, _>>()?;
+    let preconditions = preconditions
+        .into_iter()
+        .map(to_precondition)
+        .collect::<Result<Vec<_>, _>>()?;
+    check_size("ops", ops.iter().map(Op::size).sum(), REQUEST_BYTES_MAX)?;
+    Ok((ops, preconditions))
+}
+
+/// Returns the index of the shard that has all keys. Fails if they are in several, or not in the requested one.
+pub fn common_shard<'a>(
+    keys: impl Iterator<Item = &'a Bytes>,
+    requested: Option<u32>,
+    shards: u32,
+) -> Result<u32, Failure> {
+    let mut shard = None;
+    for key in keys {
+        let index = shard_index(key, shards);
+        if shard.is_some_and(|other| other != index) {
+            let message =
+                "the keys of one request have to be in one shard; give them a common {tag}";
+            return Err(Failure::no(
+                understudy_proto::failure::Reason::CrossShard,
+                message,
+            ));
+        }
+        shard = Some(index);
+    }
+    let shard = shard.ok_or_else(|| Failure::field("keys", "at least one key is needed"))?;
+    match requested {
+        Some(requested) if requested != shard => {
+            let message = format!("the keys are in shard {shard}, not {requested}; leave it out");
+            Err(Failure::field("shard", message))
+        }
+        _ => Ok(shard),
+    }
+}
+
+/// Returns the key of an operation that has not been validated yet.
+pub fn key_of(op: &v1::Op) -> Option<&Bytes> {
+    use v1::op::Kind;
+    Some(match op.kind.as_ref()? {
+        Kind::Put(op) => &op.key,
+        Kind::Delete(op) => &op.key,
+        Kind::SetComponent(op) => &op.key,
+        Kind::RemoveComponent(op) => &op.key,
+        Kind::Add(op) => &op.key,
+        Kind::Append(op) => &op.key,
+        Kind::Get(op) => &op.key,
+    })
+}
+
+fn to_op(op: v1::Op) -> Result<Op, Failure> {
+    use v1::op::Kind;
+    let kind = op
+        .kind
+        .ok_or_else(|| Failure::field("ops.kind", "an operation needs a kind"))?;
+    let op = match kind {
+        Kind::Put(op) => Op::Put {
+            key: op.key,
+            value: op.value,
+        },
+        Kind::Delete(op) => Op::Delete { key: op.key },
+        Kind::SetComponent(op) => Op::SetComponent {
+            key: op.key,
+            name: op.name,
+            value: op.value,
+        },
+        Kind::RemoveComponent(op) => Op::RemoveComponent {
+            key: op.key,
+            name: op.name,
+        },
+        Kind::Add(op) => Op::Add {
+            key: op.key,
+            name: op.name,
+            delta: op.delta,
+        },
+        Kind::Append(op) => Op::Append {
+            key: op.key,
+            name: op.name,
+            data: op.data,
+        },
+        Kind::Get(op) => Op::Get { key: op.key },
+    };
+    check_key("ops.key", op.key())?;
+    match &op {
+        Op::Put { value, .. } => check_size("ops.value", value.len(), VALUE_BYTES_MAX)?,
+        Op::SetComponent { name, value, .. } => {
+            check_size("ops.name", name.len(), COMPONENT_NAME_BYTES_MAX)?;
+            check_size("ops.value", value.len(), VALUE_BYTES_MAX)?;
+        }
+        Op::Append { name, data, .. } => {
+            check_size("ops.name", name.len(), COMPONENT_NAME_BYTES_MAX)?;
+            check_size("ops.data", data.len(), VALUE_BYTES_MAX)?;
+        }
+        Op::RemoveComponent { name, .. } | Op::Add { name, .. } => {
+            check_size("ops.name", name.len(), COMPONENT_NAME_BYTES_MAX)?;
+        }
+        Op::Delete { .. } | Op::Get { .. } => {}
+    }
+    Ok(op)
+}
+
+fn to_precondition(precondition: v1::Precondition) -> Result<Precondition, Failure> {
+    use v1::precondition::Kind;
+    let key = precondition.key;
+    check_key("preconditions.key", &key)?;
+    let kind = precondition
+        .kind
+        .ok_or_else(|| Failure::field("preconditions.kind", "a precondition needs a kind"))?;
+    Ok(match kind {
+        Kind::Pair(position) => Precondition::WrittenAt {
+            key,
+            position: to_log_position(Some(position)),
+        },
+        Kind::Absent(absent) => Precondition::Absent { key, absent },
+        Kind::Component(component) => {
+            check_size(
+                "preconditions.name",
+                component.name.len(),
+                COMPONENT_NAME_BYTES_MAX,
+            )?;
+            let value = component
+                .value
+                .and_then(to_value)
+                .ok_or_else(|| Failure::field("preconditions.value", "a value needs a kind"))?;
+            check_size("preconditions.value", value.size(), VALUE_BYTES_MAX)?;
+            Precondition::ComponentValue {
+                key,
+                name: component.name,
+                value,
+            }
+        }
+    })
+}
+
+fn to_value(value: v1::Value) -> Option<Value> {
+    Some(match value.kind? {
+        v1::value::Kind::Data(data) => Value::Data(data),
+        v1::value::Kind::Counter(counter) => Value::Counter(counter),
+    })
+}
+
+pub fn value(value: &Value) -> v1::Value {
+    v1::Value {
+        kind: Some(match value {
+            Value::Data(data) => v1::value::Kind::Data(data.clone()),
+            Value::Counter(counter) => v1::value::Kind::Counter(*counter),
+        }),
+    }
+}
+
+pub fn object(key: &Bytes, object: Object) -> v1::Object {
+    let component = |component: understudy_protocol::object::Component| v1::Component {
+        value: Some(value(&component.value)),
+        name: component.name,
+        pair: Some(log_position(component.pair)),
+    };
+    v1::Object {
+        key: key.clone(),
+        pair: Some(log_position(object.last.pair)),
+        components: object.components.into_iter().map(component).collect(),
+    }
+}
+
+pub fn object_or_absent(key: &Bytes, found: Option<Object>) -> v1::ObjectOrAbsent {
+    v1::ObjectOrAbsent {
+        object: found.map(|found| object(key, found)),
+    }
+}
+
+/// Converts an outcome. `keys` has the key of each operation, for the objects that the request read.
+pub fn outcome(outcome: Outcome, keys: &[Bytes]) -> v1::Outcome {
+    use v1::outcome::{FailedOp as Why, Status};
+    let mut out = v1::Outcome::default();
+    match outcome {
+        Outcome::Applied(results) => {
+            out.set_status(Status::Applied);
+            out.results = results
+                .into_iter()
+                .enumerate()
+                .map(|(at, result)| op_result(result, keys.get(at)))
+                .collect();
+        }
+        Outcome::ConditionFailed(index) => {
+            out.set_status(Status::ConditionFailed);
+            out.failed_index = index;
+        }
+        Outcome::Failed(index, why) => {
+            out.set_status(Status::Failed);
+            out.failed_index = index;
+            out.set_failed(match why {
+                FailedOp::WrongKind => Why::WrongKind,
+                FailedOp::Overflow => Why::Overflow,
+                FailedOp::TooLarge => Why::TooLarge,
+            });
+        }
+        Outcome::Declined(why) => {
+            out.set_status(Status::Declined);
+            out.declined = Some(declined(*why));
+        }
+    }
+    out
+}
+
+fn declined(declined: Declined) -> v1::Declined {
+    use v1::declined::Cause;
+    let cause = match declined.cause {
+        DeclineCause::Refused => Cause::Refused,
+        DeclineCause::TimeOver => Cause::TimeOver,
+        DeclineCause::Cancelled => Cause::Cancelled,
+    };
+    let refusal = |refusal: Refusal| v1::Refusal {
+        subscriber_id: subscriber_id(refusal.subscriber),
+        name: refusal.name,
+        reason: refusal.reason,
+    };
+    v1::Declined {
+        cause: cause.into(),
+        subscribers: declined.subscribers.into_iter().map(refusal).collect(),
+        more: declined.unlisted,
+    }
+}
+
+fn op_result(result: OpResult, key: Option<&Bytes>) -> v1::OpResult {
+    use v1::op_result::Kind;
+    let kind = match result {
+        OpResult::Existed(existed) => Kind::Existed(existed),
+        OpResult::Counter(counter) => Kind::Counter(counter),
+        OpResult::Length(length) => Kind::Length(length),
+        OpResult::Object(found) => {
+            let found = found.map(|object| *object);
+            Kind::Object(object_or_absent(key.unwrap_or(&Bytes::new()), found))
+        }
+    };
+    v1::OpResult { kind: Some(kind) }
+}
