@@ -1,4 +1,4 @@
-//! The registration of one open connection, through which the connection is told to close.
+//! The registration of one open connection. The connection receives the signal to close through this registration.
 
 use super::certificate::Certificate;
 use super::handle::Tls;

@@ -30,7 +30,7 @@ const SERVERS_MAX: usize = 1_024;
 
 /// The flow control window of a long-lived stream. h2 counts up to 256 bytes of overhead per queued frame, and closes a
 /// connection when that reaches half of the connection's window. A record's changes take at least 60 bytes, so too few
-/// of them fit into this window to reach that limit.
+/// frames fit into this window for their overhead to reach that limit.
 const LONG_STREAM_WINDOW: u32 = 1024 * 1024;
 
 /// A request's trace context, as the value of the `traceparent` metadata.
