@@ -4,6 +4,7 @@
 //! ```text
 //! {"op": "put", "key": "a", "value": "1"}            {"if": "absent", "key": "a"}
 //! {"op": "add", "key": "a", "name": "n", "delta": 2} {"if": "value", "key": "a", "value": "1"}
+//! {"op": "delete", "key": "a"}                       {"if": "at_least", "key": "a", "name": "n", "bound": 5}
 //! {"key": "a", "value": "1"}                         {"key": "a", "components": [{"name": "n", "value": "1"}]}
 //! ```
 //!
@@ -53,7 +54,7 @@ impl Line {
     fn fields(&self) -> &'static [&'static str] {
         match self {
             Line::Op(_) => &["op", "key", "name", "value", "delta"],
-            Line::Condition(_) => &["if", "key", "name", "value", "pair"],
+            Line::Condition(_) => &["if", "key", "name", "value", "pair", "bound"],
             Line::Object(_) => &["key", "value", "components", "pair", "op", "if"],
         }
     }
@@ -106,17 +107,23 @@ fn parse_condition(kind: String, fields: &mut Fields) -> Result<v1::Precondition
                 kind: Some(parse_value(&fields.required("value")?)?),
             }),
         }),
+        "at_least" => precondition::Kind::AtLeast(parse_bound(fields)?),
+        "at_most" => precondition::Kind::AtMost(parse_bound(fields)?),
         other => {
-            return Err(unknown_error(
-                "if",
-                other,
-                &["absent", "present", "pair", "value"],
-            ));
+            let known = ["absent", "present", "pair", "value", "at_least", "at_most"];
+            return Err(unknown_error("if", other, &known));
         }
     };
     Ok(v1::Precondition {
         key,
         kind: Some(kind),
+    })
+}
+
+fn parse_bound(fields: &mut Fields) -> Result<precondition::CounterBound, String> {
+    Ok(precondition::CounterBound {
+        name: fields.name()?,
+        bound: fields.number("bound")?,
     })
 }
 
@@ -291,6 +298,28 @@ mod tests {
             version: 9,
         };
         assert_eq!(condition.kind, Some(precondition::Kind::Pair(pair)));
+    }
+
+    #[test]
+    fn a_counter_condition_has_a_bound_and_an_optional_name() {
+        let kind = |text| match parse(text).unwrap() {
+            Line::Condition(condition) => condition.kind.unwrap(),
+            other => panic!("{other:?} is not a condition"),
+        };
+        let bound = |name: &'static str, bound| precondition::CounterBound {
+            name: name.into(),
+            bound,
+        };
+        assert_eq!(
+            kind(r#"{"if": "at_least", "key": "k", "name": "apple", "bound": 5}"#),
+            precondition::Kind::AtLeast(bound("apple", 5))
+        );
+        assert_eq!(
+            kind(r#"{"if": "at_most", "key": "k", "bound": -1}"#),
+            precondition::Kind::AtMost(bound("", -1))
+        );
+        assert!(error(r#"{"if": "at_most", "key": "k"}"#).contains("'bound' is missing"));
+        assert!(error(r#"{"if": "at_most", "key": "k", "bound": "1"}"#).contains("whole number"));
     }
 
     #[test]
