@@ -306,13 +306,13 @@ async fn run_and_report(
     let plan = run::RunPlan {
         system,
         workload,
-        selections: selections.clone(),
+        wanted: selections.clone(),
         load,
         device,
         isolation,
         scratch: scratch.clone(),
         store: store.clone(),
-        heal_timeout: run::HEAL_TIMEOUT,
+        heal_limit: run::HEAL_TIMEOUT,
     };
     let result = run::run(plan).await;
     let conclusion = result.conclusion(&selections);

@@ -22,6 +22,7 @@ pub mod machines;
 pub mod network;
 pub mod process;
 pub mod recorder;
+mod released;
 pub mod report;
 pub mod run;
 pub mod sandbox;

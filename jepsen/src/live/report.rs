@@ -67,11 +67,11 @@ pub fn print(
             Err(problem) => say!("{problem}"),
         }
     }
-    for report in &result.reports {
+    for report in &result.found {
         say!(
             "{} ({:.1} s)",
             describe(report),
-            result.checking_time.as_secs_f64()
+            result.judging.as_secs_f64()
         );
         if !report.lines.is_empty() {
             say!("  evidence in history.jsonl:");
@@ -127,7 +127,7 @@ fn describe_fault(applied: &AppliedFault) -> String {
         applied.ended_ns as f64 / 1e9,
         applied.outcome.name(),
         applied.kind.name(),
-        applied.description
+        applied.what
     )
 }
 
@@ -192,7 +192,7 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
         "worked_ms": result.worked.as_millis() as u64,
         "functions": functions,
         "faults": result.faults.iter().map(fault_json).collect::<Vec<_>>(),
-        "checkers": result.reports.iter().map(checker_json).collect::<Vec<_>>(),
+        "checkers": result.found.iter().map(checker_json).collect::<Vec<_>>(),
         "crashes": result.crashes.iter().map(|crash| json!({
             "member": crash.member,
             "at_ns": crash.at_ns,
@@ -211,9 +211,9 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
 
 fn fault_json(applied: &AppliedFault) -> Value {
     json!({
-        "wanted": applied.selection,
+        "wanted": applied.wanted,
         "fault": applied.kind.name(),
-        "what": applied.description,
+        "what": applied.what,
         "outcome": applied.outcome.name(),
         "why": applied.outcome.why(),
         "began_ns": applied.began_ns,

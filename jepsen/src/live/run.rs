@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep};
 
 /// The timeout for recovery after the faults; far more than a system needs.
 pub const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
+#[doc(hidden)]
+pub const HEAL_LIMIT: Duration = HEAL_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The system counts as recovered once it has been healthy for this long without a change of leader or primary. Longer
 /// than a lease, its grace period and an election, so that no failover is pending during the final reads.
@@ -35,7 +37,8 @@ const LOG_LINES: usize = 12;
 pub struct RunPlan {
     pub system: Arc<dyn System>,
     pub workload: Arc<dyn Workload>,
-    pub selections: Vec<FaultSelection>,
+    /// The faults that were selected for the run.
+    pub wanted: Vec<FaultSelection>,
     pub load: Load,
     /// The harness's network device, or `None` on loopback.
     pub device: Option<HarnessDevice>,
@@ -45,7 +48,7 @@ pub struct RunPlan {
     /// The directory for the history and the results.
     pub store: PathBuf,
     /// The system must recover within this time after the faults (I13).
-    pub heal_timeout: Duration,
+    pub heal_limit: Duration,
 }
 
 /// A process that exited unexpectedly.
@@ -69,15 +72,17 @@ pub struct RunResult {
     /// bound, because health is polled only after the clients have finished.
     pub healed: Option<Result<Duration, String>>,
     /// The number of final reads, or the failure of a final operation.
-    pub final_operations: Option<Result<u64, String>>,
+    pub last: Option<Result<u64, String>>,
     /// The violations that the system's own final inspection found.
     pub inspected: Vec<String>,
     pub traffic: Option<Traffic>,
-    pub reports: Vec<CheckerReport>,
-    pub checking_time: Duration,
+    /// The reports of the checkers.
+    pub found: Vec<CheckerReport>,
+    /// How long the checkers ran.
+    pub judging: Duration,
     pub expectation: Option<Expectation>,
     /// Errors of the harness, which make the run invalid.
-    pub harness_errors: Vec<String>,
+    pub broken: Vec<String>,
 }
 
 /// The verdict of a run.
@@ -124,7 +129,7 @@ pub async fn run(plan: RunPlan) -> RunResult {
         ..RunResult::default()
     };
     if let Err(error) = run_phases(plan, &mut result).await {
-        result.harness_errors.push(format!("{error:#}"));
+        result.broken.push(format!("{error:#}"));
     }
     result
 }
@@ -133,13 +138,13 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
     let RunPlan {
         system,
         workload,
-        selections,
+        wanted: selections,
         load,
         device,
         isolation,
         scratch,
         store,
-        heal_timeout,
+        heal_limit: heal_timeout,
     } = plan;
     let machines = Machines::new(&*system, &scratch, device, isolation, load.seed);
     let machines = Arc::new(machines.context("making sandboxes for the processes")?);
@@ -181,7 +186,7 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
     result.crashes = supervisor.end().await;
     if let Some(network) = machines.network() {
         result.traffic = Some(network.traffic());
-        result.harness_errors.extend(network.broken());
+        result.broken.extend(network.broken());
     }
     machines.end().await;
     drop(recorder);
@@ -195,12 +200,12 @@ async fn run_phases(plan: RunPlan, result: &mut RunResult) -> anyhow::Result<()>
     let checking =
         tokio::task::spawn_blocking(move || check_history(&history, guarantees, &*workload));
     let reports = checking.await.context("the checker panicked")?;
-    result.checking_time = began.elapsed();
+    result.judging = began.elapsed();
     let errors = errors.into_iter().flatten();
     result
-        .harness_errors
+        .broken
         .extend(errors.map(|error| format!("{error:#}")));
-    result.reports = reports?;
+    result.found = reports?;
     Ok(())
 }
 
@@ -229,7 +234,7 @@ async fn run_workload(
     let (faults, errors) = nemesis.end().await;
     result.faults = faults;
     result
-        .harness_errors
+        .broken
         .extend(errors.iter().map(|error| format!("{error:#}")));
     result.counts = counts?;
     Ok(())
@@ -274,7 +279,7 @@ impl FinalPhase<'_> {
         let inspected = self.system.inspect().await.context("the final inspection");
         // Keep the findings of each step even if the other one failed.
         result.inspected = inspected.as_ref().map_or(Vec::new(), Vec::clone);
-        result.final_operations = Some(final_ops?);
+        result.last = Some(final_ops?);
         inspected.map(|_| ())
     }
 
@@ -426,13 +431,10 @@ impl RunResult {
         if !invalid.is_empty() {
             return Conclusion::Invalid(invalid);
         }
-        let unknown = self
-            .reports
-            .iter()
-            .find_map(|report| match &report.verdict {
-                Verdict::Unknown(why) => Some(format!("{}: {why}", report.checker)),
-                _ => None,
-            });
+        let unknown = self.found.iter().find_map(|report| match &report.verdict {
+            Verdict::Unknown(why) => Some(format!("{}: {why}", report.checker)),
+            _ => None,
+        });
         unknown.map_or(Conclusion::AsPromised, Conclusion::Unknown)
     }
 
@@ -452,7 +454,7 @@ impl RunResult {
     fn violations(&self) -> Vec<String> {
         let mut violations = Vec::new();
         if self.expectation() == Expectation::Holds {
-            for report in &self.reports {
+            for report in &self.found {
                 if let Verdict::Violated(findings) = &report.verdict {
                     let findings = findings.iter().take(5);
                     violations.extend(findings.map(|finding| {
@@ -470,7 +472,7 @@ impl RunResult {
         if let Some(Err(problem)) = &self.healed {
             violations.push(problem.clone());
         }
-        if let Some(Err(why)) = &self.final_operations {
+        if let Some(Err(why)) = &self.last {
             violations.push(why.clone());
         }
         violations.extend(self.inspected.iter().cloned());
@@ -478,7 +480,7 @@ impl RunResult {
     }
 
     fn invalid_reasons(&self, selections: &[FaultSelection]) -> Vec<String> {
-        let mut invalid = self.harness_errors.clone();
+        let mut invalid = self.broken.clone();
         let is_installed = |applied: &AppliedFault| applied.outcome == FaultOutcome::Installed;
         if selections.iter().any(|selection| selection.optional)
             && !self.faults.iter().any(is_installed)
@@ -487,13 +489,13 @@ impl RunResult {
         }
         for selection in selections.iter().filter(|selection| !selection.optional) {
             let installed = |applied: &&AppliedFault| {
-                applied.selection == selection.name && applied.outcome == FaultOutcome::Installed
+                applied.wanted == selection.name && applied.outcome == FaultOutcome::Installed
             };
             if !self.faults.iter().any(|applied| installed(&applied)) {
                 let why = self
                     .faults
                     .iter()
-                    .find(|applied| applied.selection == selection.name);
+                    .find(|applied| applied.wanted == selection.name);
                 let why = why.map_or("there was no time for it", |applied| applied.outcome.why());
                 invalid.push(format!("'{}' was never installed: {why}", selection.name));
             }
@@ -509,7 +511,7 @@ impl RunResult {
             }
         }
         let holds = |report: &CheckerReport| matches!(report.verdict, Verdict::Holds);
-        if self.expectation() == Expectation::Breaks && self.reports.iter().all(holds) {
+        if self.expectation() == Expectation::Breaks && self.found.iter().all(holds) {
             invalid.push(
                 "a primary was cut off, but the expected violation was not found".to_string(),
             );

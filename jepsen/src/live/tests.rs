@@ -172,7 +172,7 @@ async fn run_with(
             polls: AtomicU64::default(),
         }),
         workload,
-        selections: selections.clone(),
+        wanted: selections.clone(),
         load: Load {
             workers: 3,
             rate: 600.0,
@@ -183,7 +183,7 @@ async fn run_with(
         isolation: Isolation::default(),
         scratch: scratch.path().to_path_buf(),
         store: scratch.path().to_path_buf(),
-        heal_timeout: Duration::from_millis(300),
+        heal_limit: Duration::from_millis(300),
     };
     let result = run::run(plan).await;
     let conclusion = result.conclusion(&selections);
@@ -276,18 +276,18 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
     let mentions =
         |conclusion: &Conclusion, text: &str| conclusion.reasons().concat().contains(text);
     assert!(mentions(&forgetful.1, "not linearizable") && forgetful.1.exit_code() == 1);
-    assert!(!forgetful.0.reports[0].lines.is_empty());
+    assert!(!forgetful.0.found[0].lines.is_empty());
     assert_eq!(caught.1, Conclusion::AsPromised);
     // A violation is required only if a primary was isolated.
     let (mut result, conclusion) = missed;
     assert_eq!(conclusion, Conclusion::AsPromised);
     result.faults.push(AppliedFault {
-        selection: "partition".to_string(),
+        wanted: "partition".to_string(),
         kind: FaultKind::Partition(Partition::Primary),
         began_ns: 0,
         ended_ns: 1,
         held: Duration::from_secs(2),
-        description: String::new(),
+        what: String::new(),
         outcome: FaultOutcome::Installed,
     });
     assert!(

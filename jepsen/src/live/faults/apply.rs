@@ -124,7 +124,7 @@ impl Nemesis {
         let began = Instant::now();
         let mut tasks = JoinSet::new();
         for fault in planned {
-            let name = selections[fault.selection].name.clone();
+            let name = selections[fault.wanted].name.clone();
             tasks.spawn(injector.clone().run(fault, name, began));
         }
         Nemesis { tasks, stop }
@@ -189,12 +189,12 @@ impl FaultInjector {
                 .nemesis(&format!("end {name}"), &started.description)?;
         }
         Ok(AppliedFault {
-            selection,
+            wanted: selection,
             kind: fault.kind,
             began_ns,
             ended_ns: self.recorder.now_ns(),
             held,
-            description: started.description,
+            what: started.description,
             outcome: started.outcome,
         })
     }

@@ -16,6 +16,8 @@ mod plan;
 mod upgrade;
 
 pub use apply::Nemesis;
+#[doc(hidden)]
+pub use plan::CYCLE_MIN_MS as TOO_SHORT_MS;
 pub use plan::{CYCLE_MIN_MS, PlannedFault, plan};
 
 use crate::live::system::Role;
@@ -420,14 +422,14 @@ impl FaultOutcome {
 #[derive(Clone, Debug)]
 pub struct AppliedFault {
     /// The name from `--nemesis` that selected the fault.
-    pub selection: String,
+    pub wanted: String,
     pub kind: FaultKind,
     pub began_ns: i64,
     pub ended_ns: i64,
     /// How long the fault was in effect, excluding target selection and healing.
     pub held: Duration,
     /// The fault's targets and parameters, for the report.
-    pub description: String,
+    pub what: String,
     pub outcome: FaultOutcome,
 }
 

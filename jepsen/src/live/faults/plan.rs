@@ -18,7 +18,7 @@ const OVERLAPPING_PERMILLE: u32 = 250;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedFault {
     /// Index into the list of fault selections.
-    pub selection: usize,
+    pub wanted: usize,
     pub kind: FaultKind,
     /// The start time, relative to the start of the workload.
     pub at: Duration,
@@ -55,7 +55,7 @@ pub fn plan(selections: &[FaultSelection], time: Duration, seed: u64) -> Vec<Pla
         let at_ms = CALM_MS + number * cycle_ms + rng.below(cycle_ms / 6 + 1);
         let end_ms = (at_ms + length_ms).min(CALM_MS + available_ms);
         planned.push(PlannedFault {
-            selection: name,
+            wanted: name,
             kind,
             at: Duration::from_millis(at_ms),
             length: Duration::from_millis(end_ms - at_ms).min(kind.max_duration()),
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(planned, plan(&selections, time, 5));
         assert_ne!(planned, plan(&selections, time, 6));
         for index in 0..selections.len() {
-            assert!(planned.iter().any(|planned| planned.selection == index));
+            assert!(planned.iter().any(|planned| planned.wanted == index));
         }
         let ends = planned.iter().map(|planned| planned.at + planned.length);
         assert!(ends.max().unwrap() <= time);
