@@ -279,4 +279,28 @@ mod tests {
             assert_eq!(seconds(UTC_TIME, wrong), None, "{wrong}");
         }
     }
+
+    #[test]
+    fn crl_number_with_highest_bit_set_is_unsigned() {
+        let der = |tag, parts: &[&[u8]]| {
+            let contents = parts.concat();
+            [vec![tag, contents.len() as u8], contents].concat()
+        };
+        // The OIDs are those of Ed25519 and of the CRL number.
+        let algorithm = der(SEQUENCE, &[&[6, 3, 0x2b, 0x65, 0x70]]);
+        let oid = [6, 3, 0x55, 0x1d, 0x14];
+        for number in [&[0, 0x80, 1][..], &[0x80, 1]] {
+            let octets = der(0x04, &[&der(INTEGER, &[number])]);
+            let extension = der(SEQUENCE, &[&oid, &octets]);
+            let extensions = der(0xa0, &[&der(SEQUENCE, &[&extension])]);
+            let (version, issuer) = ([INTEGER, 1, 1], [SEQUENCE, 0]);
+            let time = der(UTC_TIME, &[b"700102000001Z"]);
+            let signed = der(
+                SEQUENCE,
+                &[&version, &algorithm, &issuer, &time, &extensions],
+            );
+            let list = der(SEQUENCE, &[&signed, &algorithm, &[BIT_STRING, 2, 0, 0]]);
+            assert_eq!(RevocationList::parse(&list).unwrap().number, [0x80, 1]);
+        }
+    }
 }
