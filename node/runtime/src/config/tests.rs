@@ -2,6 +2,7 @@
 
 use super::*;
 use layers::FlagValue;
+use std::path::PathBuf;
 
 fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
