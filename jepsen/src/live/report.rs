@@ -47,7 +47,7 @@ pub fn print(
         result.worked.as_secs_f64()
     );
     for (f, counted) in &result.counts.0 {
-        let ms = |quantile| counted.latency_us.value_at_quantile(quantile) as f64 / 1e3;
+        let ms = |quantile| counted.took.value_at_quantile(quantile) as f64 / 1e3;
         say!(
             "  {f}: {} ok, {} fail, {} info; p50 {:.1} ms, p99 {:.1} ms, longest {:.0} ms",
             counted.ok,
@@ -55,7 +55,7 @@ pub fn print(
             counted.info,
             ms(0.5),
             ms(0.99),
-            counted.latency_us.max() as f64 / 1e3
+            counted.took.max() as f64 / 1e3
         );
     }
     if let Some(healed) = &result.healed {
@@ -168,9 +168,9 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
                 "ok": counted.ok,
                 "fail": counted.fail,
                 "info": counted.info,
-                "p50_us": counted.latency_us.value_at_quantile(0.5),
-                "p99_us": counted.latency_us.value_at_quantile(0.99),
-                "max_us": counted.latency_us.max(),
+                "p50_us": counted.took.value_at_quantile(0.5),
+                "p99_us": counted.took.value_at_quantile(0.99),
+                "max_us": counted.took.max(),
             });
             (f.to_string(), figures)
         })

@@ -27,7 +27,7 @@ pub struct FunctionCounts {
     pub fail: u64,
     pub info: u64,
     /// The latencies of the successful operations, in microseconds.
-    pub latency_us: Histogram<u64>,
+    pub took: Histogram<u64>,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -39,15 +39,13 @@ impl Counts {
             ok: 0,
             fail: 0,
             info: 0,
-            latency_us: Histogram::new_with_max(MICROSECONDS_MAX, 2)
+            took: Histogram::new_with_max(MICROSECONDS_MAX, 2)
                 .expect("two digits and such a range are allowed"),
         });
         match kind {
             Type::Ok => {
                 counted.ok += 1;
-                counted
-                    .latency_us
-                    .saturating_record(took.as_micros() as u64);
+                counted.took.saturating_record(took.as_micros() as u64);
             }
             Type::Fail => counted.fail += 1,
             Type::Info | Type::Invoke => counted.info += 1,
@@ -62,7 +60,7 @@ impl Counts {
                     counted.ok += more.ok;
                     counted.fail += more.fail;
                     counted.info += more.info;
-                    counted.latency_us += more.latency_us;
+                    counted.took += more.took;
                 }
             }
         }
