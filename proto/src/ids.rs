@@ -3,6 +3,7 @@
 //! A record is identified by its [`LogPosition`] (epoch, version), never by a version alone.
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
@@ -182,13 +183,37 @@ impl ClientId {
     pub fn is_uuid_v7(self) -> bool {
         (self.0 >> 76) & 0xf == 7 && (self.0 >> 62) & 0b11 == 0b10
     }
+
+    /// Whether the id was derived from an idempotency key. Such a client has no session.
+    pub fn is_keyed(self) -> bool {
+        self.0 & KEYED_MASK == ClientId::FIRST_KEYED.0
+    }
+
+    /// The lowest id that an idempotency key can have. Read as a date, its first byte is after the year 10,000, so
+    /// keyed ids sort after the ids of all sessions.
+    pub const FIRST_KEYED: ClientId = ClientId((0xfe << 120) | (0x8 << 76) | (0b10 << 62));
 }
+
+/// The bits that all keyed client ids share: the first byte, and the version and variant of a UUID.
+const KEYED_MASK: u128 = (0xff << 120) | (0xf << 76) | (0b11 << 62);
 
 /// Identifies an update permanently. A retry carries the same id, so the update does not run twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId {
     pub client: ClientId,
     pub sequence: Sequence,
+}
+
+impl RequestId {
+    /// Derives the id of a write from its idempotency key. The client id is a UUIDv8 with 114 bits of the key's SHA-256.
+    pub fn from_idempotency_key(key: &[u8]) -> RequestId {
+        let digest = Sha256::digest(key);
+        let hash = ClientId::from_slice(&digest[..16]).expect("the slice has 16 bytes");
+        RequestId {
+            client: ClientId(hash.0 & !KEYED_MASK | ClientId::FIRST_KEYED.0),
+            sequence: Sequence(1),
+        }
+    }
 }
 
 impl fmt::Display for RequestId {

@@ -80,8 +80,14 @@ pub const SESSION_HORIZON_MS: u64 = 24 * 3_600 * 1_000;
 /// Outcomes that a shard keeps for each client (`--dedup-entries`), at times an eighth more. Those with the lowest numbers
 /// are forgotten first, but none newer than an open cut; `REQUEST_EXPIRED`. There is no limit for all clients together.
 pub const DEDUP_ENTRIES_PER_CLIENT: usize = 10_000;
-/// How long an outcome is kept (`--dedup-age-ms`), at most a twelfth longer. A new primary restarts this time.
+/// How long an outcome is kept (`--dedup-age-ms`), at most a twelfth longer. A new primary restarts this time, except for
+/// idempotency keys, for which only the time without a primary does not count.
 pub const DEDUP_AGE_MS: u64 = 24 * 3_600 * 1_000;
+/// An idempotency key, which may not be empty.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+/// Idempotency keys that a shard remembers; a write with a new key is `OVERLOADED` until old keys expire. A new primary
+/// counts the keys in the background, and accepts writes meanwhile.
+pub const IDEMPOTENCY_KEYS_PER_SHARD_MAX: usize = 50_000_000;
 /// The smallest `--log-bytes`.
 pub const LOG_BYTES_MIN: u64 = 256 * 1024;
 /// The largest `--log-bytes`.

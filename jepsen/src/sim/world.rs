@@ -18,6 +18,7 @@ use super::setup::Cluster;
 use super::stop::StopAll;
 use crate::dice::{Purpose, SeededRng};
 use std::fmt;
+use understudy_protocol::policy::DedupRetention;
 
 /// The share of plain worlds.
 const PLAIN_PERMILLE: u32 = 500;
@@ -99,6 +100,12 @@ enum Part {
 }
 
 impl World {
+    /// Whether clients use idempotency keys. The keys must outlast the run, because a late duplicate of an expired key
+    /// runs again.
+    pub fn uses_keys(&self) -> bool {
+        self.seed % 2 == 1 && !self.gateway && self.cluster.keep == DedupRetention::default()
+    }
+
     pub fn draw(seed: u64) -> World {
         let rng = |part: Part| SeededRng::new(seed, Purpose::Worlds, part as u64);
         let mut first = rng(Part::Plain);
@@ -170,7 +177,11 @@ impl World {
         let given_up = self.lasting.as_ref().is_some_and(given_up);
         let needs_operator =
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
-        needs_operator || self.dense || self.programs.is_some() || self.recreations > 0
+        needs_operator
+            || self.uses_keys()
+            || self.dense
+            || self.programs.is_some()
+            || self.recreations > 0
     }
 }
 

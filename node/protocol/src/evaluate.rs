@@ -277,6 +277,12 @@ fn holds(precondition: &Precondition, object: &WorkingObject) -> bool {
             .and_then(|o| o.component(name))
             .is_some_and(|c| c.value == *value),
         Precondition::Absent { absent, .. } => object.before.is_none() == *absent,
+        Precondition::AtLeast { name, bound, .. } => {
+            object.counter(name).is_some_and(|n| n >= *bound)
+        }
+        Precondition::AtMost { name, bound, .. } => {
+            object.counter(name).is_some_and(|n| n <= *bound)
+        }
     }
 }
 
@@ -312,11 +318,7 @@ fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResu
             Ok(OpResult::Existed(at.is_ok()))
         }
         Op::Add { name, delta, .. } => {
-            let before = match object.value(name) {
-                None => 0,
-                Some(Value::Counter(counter)) => *counter,
-                Some(Value::Data(_)) => return Err(FailedOp::WrongKind),
-            };
+            let before = object.counter(name).ok_or(FailedOp::WrongKind)?;
             let after = before.checked_add(*delta).ok_or(FailedOp::Overflow)?;
             object.set(
                 name,
@@ -389,6 +391,15 @@ impl WorkingObject {
 
     fn value(&self, name: &[u8]) -> Option<&Value> {
         self.find(name).ok().map(|at| &self.components()[at].value)
+    }
+
+    /// Returns a counter's value, which is 0 if the component is absent. Returns `None` if the component has bytes.
+    fn counter(&self, name: &[u8]) -> Option<i64> {
+        match self.value(name) {
+            None => Some(0),
+            Some(Value::Counter(counter)) => Some(*counter),
+            Some(Value::Data(_)) => None,
+        }
     }
 
     fn clear(&mut self) {

@@ -43,7 +43,12 @@ features! {
     StrictTables,
     /// A store makes its writes durable in its own journal instead of RocksDB's write-ahead log.
     Journal,
+    /// A write may have an idempotency key in place of a session's request id.
+    IdempotencyKeys,
 }
+
+/// A precondition may compare a counter with a bound.
+pub const COUNTER_BOUNDS: Feature = Feature::IdempotencyKeys;
 
 /// Primaries evaluate computed requests, which call a function.
 pub const CALLS: Feature = Feature::StrictTables;

@@ -39,6 +39,8 @@ pub struct LogRetention {
 pub struct DedupRetention {
     /// The number of entries per client and shard.
     pub entries: u32,
+    /// The number of idempotency keys per shard.
+    pub keys: u64,
     pub age: Duration,
 }
 
@@ -46,6 +48,7 @@ impl Default for DedupRetention {
     fn default() -> DedupRetention {
         DedupRetention {
             entries: limits::DEDUP_ENTRIES_PER_CLIENT as u32,
+            keys: limits::IDEMPOTENCY_KEYS_PER_SHARD_MAX as u64,
             age: Duration::from_millis(limits::DEDUP_AGE_MS),
         }
     }

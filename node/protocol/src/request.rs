@@ -17,6 +17,8 @@
 //! | 1 | written at | key, log position |
 //! | 2 | component value | key, name, stored value |
 //! | 3 | absent | key, flag |
+//! | 4 | counter at least, from feature level 11 on | key, name, signed bound |
+//! | 5 | counter at most, from feature level 11 on | key, name, signed bound |
 //!
 //! Keys, names, data and the values of operations are bytes. A *stored value* is tag 0 and bytes, or tag 1 and a signed counter.
 
@@ -75,6 +77,18 @@ pub enum Precondition {
     Absent {
         key: Bytes,
         absent: bool,
+    },
+    /// The counter is not below the bound. An absent counter counts as 0, and bytes fail the condition.
+    AtLeast {
+        key: Bytes,
+        name: Bytes,
+        bound: i64,
+    },
+    /// Like `AtLeast`, but the counter is not above the bound.
+    AtMost {
+        key: Bytes,
+        name: Bytes,
+        bound: i64,
     },
 }
 
@@ -161,8 +175,18 @@ impl Precondition {
         match self {
             Precondition::WrittenAt { key, .. }
             | Precondition::ComponentValue { key, .. }
-            | Precondition::Absent { key, .. } => key,
+            | Precondition::Absent { key, .. }
+            | Precondition::AtLeast { key, .. }
+            | Precondition::AtMost { key, .. } => key,
         }
+    }
+
+    /// Whether the condition needs the feature `COUNTER_BOUNDS`.
+    pub fn is_counter_bound(&self) -> bool {
+        matches!(
+            self,
+            Precondition::AtLeast { .. } | Precondition::AtMost { .. }
+        )
     }
 
     /// Returns the approximate size in a record.
@@ -171,6 +195,9 @@ impl Precondition {
             Precondition::ComponentValue { name, value, .. } => name.len() + value.size(),
             Precondition::WrittenAt { .. } => 20,
             Precondition::Absent { .. } => 1,
+            Precondition::AtLeast { name, .. } | Precondition::AtMost { name, .. } => {
+                name.len() + 8
+            }
         };
         self.key().len() + rest
     }
@@ -193,6 +220,13 @@ impl Precondition {
                 out.put_bytes_field(key);
                 out.put_u8(u8::from(*absent));
             }
+            Precondition::AtLeast { key, name, bound }
+            | Precondition::AtMost { key, name, bound } => {
+                out.put_u8(4 + u8::from(matches!(self, Precondition::AtMost { .. })));
+                out.put_bytes_field(key);
+                out.put_bytes_field(name);
+                out.put_signed(*bound);
+            }
         }
     }
 
@@ -212,6 +246,16 @@ impl Precondition {
             3 => Precondition::Absent {
                 key,
                 absent: reader.bool()?,
+            },
+            4 => Precondition::AtLeast {
+                key,
+                name: reader.bytes_field()?,
+                bound: reader.signed()?,
+            },
+            5 => Precondition::AtMost {
+                key,
+                name: reader.bytes_field()?,
+                bound: reader.signed()?,
             },
             _ => return Err(Malformed("unknown kind of precondition")),
         })

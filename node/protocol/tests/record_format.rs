@@ -89,6 +89,16 @@ fn precondition() -> impl Strategy<Value = Precondition> {
             value
         }),
         (data(), any::<bool>()).prop_map(|(key, absent)| Precondition::Absent { key, absent }),
+        (data(), data(), any::<i64>()).prop_map(|(key, name, bound)| Precondition::AtLeast {
+            key,
+            name,
+            bound
+        }),
+        (data(), data(), any::<i64>()).prop_map(|(key, name, bound)| Precondition::AtMost {
+            key,
+            name,
+            bound
+        }),
     ]
 }
 

@@ -142,6 +142,10 @@ stories! {
     a_session_that_saw_a_cut_off_tail_hears_forked
     a_write_streams_and_is_acknowledged
     an_expiry_that_was_cut_off_is_undone
+    an_idempotency_key_expires_by_age_across_a_failover
+    a_full_shard_refuses_new_idempotency_keys
+    an_open_cut_keeps_idempotency_keys
+    counter_bounds_guard_a_write
     an_old_value_again_is_not_the_same_write
     an_orphan_leaves_the_orphan_log_once
     an_orphan_counts_until_it_has_left_the_disk

@@ -80,6 +80,8 @@ pub struct Client {
     /// True if the client shares one id with other clients (see `gateway`). The first client never does, because its
     /// probes need a definite outcome.
     shares_id: bool,
+    /// True if every third update has an idempotency key.
+    uses_keys: bool,
     /// Steps that run before those of the workload, to test that shards take writes.
     pub probes: VecDeque<Step>,
     /// True if the client starts no further step once the probes are done.
@@ -135,6 +137,7 @@ impl Client {
             past: VecDeque::new(),
             sends_floor: rng.permille(600) && !world.gateway,
             shares_id: world.gateway && number > 0,
+            uses_keys: world.uses_keys(),
             probes: VecDeque::new(),
             resting: false,
             probes_failed: 0,

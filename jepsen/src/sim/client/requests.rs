@@ -118,7 +118,7 @@ impl Client {
             } => {
                 let shard = shard(operations.first()?.key());
                 self.sequence += 1;
-                let request = self.request(shard, self.sequence, operations, conditions);
+                let request = self.request(shard, self.next_id(), operations, conditions);
                 let keys: Vec<String> = operations.iter().map(|o| o.key().to_string()).collect();
                 self.last = Some((shard, as_retry(request.clone()), keys.clone()));
                 Some((
@@ -143,7 +143,7 @@ impl Client {
             }
             Step::Misuse { operations } => {
                 let (shard, last, _) = self.last.clone()?;
-                let request = self.request(shard, last.id.sequence.0, operations, &[]);
+                let request = self.request(shard, last.id, operations, &[]);
                 Some((
                     shard,
                     PreparedStep::Write {
@@ -162,17 +162,26 @@ impl Client {
         }
     }
 
+    /// Returns the id of the update with the current sequence number.
+    fn next_id(&self) -> RequestId {
+        let id = RequestId {
+            client: self.id,
+            sequence: Sequence(self.sequence),
+        };
+        match self.uses_keys && self.sequence.is_multiple_of(3) {
+            true => RequestId::from_idempotency_key(id.to_string().as_bytes()),
+            false => id,
+        }
+    }
+
     fn request(
         &self,
         shard: ShardId,
-        number: u64,
+        id: RequestId,
         ops: &[Operation],
         conditions: &[Condition],
     ) -> Request {
-        let id = RequestId {
-            client: self.id,
-            sequence: Sequence(number),
-        };
+        let number = id.sequence.0;
         let namespace = self.layout.namespace_of(shard);
         let floor = if self.sends_floor { number - 1 } else { 0 };
         if let ([Operation::Delete { key }], []) = (ops, conditions)

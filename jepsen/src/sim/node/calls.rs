@@ -63,7 +63,9 @@ impl Running {
         (request, copies, deadline, consent): (Request, u32, Instant, Option<Consent>),
         platform: &mut Platform,
     ) {
-        self.control.mark_active(request.id.client);
+        if !request.id.client.is_keyed() {
+            self.control.mark_active(request.id.client);
+        }
         if consent.is_none() {
             let invariants = &mut platform.env.invariants;
             invariants.on_attempt(self.id.copy(), shard, &request);

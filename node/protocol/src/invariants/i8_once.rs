@@ -11,7 +11,8 @@
 //! its id. A retry finds the entry and does not run. It finds none in three cases:
 //!
 //! 1. The entry has expired. The request's sequence is then at or below the client's floor, and the request is
-//!    rejected.
+//!    rejected. An idempotency key has no floor, and runs again. Its entry is then older than the namespace's age limit
+//!    (`shard/primary/key_expiry.rs`).
 //! 2. A failover orphaned the first attempt. The retry runs, and the first attempt is never reapplied
 //!    (`shard/local/orphans.rs`, `shard/primary/reconcile.rs`).
 //! 3. The first attempt is still in flight. An older process does not respond, because its lease has ended (I2). If
@@ -129,6 +130,7 @@ pub(super) fn takes_effect_once(
             );
             Err(violation(copy, shard, what))
         }
+        (_, None) if id.client.is_keyed() => Ok(()),
         (_, None) => match shadow.expired.get(&id) {
             None => Ok(()),
             Some(first) => {

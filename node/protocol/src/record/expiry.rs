@@ -32,12 +32,15 @@
 //! |---|---|---|---|
 //! | of a client | the client's | the highest of its removed entries | its floor |
 //! | of the shard | 0, which no client has | the highest of the removed entries of ended sessions | the highest revision of the tables at which a session was found to have ended |
+//! | time mark, from feature level 11 on | byte 0xfd, 7 zero bytes, a version | (0, 0) | the shard's clock when that version was the last, in milliseconds |
+//!
+//! An idempotency key and a time mark are removed like a client whose session ended (`shard/primary/key_expiry.rs`).
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::dedup::DedupEntry;
 use crate::outcome::Outcome;
 use bytes::BufMut;
-use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence};
+use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence, Version};
 
 /// The state of a client some of whose dedup entries have expired.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -68,6 +71,23 @@ pub fn client_state_id(client: ClientId) -> RequestId {
 /// Returns the id of the dedup entry that holds the shard's state. No client has this id, because it is not a UUIDv7.
 pub fn shard_state_id() -> RequestId {
     client_state_id(ClientId(0))
+}
+
+/// The client id of a time mark, without its version. Read as a date, the id is later than that of any session, and the
+/// ids of idempotency keys follow it.
+const TIME_MARKS: u128 = 0xfd << 120;
+
+/// The lowest client id that cannot belong to a session.
+pub const SESSIONS_END: ClientId = ClientId(TIME_MARKS);
+
+/// Returns the pseudo-client whose floor is the shard's clock at the time when `version` was the last of the log.
+pub fn time_mark_client(version: Version) -> ClientId {
+    ClientId(TIME_MARKS | u128::from(version.0))
+}
+
+/// The inverse of [`time_mark_client`]. Returns `None` for any other client.
+pub fn time_mark_version(client: ClientId) -> Option<Version> {
+    u64::try_from(client.0 ^ TIME_MARKS).ok().map(Version)
 }
 
 fn state_entry(position: LogPosition, number: u64) -> DedupEntry {

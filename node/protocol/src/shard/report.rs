@@ -143,12 +143,15 @@ impl Replica {
 
     /// Whether a request without a dedup entry may have run and then expired: its sequence number is at or below the
     /// client's floor, or the client's session has ended. This includes expiry records that are not durable yet,
-    /// because their entries are already gone.
+    /// because their entries are already gone. An idempotency key leaves no trace when it expires, and then counts as new.
     pub fn may_have_expired(
         &self,
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<bool, StoreError> {
+        if id.client.is_keyed() {
+            return Ok(false);
+        }
         let state = self.local.dedup(context, client_state_id(id.client))?;
         let below_floor =
             state.is_some_and(|(_, entry)| id.sequence <= ClientState::from_entry(&entry).floor);

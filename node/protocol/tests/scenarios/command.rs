@@ -116,8 +116,14 @@ pub fn position(text: &str) -> Parsed<LogPosition> {
         .map_err(|error| format!("{error}, such as 1.2"))
 }
 
-/// Parses a request id. `c1:5` is the fifth request of client 1.
+/// Parses a request id. `c1:5` is the fifth request of client 1, and `k2` is the idempotency key number 2.
 pub fn request_id(text: &str) -> Parsed<RequestId> {
+    if let Some(key) = text.strip_prefix('k') {
+        return Ok(RequestId {
+            client: ClientId(ClientId::FIRST_KEYED.0 | u128::from(number::<u32>(key)?)),
+            sequence: Sequence(1),
+        });
+    }
     let error = || format!("'{text}' is no request id, such as c1:5");
     let (client, sequence) = text
         .strip_prefix('c')
@@ -258,6 +264,16 @@ fn precondition(args: &[&str]) -> Parsed<Precondition> {
         [key, "at", at] => Precondition::WrittenAt {
             key: bytes(key),
             position: position(at)?,
+        },
+        [key, "at-least", bound] => Precondition::AtLeast {
+            key: bytes(key),
+            name: Bytes::new(),
+            bound: number(bound)?,
+        },
+        [key, "at-most", bound] => Precondition::AtMost {
+            key: bytes(key),
+            name: Bytes::new(),
+            bound: number(bound)?,
         },
         [key, "is", value] => Precondition::ComponentValue {
             key: bytes(key),

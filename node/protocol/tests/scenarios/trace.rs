@@ -9,7 +9,7 @@ use understudy_protocol::fence::FENCE_KEY;
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::outcome::{FailedOp, OpResult, Outcome};
 use understudy_protocol::record::conflict::{Conflict, is_reserved, parse_conflict_key};
-use understudy_protocol::record::expiry::shard_state_id;
+use understudy_protocol::record::expiry::{shard_state_id, time_mark_version};
 use understudy_protocol::record::sent::SentRecord;
 use understudy_protocol::record::{Body, EncodedRecord, Record};
 use understudy_protocol::request::{INTERNAL, Op, Precondition};
@@ -487,6 +487,15 @@ pub fn record(record: &EncodedRecord) -> String {
         Body::EpochStart => format!("{} epoch start", record.position),
         Body::Expiry(body) => {
             let clients = list(&body.clients, "; ", |gone| {
+                if let Some(version) = time_mark_version(gone.client) {
+                    return match gone.floor {
+                        Some(ms) => format!("version {version} by {ms} ms"),
+                        None => format!("no time of version {version}"),
+                    };
+                }
+                if gone.client.is_keyed() {
+                    return format!("without {}", list(gone.ids(), " ", request_id));
+                }
                 let numbers = list(&gone.removed, " ", |(number, _)| number.to_string());
                 let state = match gone.floor {
                     Some(floor) => format!("floor {floor}"),
@@ -535,6 +544,9 @@ pub fn record(record: &EncodedRecord) -> String {
 }
 
 pub fn request_id(id: RequestId) -> String {
+    if id.client.is_keyed() {
+        return format!("k{}", id.client.0 as u32);
+    }
     if id.client == INTERNAL {
         return "its own".to_string();
     }
@@ -564,6 +576,8 @@ fn precondition(precondition: &Precondition) -> String {
         Precondition::ComponentValue { value: v, .. } => format!("{key} is {}", value(v)),
         Precondition::Absent { absent: true, .. } => format!("{key} absent"),
         Precondition::Absent { absent: false, .. } => format!("{key} present"),
+        Precondition::AtLeast { bound, .. } => format!("{key} at-least {bound}"),
+        Precondition::AtMost { bound, .. } => format!("{key} at-most {bound}"),
     }
 }
 
@@ -654,7 +668,11 @@ pub fn dedup(id: RequestId, entry: &DedupEntry) -> String {
 fn state_of(id: RequestId) -> String {
     match id == shard_state_id() {
         true => "state of the shard".to_string(),
-        false => format!("state of c{}", id.client.0),
+        false if id.client.is_keyed() => format!("state of {}", request_id(id)),
+        false => match time_mark_version(id.client) {
+            Some(version) => format!("time of version {version}"),
+            None => format!("state of c{}", id.client.0),
+        },
     }
 }
 

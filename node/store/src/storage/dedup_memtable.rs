@@ -303,11 +303,11 @@ impl DedupMemtable {
             .collect()
     }
 
-    /// Returns the highest id with a live entry in memory.
-    pub fn last(&self, replica: ShardGeneration) -> Option<RequestId> {
+    /// Returns the highest id below `end` with a live entry in memory.
+    pub fn last_before(&self, replica: ShardGeneration, end: RequestId) -> Option<RequestId> {
         let tails = self.0.read();
         let mut entries = tails.tail_of(replica)?.entries.iter().rev();
-        let last = entries.find(|(_, recent)| recent.entry.is_some());
+        let last = entries.find(|(id, recent)| *id < end && recent.entry.is_some());
         last.map(|(id, _)| id)
     }
 

@@ -4,7 +4,7 @@
 //! An entry expires if the client has *marked* it (confirmed that it has the response), if the client has more entries
 //! than the namespace keeps (lowest numbers first), if it is older than the namespace's age limit, or if the client's
 //! session has ended. The client's *floor* rises to the last expired number: at or below it, a request without an entry
-//! is rejected as expired and never runs.
+//! is rejected as expired and never runs. Idempotency keys have no floor, and `key_expiry.rs` handles their entries.
 //!
 //! An entry does not expire while it is not yet visible to readers, or if it was logged after the oldest *open cut*
 //! (the divergence point of a failover whose orphans may still return). Orphans are reconciled against these entries.
@@ -14,10 +14,12 @@
 //! is logged. Rejected writes and reads leave no entry, and are not counted.
 
 use super::client_sequences::ClientSequences;
+use super::key_expiry::KeyExpiry;
 use crate::dedup::DedupEntry;
 use crate::policy::DedupRetention;
 use crate::record::expiry::{
-    ClientExpiry, ClientState, ExpiryBody, ShardState, client_state_id, shard_state_id,
+    ClientExpiry, ClientState, ExpiryBody, SESSIONS_END, ShardState, client_state_id,
+    shard_state_id,
 };
 use crate::shard::effect::{ClientSession, Context};
 use crate::shard::local::LocalCopy;
@@ -42,7 +44,7 @@ const DUE_MAX: u32 = 32;
 /// namespace's limit by that much.
 const EXCESS_DIVISOR: u32 = 8;
 /// The number of sweeps over all clients per retention age.
-const SWEEPS_PER_AGE: u64 = 24;
+pub(super) const SWEEPS_PER_AGE: u64 = 24;
 /// The maximum number of clients whose activity is tracked. On overflow the counts are cleared, and a sweep starts.
 const ACTIVE_MAX: usize = 65_536;
 
@@ -66,6 +68,7 @@ pub struct DedupExpiry {
     /// rolled back in the data of a full copy.
     last_expiry: LogPosition,
     sequences: ClientSequences,
+    keys: KeyExpiry,
     /// The cached expiry state of the whole shard.
     shard: Option<ShardState>,
     retention: DedupRetention,
@@ -112,6 +115,7 @@ impl DedupExpiry {
             ages: VecDeque::from([(position, now)]),
             last_expiry: LogPosition::ZERO,
             sequences: ClientSequences::default(),
+            keys: KeyExpiry::default(),
             shard: None,
             retention,
             next: now,
@@ -127,7 +131,7 @@ impl DedupExpiry {
         context: &Context<'_>,
         id: RequestId,
     ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
-        match self.sequences.observe(local, context, id)? {
+        match id.client.is_keyed() || self.sequences.observe(local, context, id)? {
             true => local.dedup(context, id),
             false => Ok(None),
         }
@@ -136,6 +140,7 @@ impl DedupExpiry {
     /// Invalidates the cached sequence numbers, because orphans of any clients were logged again.
     pub fn on_reconciled(&mut self) {
         self.sequences.clear();
+        self.keys.on_uncounted_entries();
     }
 
     /// Counts the new entry of an update that waited for consent. Another primary may have opened the update, so its id
@@ -147,7 +152,10 @@ impl DedupExpiry {
 
     /// Counts a request of the client that was logged with a new dedup entry.
     pub fn on_entry(&mut self, client: ClientId) {
-        self.track(client, 1, Sequence(0));
+        match client.is_keyed() {
+            true => self.keys.on_entry(client),
+            false => self.track(client, 1, Sequence(0)),
+        }
     }
 
     /// Checks that a request without a dedup entry may run. It may not if it could have run before and its entry
@@ -159,6 +167,11 @@ impl DedupExpiry {
         id: RequestId,
         mark: Sequence,
     ) -> Result<Result<(), Failure>, StoreError> {
+        if id.client.is_keyed() {
+            return Ok(self
+                .keys
+                .check_capacity(context.clients.dedup_retention(local.shard())));
+        }
         let floor = self.sequences.floor(local, context, id.client)?;
         if id.sequence <= floor {
             let failure = Failure::unknown(
@@ -204,6 +217,11 @@ impl DedupExpiry {
 
     /// Returns the earliest time of the next scan.
     pub fn next_scan_at(&self) -> Instant {
+        let sessions_at = self.next_session_scan_at();
+        sessions_at.min(self.keys.next_step_at().unwrap_or(sessions_at))
+    }
+
+    fn next_session_scan_at(&self) -> Instant {
         let has_work = self.scan.is_some() || self.sweep.is_some() || !self.due.is_empty();
         match has_work {
             true => self.next,
@@ -218,6 +236,26 @@ impl DedupExpiry {
 
     /// Scans some entries, and returns the body of a record that expires them, or `None` if none expire.
     pub fn scan(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+    ) -> Result<Option<ExpiryBody>, StoreError> {
+        // The work that has waited longer goes first, so that neither starves on a slow disk.
+        let sessions_at = self.next_session_scan_at();
+        if sessions_at <= self.keys.next_step_at().unwrap_or(sessions_at)
+            && let Some(body) = self.scan_sessions(local, context)?
+        {
+            return Ok(Some(body));
+        }
+        match self.keys.step(local, context)? {
+            None if context.now >= self.next_session_scan_at() => {
+                self.scan_sessions(local, context)
+            }
+            body => Ok(body),
+        }
+    }
+
+    fn scan_sessions(
         &mut self,
         local: &LocalCopy,
         context: &Context<'_>,
@@ -320,6 +358,7 @@ impl DedupExpiry {
             .stored
             .dedup_after(shard, generation, Some(last), 1)?;
         let next = page.items.first().map(|(id, _)| id.client);
+        let next = next.filter(|client| *client < SESSIONS_END);
         self.sweep = next.map(Some);
         if next.is_none() {
             self.next_sweep = context.now + Duration(self.retention.age.0 / SWEEPS_PER_AGE);
@@ -337,8 +376,7 @@ impl DedupExpiry {
         budget: &mut usize,
     ) -> Result<Option<ClientExpiry>, StoreError> {
         let mut removed: Vec<(Sequence, DedupEntry)> = Vec::new();
-        let cut = local.assignment().oldest_open_cut;
-        let upto = cut.map_or(local.visible(), |cut| cut.min(local.visible()));
+        let upto = expirable_upto(local);
         let (retention, old) = (self.retention, self.old_upto(context.now));
         let (mut bytes, mut none_held) = (FIRST_PAGE_BYTES, true);
         let finished = loop {
@@ -513,6 +551,12 @@ impl ClientScan {
     }
 }
 
+/// Returns the position up to which entries may expire: they are visible, and not after the oldest open cut.
+pub(super) fn expirable_upto(local: &LocalCopy) -> LogPosition {
+    let cut = local.assignment().oldest_open_cut;
+    cut.map_or(local.visible(), |cut| cut.min(local.visible()))
+}
+
 /// Whether an orphan without a dedup entry may have run on this branch after the divergence point, with its entry
 /// expiring since.
 pub fn may_have_run(
@@ -527,7 +571,8 @@ pub fn may_have_run(
     });
     let shard = shard_state(local, context)?;
     // A client whose session is known to be open was never removed completely, so its own state is sufficient.
-    let is_open = context.clients.session(client) == ClientSession::Open
+    let is_open = !client.is_keyed()
+        && context.clients.session(client) == ClientSession::Open
         && context.clients.revision() >= shard.sessions;
     let removed = if is_open { own } else { own.max(shard.removed) };
     Ok(diverged_at < removed)
@@ -541,7 +586,10 @@ fn shard_state(local: &LocalCopy, context: &Context<'_>) -> Result<ShardState, S
         .unwrap_or_default())
 }
 
-fn shard_entry(local: &LocalCopy, context: &Context<'_>) -> Result<Option<DedupEntry>, StoreError> {
+pub(super) fn shard_entry(
+    local: &LocalCopy,
+    context: &Context<'_>,
+) -> Result<Option<DedupEntry>, StoreError> {
     let entry = local.dedup(context, shard_state_id())?;
     Ok(entry.map(|(_, entry)| entry))
 }

@@ -17,8 +17,8 @@
 //!   duplicates, and `reconciled` for a follower's progress.
 //! - `scrub` compares the replicas' objects. `hand_over` performs a planned change of primary.
 //! - `distribution` collects the subscribers' consent to updates.
-//! - `dedup_expiry` expires dedup entries, and `client_sequences` caches each client's sequence numbers. `trim` trims
-//!   the log to positions from `trim_points`.
+//! - `dedup_expiry` expires dedup entries, `key_expiry` those of idempotency keys, and `client_sequences` caches each
+//!   client's sequence numbers. `trim` trims the log to positions from `trim_points`.
 //! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
 mod additions;
@@ -37,6 +37,7 @@ mod distribution;
 mod full_copy;
 mod hand_over;
 mod joining;
+mod key_expiry;
 mod lease;
 mod log;
 #[cfg(feature = "mutants")]

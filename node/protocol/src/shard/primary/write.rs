@@ -19,12 +19,13 @@ use super::tracker::Tracker;
 use crate::computed::outcome_of;
 use crate::dedup::DedupEntry;
 use crate::evaluate::{perform, perform_computed};
+use crate::features::{COUNTER_BOUNDS, Feature};
 use crate::fence::{is_fence, is_fenced};
 use crate::object::{LastWrite, Object};
 use crate::outcome::Outcome;
 use crate::record::Body;
 use crate::record::conflict::conflict_key;
-use crate::request::Request;
+use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteAnswer};
 use crate::shard::local::disk_space::reject_if_no_space;
 use crate::shard::local::{LocalCopy, storage_failure};
@@ -191,7 +192,13 @@ fn check_same_content(
         return Err(Failure::no(Reason::Starting, why));
     }
     let why = match is_fenced(entry) {
+        true if request.id.client.is_keyed() => {
+            "an outcome lookup fenced this idempotency key; retry with a new key"
+        }
         true => "an outcome lookup fenced this request id, so it never runs; retry with a new id",
+        false if request.id.client.is_keyed() => {
+            "this idempotency key was used before with other content"
+        }
         false => "this request id was used before with other content",
     };
     let mut failure = Failure::no(Reason::RequestIdReused, why);
@@ -245,11 +252,27 @@ fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> R
         // If the missing store returns with the request, the fence would only turn that record into a conflict.
         return Err(Failure::no(Reason::NotAllowed, OPEN_CUT_MESSAGE));
     }
+    if !is_supported(context, &write.request) {
+        // The node has checked the level in the managers' tables, and the store records that level a moment later.
+        let why =
+            "this node has not yet stored the cluster feature level that the request needs; retry";
+        return Err(Failure::no(Reason::Starting, why));
+    }
     if local.too_few_in_sync() {
         let why = "too few copies are in sync for this namespace's min_in_sync; retry later";
         return Err(Failure::no(Reason::InSyncTooFew, why));
     }
     Ok(())
+}
+
+/// Whether every member of the cluster can read the request's record, and handle a retry of it.
+fn is_supported(context: &Context<'_>, request: &Request) -> bool {
+    let has_bound = request
+        .preconditions
+        .iter()
+        .any(Precondition::is_counter_bound);
+    (!request.id.client.is_keyed() || context.stored.may_use(Feature::IdempotencyKeys))
+        && (!has_bound || context.stored.may_use(COUNTER_BOUNDS))
 }
 
 /// Calls the server-side function that the request names, which fills in the request's operations. Returns `None` if it names none.
@@ -271,8 +294,9 @@ fn call_function(
 }
 
 /// Returns whether the sender guarantees that no earlier attempt can execute. Only function calls carry this guarantee.
+/// No sender can give it for an idempotency key, which other processes may use too.
 fn is_first_attempt(request: &Request) -> bool {
-    request.call.as_ref().is_some_and(|call| call.first_attempt)
+    request.call.as_ref().is_some_and(|call| call.first_attempt) && !request.id.client.is_keyed()
 }
 
 /// Adds to a final refusal whether an earlier attempt of the request may have run.

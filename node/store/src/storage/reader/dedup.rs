@@ -8,6 +8,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::{ClientId, RequestId, ShardId};
 use understudy_protocol::dedup::DedupEntry;
+use understudy_protocol::record::expiry::{SESSIONS_END, client_state_id};
 use understudy_protocol::store::{Generation, Page, PageBudget, StoreError};
 
 /// The minimum size of a dedup entry with its id.
@@ -16,14 +17,17 @@ const ENTRY_BYTES_MIN: usize = 48;
 const MERGE_BYTES: std::ops::RangeInclusive<usize> = 4 * 1024..=64 * 1024;
 
 impl Database {
-    /// Returns the newest client id that has an entry in the generation. Ids begin with a timestamp.
+    /// Returns the newest client id of a session that has an entry in the generation. These ids begin with a timestamp.
     pub fn newest_client(
         &self,
         shard: ShardId,
         generation: Generation,
     ) -> Result<Option<ClientId>, StoreError> {
-        let flushed = self.last_flushed(shard, &keys::of_generation(shard, generation))?;
-        let newest = flushed.max(self.dedup_memtable.last((shard, generation)));
+        let end = client_state_id(SESSIONS_END);
+        let mut range = keys::of_generation(shard, generation);
+        range.to = keys::after(&keys::dedup(shard, generation, end));
+        let flushed = self.last_flushed(shard, &range)?;
+        let newest = flushed.max(self.dedup_memtable.last_before((shard, generation), end));
         Ok(newest.map(|id| id.client))
     }
 
