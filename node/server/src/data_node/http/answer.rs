@@ -1,8 +1,10 @@
 //! HTTP responses: a status, and the JSON document that the commands print with `-o json`. An error has the same reason
 //! code as gRPC's ErrorInfo.
 
+use super::conditional::{Conditions, entity_tag};
 use axum::Json;
 use axum::http::StatusCode;
+use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -117,13 +119,24 @@ impl IntoResponse for ApiError {
     }
 }
 
-pub fn read_response(key: &[u8], answer: &Found) -> (StatusCode, Json<Value>) {
-    let object = answer.objects.first().and_then(Option::as_ref);
-    let status = match object {
-        Some(_) => StatusCode::OK,
-        None => StatusCode::NOT_FOUND,
+/// Builds the response to a read. An absent object is 404 regardless of the conditions, as RFC 9110 requires.
+pub fn read_response(key: &[u8], answer: &Found, conditions: &Conditions) -> Response {
+    let Some(object) = answer.objects.first().and_then(Option::as_ref) else {
+        let document = json::found_json(key, None, answer);
+        return (StatusCode::NOT_FOUND, Json(document)).into_response();
     };
-    (status, Json(json::found_json(key, object, answer)))
+    let status = conditions.read_status(Some(object.pair));
+    let etag = [(ETAG, entity_tag(object.pair))];
+    let document = match status {
+        StatusCode::NOT_MODIFIED => return (status, etag).into_response(),
+        StatusCode::PRECONDITION_FAILED => json!({
+            "outcome": "condition_failed",
+            "key": json::to_json(key),
+            "pair": json::position_json(object.pair),
+        }),
+        _ => json::found_json(key, Some(object), answer),
+    };
+    (status, etag, Json(document)).into_response()
 }
 
 /// Builds the response to a write. A failed condition is an outcome too, and a retry returns the same outcome.

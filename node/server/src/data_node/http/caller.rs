@@ -77,17 +77,27 @@ fn check_site(headers: &HeaderMap) -> Result<(), Failure> {
 /// machine, and so read and write data that only local programs should reach. The browser then still sends the name in
 /// `Host`.
 ///
-/// Programs may use any name, such as that of this machine or of a local proxy. A browser is recognised by
-/// `Accept-Language`: a page can change that header, but not omit it.
+/// Programs may use any name, such as that of this machine or of a local proxy.
 fn check_host(headers: &HeaderMap) -> Result<(), Failure> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    match headers.contains_key(ACCEPT_LANGUAGE) && host.is_some_and(is_public_name) {
+    match is_browser(headers) && host.is_some_and(is_public_name) {
         true => Err(Failure::field(
             "Host",
             "a browser on this machine has to reach the node as localhost or by an IP address; the header Host has another name",
         )),
         false => Ok(()),
     }
+}
+
+/// Recognises a browser by `Accept-Language`: a page can change that header, but not omit it.
+///
+/// The `fetch` of Node.js sends that header too, along with `Sec-Fetch-Mode` but without `Sec-Fetch-Site`. A page cannot
+/// imitate this, because it can neither set nor remove `Sec-` headers, and a browser sends both or neither. The only
+/// exception is a CORS preflight, whose method no path allows. `User-Agent` proves nothing, because a page may set it.
+fn is_browser(headers: &HeaderMap) -> bool {
+    let is_fetch_library =
+        headers.contains_key("sec-fetch-mode") && !headers.contains_key("sec-fetch-site");
+    headers.contains_key(ACCEPT_LANGUAGE) && !is_fetch_library
 }
 
 /// Returns whether the host could be a name on the Internet. IP addresses, names without a dot, and localhost are not.
@@ -99,21 +109,29 @@ fn is_public_name(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::super::headers::header_map as headers;
     use super::*;
 
     #[test]
     fn web_pages_are_refused_and_programs_are_not() {
-        let headers = |pairs: &[(&'static str, &str)]| {
-            let pairs = pairs.iter();
-            let pairs = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            pairs.collect::<HeaderMap>()
-        };
         let host = ("host", "evil.example");
         assert!(check_host(&headers(&[host, ("accept-language", "")])).is_err());
         assert!(check_host(&headers(&[host])).is_ok());
         assert!(check_site(&headers(&[("sec-fetch-site", "cross-site")])).is_err());
         assert!(check_site(&headers(&[("sec-fetch-site", "same-origin")])).is_ok());
         assert!(check_site(&headers(&[host])).is_ok());
+    }
+
+    #[test]
+    fn the_fetch_of_node_is_not_a_browser_and_a_page_cannot_imitate_it() {
+        let (language, agent) = (("accept-language", "*"), ("user-agent", "node"));
+        let (mode, site) = (
+            ("sec-fetch-mode", "cors"),
+            ("sec-fetch-site", "same-origin"),
+        );
+        assert!(!is_browser(&headers(&[language, agent, mode])));
+        assert!(is_browser(&headers(&[language, agent])));
+        assert!(is_browser(&headers(&[language, agent, mode, site])));
     }
 
     #[test]

@@ -5,22 +5,30 @@
 
 mod answer;
 mod caller;
+mod conditional;
+mod cursor;
 mod extract;
+mod headers;
+mod idempotency;
 mod ids;
 mod params;
 mod watch;
+mod write;
 
 use super::services::objects::ObjectsServer;
 use super::services::request_log::RequestLogServer;
 use answer::ApiError;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::map_response;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware::{from_fn, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 pub use caller::Caller;
+use conditional::Conditions;
+use cursor::Cursor;
 use extract::{Body, Params, Path};
+use idempotency::IdempotencyKey;
 use ids::Ids;
 use params::{
     ReadParams, RequestParams, ScanParams, TransactionBody, TransactionParams, WatchParams,
@@ -29,7 +37,7 @@ use params::{
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
-use understudy_client::{Explained, Found, RequestId, Written};
+use understudy_client::{Explained, Found, RequestId};
 use understudy_proto::limits::PUBLIC_MESSAGE_BYTES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
@@ -59,6 +67,7 @@ impl Services {
         }
         router
             .method_not_allowed_fallback(|| async { ApiError::method_not_allowed() })
+            .route_layer(from_fn(headers::refuse_unsupported))
             .layer(DefaultBodyLimit::max(PUBLIC_MESSAGE_BYTES_MAX))
             .layer(map_response(forbid_caching))
             .with_state(self)
@@ -68,12 +77,13 @@ impl Services {
 /// Forbids caching. Some proxies would otherwise keep responses for a day, and serve them to other clients.
 async fn forbid_caching(mut answer: Response) -> Response {
     let no_store = HeaderValue::from_static("no-store");
-    answer.headers_mut().insert(header::CACHE_CONTROL, no_store);
+    let cache_control = answer.headers_mut().entry(header::CACHE_CONTROL);
+    cache_control.or_insert(no_store);
     answer
 }
 
 /// Returns all routes. A key may contain unescaped slashes.
-fn routes() -> [(&'static str, MethodRouter<Services>); 6] {
+fn routes() -> [(&'static str, MethodRouter<Services>); 7] {
     [
         ("/openapi.json", get(openapi)),
         ("/v1/{namespace}/objects", get(scan)),
@@ -83,6 +93,7 @@ fn routes() -> [(&'static str, MethodRouter<Services>); 6] {
         ),
         ("/v1/{namespace}/transactions", post(transaction)),
         ("/v1/{namespace}/watch", get(watch)),
+        ("/v1/{namespace}/requests", get(look_up_key)),
         (
             "/v1/{namespace}/requests/{request_id}",
             get(look_up_request).post(settle_request),
@@ -104,12 +115,13 @@ async fn read(
     caller: Caller,
     Path((namespace, key)): Path<(String, String)>,
     Params(params): Params<ReadParams>,
-) -> Answer {
+    conditions: Conditions,
+) -> Result<Response, ApiError> {
     let key = params.encoding.decode("key", &key)?;
     let req = params.message(namespace, key.clone())?;
     let answer = services.objects.read(caller.request(req)).await?;
     let answer = Found::from_wire(answer.into_inner());
-    Ok(answer::read_response(&key, &answer))
+    Ok(answer::read_response(&key, &answer, &conditions))
 }
 
 async fn scan(
@@ -129,12 +141,16 @@ async fn put(
     caller: Caller,
     Path((namespace, key)): Path<(String, String)>,
     Params(params): Params<WriteParams>,
+    idempotency_key: IdempotencyKey,
+    conditions: Conditions,
     Body(object): Body<Map<String, Value>>,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
     let ops = params::put(&key, object)?;
-    let (id, req) = params.message(namespace, key, ops)?;
-    services.write(caller, id, req).await
+    let (id, req) = params.message(namespace, key.clone(), ops)?;
+    let id = idempotency_key.write_id(id)?;
+    let written = services.write_object(caller, id, &key, &conditions, req);
+    Ok(answer::write_response(&written.await?))
 }
 
 async fn delete(
@@ -142,11 +158,15 @@ async fn delete(
     caller: Caller,
     Path((namespace, key)): Path<(String, String)>,
     Params(params): Params<WriteParams>,
+    idempotency_key: IdempotencyKey,
+    conditions: Conditions,
 ) -> Answer {
     let key = params.encoding.decode("key", &key)?;
     let ops = params::delete(&key);
-    let (id, req) = params.message(namespace, key, ops)?;
-    services.write(caller, id, req).await
+    let (id, req) = params.message(namespace, key.clone(), ops)?;
+    let id = idempotency_key.write_id(id)?;
+    let written = services.write_object(caller, id, &key, &conditions, req);
+    Ok(answer::write_response(&written.await?))
 }
 
 async fn transaction(
@@ -154,59 +174,24 @@ async fn transaction(
     caller: Caller,
     Path(namespace): Path<String>,
     Params(params): Params<TransactionParams>,
+    idempotency_key: IdempotencyKey,
     Body(lines): Body<TransactionBody>,
 ) -> Answer {
     let (id, req) = params.message(namespace, lines)?;
-    services.write(caller, id, req).await
+    let id = idempotency_key.write_id(id)?;
+    let written = services.write(caller, id, req).await?;
+    Ok(answer::write_response(&written))
 }
 
 impl Services {
-    /// Executes a write under the caller's request id, or under one that this node generates.
-    async fn write(
-        &self,
-        caller: Caller,
-        id: Option<RequestId>,
-        req: v1::ExecuteRequest,
-    ) -> Answer {
-        if let Some(id) = id {
-            let answer = self.attempt(caller, id, req).await;
-            return answer.map_err(|refused| refused.for_request(true));
-        }
-        let owner = caller.owner();
-        let id = self.ids.take(&owner);
-        let answer = match self.attempt(caller.clone(), id, req.clone()).await {
-            // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
-            // sent the request twice, the refusal would have another reason.
-            Err(refused) if refused.needs_new_client_id() => {
-                self.ids.replace(&owner, id.client, refused.table_time_ms());
-                self.attempt(caller, self.ids.take(&owner), req).await
-            }
-            answer => answer,
-        };
-        answer.map_err(|refused| refused.for_request(false))
-    }
-
-    async fn attempt(&self, caller: Caller, id: RequestId, req: v1::ExecuteRequest) -> Answer {
-        let req = v1::ExecuteRequest {
-            request_id: Some(understudy_wire::request_id(id)),
-            ..req
-        };
-        let answer = self.objects.execute(caller.request(req)).await;
-        let written = answer
-            .map_err(ApiError::from)
-            .and_then(|answer| Ok(Written::from_wire(answer.into_inner(), id)?));
-        let written = written.map_err(|refused| refused.with_request_id(id))?;
-        Ok(answer::write_response(&written))
-    }
-
     async fn outcome(
         &self,
         caller: Caller,
-        (namespace, id): (String, String),
+        namespace: String,
+        id: RequestId,
         params: &RequestParams,
         look_only: bool,
     ) -> Answer {
-        let id = params::request_id(&id)?;
         let mut request = caller.request(v1::GetOutcomeRequest {
             namespace,
             request_id: Some(understudy_wire::request_id(id)),
@@ -227,20 +212,36 @@ impl Services {
 async fn look_up_request(
     State(services): State<Services>,
     caller: Caller,
-    Path(path): Path<(String, String)>,
+    Path((namespace, id)): Path<(String, String)>,
     Params(params): Params<RequestParams>,
 ) -> Answer {
-    services.outcome(caller, path, &params, true).await
+    let id = params::request_id(&id)?;
+    services.outcome(caller, namespace, id, &params, true).await
+}
+
+/// Like [`look_up_request`], for the write with the request's idempotency key.
+async fn look_up_key(
+    State(services): State<Services>,
+    caller: Caller,
+    Path(namespace): Path<String>,
+    Params(params): Params<RequestParams>,
+    idempotency_key: IdempotencyKey,
+) -> Answer {
+    let id = idempotency_key.request_id()?;
+    services.outcome(caller, namespace, id, &params, true).await
 }
 
 /// Looks up a request's outcome, and fences the id: a request that no server has seen never runs from now on.
 async fn settle_request(
     State(services): State<Services>,
     caller: Caller,
-    Path(path): Path<(String, String)>,
+    Path((namespace, id)): Path<(String, String)>,
     Params(params): Params<RequestParams>,
 ) -> Answer {
-    services.outcome(caller, path, &params, false).await
+    let id = params::request_id(&id)?;
+    services
+        .outcome(caller, namespace, id, &params, false)
+        .await
 }
 
 async fn watch(
@@ -248,11 +249,13 @@ async fn watch(
     caller: Caller,
     Path(namespace): Path<String>,
     Params(params): Params<WatchParams>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let progress = params.progress;
-    let req = params.message(namespace)?;
+    let mut req = params.message(namespace)?;
+    let cursor = Cursor::start(&headers, &mut req)?;
     let stream = services.objects.watch(caller.request(req)).await?;
-    Ok(watch::events(stream.into_inner(), progress))
+    Ok(watch::events(stream.into_inner(), cursor, progress))
 }
 
 #[cfg(test)]

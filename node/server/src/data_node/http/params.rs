@@ -7,6 +7,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::str::FromStr;
 use understudy_proto::failure::Failure;
@@ -139,19 +140,10 @@ pub struct WatchParams {
 
 impl WatchParams {
     pub fn message(self, namespace: String) -> Result<v1::WatchRequest, Failure> {
-        let after = self.after.split(',').filter(|each| !each.is_empty());
-        let after = after.map(|each| {
-            let invalid = || Failure::field("after", "after is SHARD=EPOCH.VERSION,...");
-            let (shard, cursor) = each.split_once('=').ok_or_else(invalid)?;
-            Ok((
-                shard.parse().map_err(|_| invalid())?,
-                position("after", cursor)?,
-            ))
-        });
         Ok(v1::WatchRequest {
             namespace,
             prefix: self.encoding.decode("prefix", &self.prefix)?,
-            after: after.collect::<Result<_, Failure>>()?,
+            after: positions("after", &self.after)?,
         })
     }
 }
@@ -293,6 +285,18 @@ pub fn request_id(text: &str) -> Result<RequestId, Failure> {
 
 fn optional_id(text: Option<String>) -> Result<Option<RequestId>, Failure> {
     text.map(|text| request_id(&text)).transpose()
+}
+
+/// Parses a comma-separated list of `SHARD=EPOCH.VERSION`.
+pub fn positions(field: &str, list: &str) -> Result<HashMap<u32, v1::Pair>, Failure> {
+    let invalid = || Failure::field(field, format!("{field} is SHARD=EPOCH.VERSION,..."));
+    let entries = list.split(',').filter(|entry| !entry.is_empty());
+    let entries = entries.map(|entry| {
+        let (shard, after) = entry.split_once('=').ok_or_else(invalid)?;
+        let shard = shard.parse().map_err(|_| invalid())?;
+        Ok((shard, position(field, after)?))
+    });
+    entries.collect()
 }
 
 fn position(field: &str, text: &str) -> Result<v1::Pair, Failure> {

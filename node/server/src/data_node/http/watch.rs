@@ -3,11 +3,13 @@
 //! The watch ends if the client stops reading, even if its connection still responds to pings.
 
 use super::answer::ApiError;
+use super::cursor::Cursor;
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use serde_json::{Value, json};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,53 +23,69 @@ use understudy_wire::json::event_json;
 /// The number of events that are buffered for the client.
 const EVENT_BUFFER: usize = 16;
 
+/// The response headers that keep proxies from storing, compressing or buffering the stream. The second is for nginx.
+const UNBUFFERED: [(&str, &str); 2] = [
+    ("cache-control", "no-store, no-transform"),
+    ("x-accel-buffering", "no"),
+];
+
 type Out = mpsc::Sender<Result<sse::Event, Infallible>>;
 
 /// Streams the watch's events. With `progress`, the stream also reports each shard's position while nothing changes.
 pub fn events(
     watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Send + Unpin + 'static,
+    cursor: Cursor,
     progress: bool,
 ) -> Response {
     let (out, events) = mpsc::channel(EVENT_BUFFER);
     let limit = Duration::from_millis(HTTP_WAIT_MS_MAX);
-    tokio::spawn(forward(watch, progress, limit, out));
+    tokio::spawn(forward(watch, cursor, progress, limit, out));
     let events = Sse::new(ReceiverStream::new(events));
-    events.keep_alive(KeepAlive::new()).into_response()
+    (UNBUFFERED, events.keep_alive(KeepAlive::new())).into_response()
 }
 
+/// Sends events until the watch ends or the client is gone. Each event waits at most `limit` for the client.
 async fn forward(
-    mut watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Unpin,
+    watch: impl Stream<Item = Result<v1::WatchResponse, Status>> + Unpin,
+    mut cursor: Cursor,
     progress: bool,
     limit: Duration,
     out: Out,
-) {
+) -> Option<()> {
+    let mut watch = pin!(watch.peekable());
+    let mut sent_id = String::new();
     loop {
-        let next = tokio::select! {
-            next = watch.next() => next,
-            () = out.closed() => return,
-        };
-        let (document, has_more) = match next {
-            Some(Ok(message)) => (to_document(message, progress), true),
-            Some(Err(status)) => (Some(error(status)), false),
-            None => return,
-        };
-        if let Some(document) = document {
-            let event = sse::Event::default().data(document.to_string());
-            let sent = timeout(limit, out.send(Ok(event))).await;
-            if !matches!(sent, Ok(Ok(()))) {
-                return;
-            }
+        // An event without data updates the client's last id, and is not delivered to the application. It lets a client
+        // resume that has seen no change yet.
+        if watch.as_mut().peek().now_or_never().is_none() && cursor.id() != sent_id {
+            sent_id = cursor.id();
+            send(&out, limit, sse::Event::default().id(&sent_id)).await?;
         }
-        if !has_more {
-            return;
+        let next = tokio::select! {
+            next = watch.next() => next?,
+            () = out.closed() => return None,
+        };
+        let event = match next {
+            Ok(message) => Event::from_wire(message),
+            Err(status) => return send(&out, limit, with_data(&error(status))).await,
+        };
+        let Some(event) = event else { continue };
+        for event in cursor.gaps_before(&event).into_iter().chain([event]) {
+            cursor.advance(&event);
+            if progress || !matches!(event, Event::Progress(_)) {
+                sent_id = cursor.id();
+                send(&out, limit, with_data(&event_json(&event)).id(&sent_id)).await?;
+            }
         }
     }
 }
 
-fn to_document(message: v1::WatchResponse, progress: bool) -> Option<Value> {
-    let event = Event::from_wire(message)?;
-    let is_included = progress || !matches!(event, Event::Progress(_));
-    is_included.then(|| event_json(&event))
+async fn send(out: &Out, limit: Duration, event: sse::Event) -> Option<()> {
+    timeout(limit, out.send(Ok(event))).await.ok()?.ok()
+}
+
+fn with_data(document: &Value) -> sse::Event {
+    sse::Event::default().data(document.to_string())
 }
 
 fn error(status: Status) -> Value {
@@ -91,7 +109,14 @@ mod tests {
     async fn watch_ends_if_the_client_does_not_read() {
         let (out, mut events) = mpsc::channel(EVENT_BUFFER);
         let endless = futures::stream::repeat_with(gap);
-        forward(endless, false, Duration::from_millis(20), out).await;
+        forward(
+            endless,
+            Cursor::default(),
+            false,
+            Duration::from_millis(20),
+            out,
+        )
+        .await;
         let mut left = 0;
         while events.recv().await.is_some() {
             left += 1;
@@ -106,6 +131,7 @@ mod tests {
         let messages = [gap(), Err(failure.into()), gap()];
         forward(
             futures::stream::iter(messages),
+            Cursor::default(),
             false,
             Duration::from_secs(60),
             out,

@@ -1,0 +1,141 @@
+//! Executes HTTP writes: chooses the request id, and applies the conditional headers.
+
+use super::answer::ApiError;
+use super::conditional::Conditions;
+use super::idempotency::WriteId;
+use super::{Caller, Services};
+use bytes::Bytes;
+use understudy_client::{Found, Outcome, RequestId, Written};
+use understudy_proto::LogPosition;
+use understudy_proto::failure::{Failure, Reason};
+use understudy_proto::v1::objects_server::Objects;
+use understudy_proto::v1::{self, precondition};
+use understudy_runtime::clock;
+use understudy_wire::deadline::deadline_ms;
+
+impl Services {
+    /// Executes a put or delete of the object `key`, if the conditional headers hold.
+    pub(super) async fn write_object(
+        &self,
+        caller: Caller,
+        id: WriteId,
+        key: &Bytes,
+        conditions: &Conditions,
+        mut req: v1::ExecuteRequest,
+    ) -> Result<Written, ApiError> {
+        let header = match conditions.preconditions() {
+            Ok(kinds) => {
+                add_preconditions(&mut req, key, kinds);
+                return self.write(caller, id, req).await;
+            }
+            Err(header) => header,
+        };
+        // The preconditions depend on a read from here on. A retry would read another state, and so have other content.
+        if !matches!(id, WriteId::Generated) {
+            let why = format!(
+                "with Idempotency-Key or request_id, If-Match takes * or one entity tag, and If-None-Match takes only *; change the header {header}"
+            );
+            return Err(Failure::field(header, why).into());
+        }
+        let began = clock::now();
+        let current = self.position_of(caller.clone(), key, &req).await?;
+        let spent_ms = clock::now().since(began).0 / 1_000;
+        // A deadline of 0 would mean the default.
+        req.deadline_ms = deadline_ms(req.deadline_ms).saturating_sub(spent_ms).max(1) as u32;
+        let added_at = req.preconditions.len();
+        add_preconditions(&mut req, key, conditions.preconditions_at(current));
+        let written = self.write(caller, id, req).await?;
+        let has_changed = conditions.hold(current)
+            && written.declined.is_none()
+            && matches!(written.outcome, Outcome::ConditionFailed { index } if index as usize == added_at);
+        if has_changed {
+            // The header may hold for the new state too, so 412 could be wrong.
+            let why = format!("the object changed while {header} was checked; retry the request");
+            return Err(Failure::no(Reason::Overloaded, why).into());
+        }
+        Ok(written)
+    }
+
+    /// Reads the log position of the object's last write from the primary. Returns `None` if the object is absent.
+    async fn position_of(
+        &self,
+        caller: Caller,
+        key: &Bytes,
+        write: &v1::ExecuteRequest,
+    ) -> Result<Option<LogPosition>, ApiError> {
+        let req = v1::ReadRequest {
+            namespace: write.namespace.clone(),
+            keys: vec![key.clone()],
+            level: v1::ReadLevel::Primary.into(),
+            deadline_ms: write.deadline_ms,
+            ..v1::ReadRequest::default()
+        };
+        let answer = self.objects.read(caller.request(req)).await?;
+        let found = Found::from_wire(answer.into_inner());
+        let object = found.objects.into_iter().next().flatten();
+        Ok(object.map(|object| object.pair))
+    }
+
+    /// Executes a write. The service retries it until its deadline, for example during a failover.
+    pub(super) async fn write(
+        &self,
+        caller: Caller,
+        id: WriteId,
+        mut req: v1::ExecuteRequest,
+    ) -> Result<Written, ApiError> {
+        req.wait = true;
+        let id = match id {
+            WriteId::Generated => return self.write_with_generated_id(caller, req).await,
+            WriteId::Request(id) => id,
+            WriteId::Key(key) => {
+                req.idempotency_key = key;
+                RequestId::from_idempotency_key(&req.idempotency_key)
+            }
+        };
+        let answer = self.attempt(caller, id, req).await;
+        answer.map_err(|refused| refused.for_request(true))
+    }
+
+    async fn write_with_generated_id(
+        &self,
+        caller: Caller,
+        req: v1::ExecuteRequest,
+    ) -> Result<Written, ApiError> {
+        let owner = caller.owner();
+        let id = self.ids.take(&owner);
+        let answer = match self.attempt(caller.clone(), id, req.clone()).await {
+            // The id is new, so nothing ran under it, and a retry under another id is safe. If a forwarding node had
+            // sent the request twice, the refusal would have another reason.
+            Err(refused) if refused.needs_new_client_id() => {
+                self.ids.replace(&owner, id.client, refused.table_time_ms());
+                self.attempt(caller, self.ids.take(&owner), req).await
+            }
+            answer => answer,
+        };
+        answer.map_err(|refused| refused.for_request(false))
+    }
+
+    async fn attempt(
+        &self,
+        caller: Caller,
+        id: RequestId,
+        mut req: v1::ExecuteRequest,
+    ) -> Result<Written, ApiError> {
+        if req.idempotency_key.is_empty() {
+            req.request_id = Some(understudy_wire::request_id(id));
+        }
+        let answer = self.objects.execute(caller.request(req)).await;
+        let written = answer
+            .map_err(ApiError::from)
+            .and_then(|answer| Ok(Written::from_wire(answer.into_inner(), id)?));
+        written.map_err(|refused| refused.with_request_id(id))
+    }
+}
+
+fn add_preconditions(req: &mut v1::ExecuteRequest, key: &Bytes, kinds: Vec<precondition::Kind>) {
+    let condition = |kind| v1::Precondition {
+        key: key.clone(),
+        kind: Some(kind),
+    };
+    req.preconditions.extend(kinds.into_iter().map(condition));
+}
