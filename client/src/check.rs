@@ -167,6 +167,11 @@ fn precondition(precondition: &v1::Precondition) -> Result<usize, Failure> {
             at_most("preconditions.value", data, limits::VALUE_BYTES_MAX)?;
             name + data
         }
+        Some(ConditionKind::AtLeast(counter) | ConditionKind::AtMost(counter)) => {
+            let name = counter.name.len();
+            at_most("preconditions.name", name, limits::COMPONENT_NAME_BYTES_MAX)?;
+            name
+        }
         Some(ConditionKind::Pair(_) | ConditionKind::Absent(_)) => 0,
     };
     Ok(precondition.key.len() + extra)

@@ -102,6 +102,8 @@ mod calls;
 #[cfg(feature = "grpc")]
 mod client;
 #[cfg(feature = "grpc")]
+mod idempotency;
+#[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub mod identity;
 #[cfg(feature = "grpc")]

@@ -13,6 +13,7 @@ use super::conflicts::Conflict;
 use super::write::Write;
 use crate::check::op_key;
 use crate::error::Error;
+use crate::idempotency;
 use crate::namespace::Namespace;
 use crate::object::{FailedOp, Outcome, Written};
 use bytes::Bytes;
@@ -30,6 +31,7 @@ pub struct Decision<'a> {
     conditions: Vec<v1::Precondition>,
     copies: u32,
     request_id: Option<RequestId>,
+    idempotency_key: Option<Bytes>,
     traceparent: Option<String>,
     used_second_request: bool,
 }
@@ -60,6 +62,7 @@ impl Namespace {
             conditions,
             copies: 0,
             request_id: None,
+            idempotency_key: None,
             traceparent: None,
             used_second_request: false,
         }
@@ -79,6 +82,13 @@ impl Decision<'_> {
         self
     }
 
+    /// As [`Write::idempotency_key`], for the first request. If that request uses up the key, the second gets an id of
+    /// the session. It still runs at most once, because it removes the conflict.
+    pub fn idempotency_key(mut self, key: impl Into<Bytes>) -> Self {
+        self.idempotency_key = Some(key.into());
+        self
+    }
+
     /// As [`Write::traceparent`], for each request.
     pub fn traceparent(&mut self, context: impl Into<String>) {
         self.traceparent = Some(context.into());
@@ -91,16 +101,18 @@ impl Decision<'_> {
 
     /// Returns the result of the last request. Either all operations have run and the conflict is removed, or nothing has changed.
     pub async fn send(&mut self) -> Result<Written, Error> {
+        let id = idempotency::chosen_id(self.request_id, self.idempotency_key.as_deref())
+            .map_err(Error::Invalid)?;
         let write = self.namespace.decide(self.conflict);
         let write = write.wire(self.ops.clone(), self.conditions.clone());
-        let result = self.prepare(write, self.request_id).await;
+        let result = self.prepare(write, id).await;
         // The conflict's removal follows the caller's operations, so an oversized record fails at the removal's index.
         if !is_too_large(&result, self.ops.len()) {
             return result;
         }
         self.used_second_request = true;
         // A request that was refused has not used its id.
-        let unused_id = self.request_id.filter(|_| result.is_err());
+        let unused_id = id.filter(|_| result.is_err());
         self.prepare(self.reduced_write(), unused_id).await
     }
 

@@ -39,6 +39,8 @@ impl Namespace {
     /// Reads an object, computes its new plain value with `next`, and writes the value unless the object has changed
     /// meanwhile. Retries until the client's `deadline` setting. Returns the applied write, or `None` if `next`
     /// returned `None`.
+    ///
+    /// The loop takes no idempotency key, because each of its rounds is a different request.
     pub async fn update(
         &self,
         key: impl Into<Bytes>,

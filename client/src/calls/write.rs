@@ -6,6 +6,7 @@
 use super::conflicts::{Conflict, ConflictId};
 use crate::check;
 use crate::error::{AttemptError, Error};
+use crate::idempotency;
 use crate::namespace::Namespace;
 use crate::object::{Value, Written, wire_pair, wire_request_id, wire_value};
 use crate::retry::{Attempts, RetryPolicy};
@@ -32,6 +33,7 @@ pub struct Write {
     copies: u32,
     deadline: Option<Duration>,
     request_id: Option<RequestId>,
+    idempotency_key: Option<Bytes>,
     /// The conflict that the write resolves, and the log position at which the caller saw it.
     resolves: Option<(ConflictId, LogPosition)>,
     /// A shard, and the built-in function that its primary runs instead of `ops`.
@@ -160,6 +162,7 @@ impl Write {
             copies: 0,
             deadline: None,
             request_id: None,
+            idempotency_key: None,
             resolves: None,
             call: None,
             consent: Consent::default(),
@@ -255,6 +258,40 @@ impl Write {
         self.condition(key, precondition::Kind::Component(component))
     }
 
+    /// Requires that the object's plain value is a counter of at least `bound`. An absent counter counts as 0.
+    pub fn if_at_least(self, key: impl Into<Bytes>, bound: i64) -> Write {
+        self.if_component_at_least(key, Bytes::new(), bound)
+    }
+
+    /// Requires that the object's plain value is a counter of at most `bound`. An absent counter counts as 0.
+    pub fn if_at_most(self, key: impl Into<Bytes>, bound: i64) -> Write {
+        self.if_component_at_most(key, Bytes::new(), bound)
+    }
+
+    /// Requires that the component is a counter of at least `bound`. An absent counter counts as 0.
+    pub fn if_component_at_least(
+        self,
+        key: impl Into<Bytes>,
+        name: impl Into<Bytes>,
+        bound: i64,
+    ) -> Write {
+        let name = name.into();
+        let counter = precondition::CounterBound { name, bound };
+        self.condition(key, precondition::Kind::AtLeast(counter))
+    }
+
+    /// Requires that the component is a counter of at most `bound`. An absent counter counts as 0.
+    pub fn if_component_at_most(
+        self,
+        key: impl Into<Bytes>,
+        name: impl Into<Bytes>,
+        bound: i64,
+    ) -> Write {
+        let name = name.into();
+        let counter = precondition::CounterBound { name, bound };
+        self.condition(key, precondition::Kind::AtMost(counter))
+    }
+
     /// Adds operations and preconditions that are given as protobuf messages.
     pub fn wire(
         mut self,
@@ -311,6 +348,19 @@ impl Write {
         self
     }
 
+    /// Sends the write under a key of 1 to 255 bytes, in place of a request id. A retry with the same key and content,
+    /// from any process, gets the first response for the namespace's `dedup_age_ms` (24 hours by default). After that
+    /// the key runs again. Other content under the key is refused, but only within one shard.
+    ///
+    /// A failed condition is a first response too, so a read-modify-write loop cannot run under one key.
+    ///
+    /// Another process may have run the write. An error therefore has the class `Unknown`, unless it would apply to
+    /// every attempt.
+    pub fn idempotency_key(mut self, key: impl Into<Bytes>) -> Write {
+        self.idempotency_key = Some(key.into());
+        self
+    }
+
     /// Sets the context of the caller's span, in W3C `traceparent` format. Nodes that have tracing enabled add their
     /// spans to the trace. A traced write is sent alone, not batched with others on a stream.
     pub fn traceparent(mut self, context: impl Into<String>) -> Write {
@@ -319,13 +369,16 @@ impl Write {
     }
 
     /// Sends the write.
-    pub async fn send(self) -> Result<Written, Error> {
+    pub async fn send(mut self) -> Result<Written, Error> {
+        self.request_id = idempotency::chosen_id(self.request_id, self.idempotency_key.as_deref())
+            .map_err(Error::Invalid)?;
         let Some(id) = self.request_id else {
             return self.send_attempts().await;
         };
         let session = self.namespace.session().clone();
-        let is_first = session.begin_write(id);
+        let is_first = !id.client.is_keyed() && session.begin_write(id);
         match self.send_attempts().await {
+            Err(error) if id.client.is_keyed() => Err(idempotency::final_error(id, error)),
             Err(error) if !is_first => Err(error.after_earlier_call(id)),
             Err(error) if error.applied() == Applied::No => {
                 session.on_not_run(id);
@@ -344,6 +397,7 @@ impl Write {
             copies,
             deadline,
             request_id,
+            idempotency_key: _,
             resolves,
             call,
             consent,
@@ -524,6 +578,9 @@ impl ShardRequest for WriteRequest<'_> {
             consent_ms: self.consent.0,
             consent_willing: self.consent.1,
             call: self.call.as_deref().cloned(),
+            // A key travels as its request id. The client retries by itself, so the node must not wait.
+            idempotency_key: Bytes::new(),
+            wait: false,
         })
     }
 
