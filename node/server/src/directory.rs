@@ -11,6 +11,7 @@ use understudy_protocol::assignment::Assignment;
 use understudy_protocol::policy::{
     ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat,
 };
+use understudy_protocol::record::expiry::SESSIONS_END;
 use understudy_protocol::shard::effect::{ClientSession, Clients};
 use understudy_protocol::tables::recovery::{
     CachedTables, LeaderMark, RECOVERY, TablesVersion, recovery_number,
@@ -160,8 +161,11 @@ impl Directory {
     }
 
     /// Returns the state of the client's session. A session that is not in the tables and can no longer be registered
-    /// has ended.
+    /// has ended. Keyed ids and time marks have no session, so they never count as ended.
     pub fn client_session(&self, client: ClientId) -> ClientSession {
+        if client >= SESSIONS_END {
+            return ClientSession::Unknown;
+        }
         match self.session(client).map(|session| session.open) {
             Some(true) => ClientSession::Open,
             Some(false) => ClientSession::Ended,

@@ -8,6 +8,7 @@ pub mod relay;
 pub mod data_threads;
 pub mod directory;
 pub mod peers;
+mod request_ids;
 pub mod shard;
 
 // The distribution of data from nodes and relays to subscribers.

@@ -8,6 +8,8 @@ mod addresses;
 mod consent;
 mod earlier_attempts;
 mod etcd;
+mod http;
+mod idempotency;
 mod large_objects;
 mod managers;
 mod nodes;

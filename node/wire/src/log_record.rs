@@ -161,10 +161,16 @@ fn op(op: Op) -> v1::Op {
 }
 
 fn precondition(precondition: Precondition) -> v1::Precondition {
-    use v1::precondition::{ComponentValue, Kind};
+    use v1::precondition::{ComponentValue, CounterBound, Kind};
     let (key, kind) = match precondition {
         Precondition::WrittenAt { key, position: at } => (key, Kind::Pair(log_position(at))),
         Precondition::Absent { key, absent } => (key, Kind::Absent(absent)),
+        Precondition::AtLeast { key, name, bound } => {
+            (key, Kind::AtLeast(CounterBound { name, bound }))
+        }
+        Precondition::AtMost { key, name, bound } => {
+            (key, Kind::AtMost(CounterBound { name, bound }))
+        }
         Precondition::ComponentValue {
             key,
             name,

@@ -286,7 +286,21 @@ fn to_precondition(precondition: v1::Precondition) -> Result<Precondition, Failu
                 value,
             }
         }
+        Kind::AtLeast(counter) => {
+            let (name, bound) = to_counter_bound(counter)?;
+            Precondition::AtLeast { key, name, bound }
+        }
+        Kind::AtMost(counter) => {
+            let (name, bound) = to_counter_bound(counter)?;
+            Precondition::AtMost { key, name, bound }
+        }
     })
+}
+
+fn to_counter_bound(counter: v1::precondition::CounterBound) -> Result<(Bytes, i64), Failure> {
+    let size = counter.name.len();
+    check_size("preconditions.name", size, COMPONENT_NAME_BYTES_MAX)?;
+    Ok((counter.name, counter.bound))
 }
 
 fn to_value(value: v1::Value) -> Option<Value> {

@@ -140,7 +140,8 @@ impl Node {
     pub async fn wait_for_namespace(&self, name: &str) {
         if self.lacks_namespace(name) {
             // After a timeout the caller continues with the tables that the node has.
-            let _ = timeout(NAMESPACE_TIMEOUT, self.catch_up_for(name)).await;
+            let catching_up = self.catch_up_while(|| self.lacks_namespace(name));
+            let _ = timeout(NAMESPACE_TIMEOUT, catching_up).await;
         }
     }
 
@@ -175,13 +176,42 @@ impl Node {
         Err(Failure::no(Reason::Starting, why))
     }
 
-    async fn catch_up_for(&self, name: &str) {
+    /// Checks that the cluster has enabled a feature, which `name` describes in the plural. The refusal is final only if
+    /// this node's tables are up to date.
+    pub(super) async fn require_feature(
+        &self,
+        feature: Feature,
+        name: &str,
+    ) -> Result<(), Failure> {
+        let level = || self.directory.read().settings().feature_level;
+        let catching_up = self.catch_up_while(|| !level().has(feature));
+        let is_current = timeout(NAMESPACE_TIMEOUT, catching_up).await == Ok(true);
+        if self.database.may_use(feature) {
+            return Ok(());
+        }
+        let (level, needed) = (level(), feature.level());
+        if is_current && level < needed {
+            let why = format!(
+                "{name} need feature level {needed}, and the cluster has level {level}; upgrade all managers and nodes, and do not hold the level back"
+            );
+            return Err(Failure::no(Reason::NotAllowed, why));
+        }
+        let why = format!(
+            "{name} need feature level {needed}, and this node has not confirmed that the cluster has this level; retry"
+        );
+        Err(Failure::no(Reason::Starting, why))
+    }
+
+    /// Waits until the tables have reached the leader's current revision, or `is_lacking` returns false. Returns false
+    /// if this node stops.
+    async fn catch_up_while(&self, is_lacking: impl Fn() -> bool) -> bool {
         let Some(revision) = self.leader_revision.after(clock::now()).await else {
-            return;
+            return false;
         };
-        while self.lacks_namespace(name) && self.directory.read().revision < revision {
+        while is_lacking() && self.directory.read().revision < revision {
             sleep(NAMESPACE_POLL_INTERVAL).await;
         }
+        true
     }
 }
 

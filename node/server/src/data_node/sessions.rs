@@ -3,6 +3,8 @@
 //!
 //! Known clients need no manager, and heartbeats report their activity. While there is no leader, a new client is asked
 //! to retry for as long as an election can take. After that, it is refused at once.
+//!
+//! A client id that is derived from an idempotency key has no session, and so no registration, activity or owner.
 
 use super::manager_client::ManagerClient;
 use crate::directory::Directory;
@@ -74,6 +76,9 @@ impl Sessions {
         client: ClientId,
         caller: &Principal,
     ) -> Option<Result<(), Failure>> {
+        if client.is_keyed() {
+            return Some(Ok(()));
+        }
         let directory = self.directory.read();
         let session = directory.session(client)?;
         Some(match session.open {
@@ -84,6 +89,9 @@ impl Sessions {
 
     /// Records that the client has written. The next heartbeat reports the activity.
     pub fn mark_active(&self, client: ClientId) {
+        if client.is_keyed() {
+            return;
+        }
         self.control
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

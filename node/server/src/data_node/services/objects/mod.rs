@@ -10,6 +10,7 @@ mod read;
 mod scan;
 mod stream;
 mod verify;
+mod waiting;
 mod watch;
 mod write;
 
@@ -18,10 +19,12 @@ use prost::Message;
 pub use scan::PARTS_MAX as SCAN_PARTS_MAX;
 use std::sync::Arc;
 use stream::StreamOut;
+use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, Streaming};
 use understudy_proto::failure::Failure;
 use understudy_proto::v1;
 use understudy_proto::v1::objects_server::Objects;
+use understudy_protocol::time::Instant;
 use understudy_runtime::access::{Principal, principal_of};
 use understudy_runtime::clock;
 use understudy_runtime::share::Call;
@@ -53,10 +56,30 @@ impl ObjectsServer {
         caller.check(&request)?;
         let arrived = self.node.stall.arrived(clock::now());
         let trace = Trace::begin(&self.node, &request, None);
-        let (node, caller) = (self.node.clone(), caller.clone());
+        self.spawn_write(caller.clone(), request, arrived, trace, None)
+            .await
+    }
+
+    /// Runs a write in its own task. If the future is dropped, the current attempt continues, even if it was forwarded,
+    /// but the node starts no further attempt.
+    async fn spawn_write(
+        &self,
+        caller: Principal,
+        request: v1::ExecuteRequest,
+        arrived: Instant,
+        trace: Trace,
+        call: Option<Arc<Call>>,
+    ) -> Result<v1::ExecuteResponse, Failure> {
+        let node = self.node.clone();
+        // The channel closes when this future is dropped.
+        let channel = waiting::is_requested(&request).then(oneshot::channel::<()>);
+        let (sender, _receiver) = channel.unzip();
         let run = tokio::spawn(async move {
-            let run = write::run(&node, &caller, request, arrived, trace);
-            run.await
+            let is_caller_gone = move || sender.as_ref().is_some_and(oneshot::Sender::is_closed);
+            let answer = write::run(&node, &caller, request, arrived, trace, is_caller_gone).await;
+            // The write counts against the client's limits until it ends, even if the caller is gone.
+            drop(call);
+            answer
         });
         run.await.map_err(|_| write::stopping())?
     }
@@ -125,16 +148,9 @@ impl Objects for ObjectsServer {
         let parent = trace_context(&request);
         let request = with_capped_deadline(request);
         let trace = Trace::begin(&self.node, &request, parent);
-        // The server drops this future at the call's deadline. The spawned write continues, even if it was forwarded.
-        let node = self.node.clone();
-        let run = tokio::spawn(async move {
-            let answer = write::run(&node, &caller, request, arrived, trace).await;
-            // The write counts against the client's limits until it ends, even if the caller is gone.
-            drop(call);
-            answer
-        });
-        let answer = run.await.map_err(|_| Status::from(write::stopping()))?;
-        Ok(Response::new(answer?))
+        // The server drops this future at the call's deadline.
+        let answer = self.spawn_write(caller, request, arrived, trace, call);
+        Ok(Response::new(answer.await?))
     }
 
     type ExecuteStreamStream = StreamOut;

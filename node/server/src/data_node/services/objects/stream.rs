@@ -1,12 +1,13 @@
 //! `ExecuteStream`: many concurrent writes and reads (items) on one stream, without a task per item.
 //!
 //! One task reads the items and passes them to their shards' threads. The responses collect in a sink, and are sent as
-//! a batch whenever the connection can take a message. An item for another node is forwarded by its own task.
+//! a batch whenever the connection can take a message. An item for another node is forwarded by its own task. A write
+//! that the node retries (`waiting.rs`) also has a task.
 
 use super::activity::Activity;
 use super::arrival::Arrivals;
 use super::write::{CheckedWrite, Trace};
-use super::{read, write};
+use super::{read, waiting, write};
 use crate::data_node::node::Node;
 use crate::shard::responder::{StreamReplyKind, StreamSlot};
 use crate::shard::{ReadMode, ReadResponder, Responder, StreamReply, StreamSink};
@@ -300,10 +301,13 @@ impl Session {
         // The stream's metadata belongs to no single request, so this node alone decides whether to trace the request.
         let trace = Trace::begin(&self.node, &request, None);
         // `write::check` validates the request later, and rejects an empty id or namespace.
-        let is_remote = !request.refuse_forwarding && self.has_remote_primary(&request);
-        // Waiting for an unknown namespace happens in a separate task, so that it does not block other items.
-        if is_remote || self.node.lacks_namespace(&request.namespace) {
-            return self.forward(tag, request, arrived, trace);
+        let needs_task = waiting::is_requested(&request)
+            || (!request.refuse_forwarding && self.has_remote_primary(&request))
+            || self.node.lacks_namespace(&request.namespace)
+            || write::missing_feature(&self.node, &request).is_some();
+        // A write that waits for another node or for newer tables must not block other items.
+        if needs_task {
+            return self.execute_in_task(tag, request, arrived, trace);
         }
         let write = match write::check(&self.node, request, arrived) {
             Ok(write) => write,
@@ -340,7 +344,7 @@ impl Session {
     }
 
     fn note_activity(&mut self, client: ClientId) {
-        if self.activity.on_write(client, std::time::Instant::now()) {
+        if !client.is_keyed() && self.activity.on_write(client, std::time::Instant::now()) {
             self.node.sessions.mark_active(client);
         }
     }
@@ -360,11 +364,19 @@ impl Session {
         shard.is_some_and(|shard| self.node.other_primary(shard).is_some())
     }
 
-    fn forward(&self, tag: u64, request: v1::ExecuteRequest, arrived: Instant, trace: Trace) {
+    fn execute_in_task(
+        &self,
+        tag: u64,
+        request: v1::ExecuteRequest,
+        arrived: Instant,
+        trace: Trace,
+    ) {
         let (node, sink) = (self.node.clone(), self.sink.clone());
-        let caller = self.caller.clone();
+        let (caller, permits) = (self.caller.clone(), self.permits.clone());
         tokio::spawn(async move {
-            let kind = match write::run(&node, &caller, request, arrived, trace).await {
+            let is_caller_gone = move || permits.is_closed();
+            let answer = write::run(&node, &caller, request, arrived, trace, is_caller_gone).await;
+            let kind = match answer {
                 Ok(response) => {
                     StreamReplyKind::Forwarded(Box::new(AnswerKind::Executed(response)))
                 }

@@ -4,18 +4,23 @@
 //! *function call*. A function call names a built-in function, from which the primary computes the operations. The etcd
 //! API uses function calls.
 
+use super::waiting;
 use crate::data_node::node::{Node, forwarded_with_retry};
+use crate::request_ids;
 use crate::shard::{ClientWrite, Responder};
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
 use understudy_proto::{ClientId, NodeId, Sequence, ShardId, v1};
+use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Request as ShardRequest};
 use understudy_protocol::shard::effect::{DurabilityLevel, WriteAnswer};
+use understudy_protocol::store::Stored;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_runtime::access::Principal;
 use understudy_runtime::clock;
@@ -24,7 +29,7 @@ use understudy_wire as wire;
 use understudy_wire::deadline::deadline_ms;
 
 /// The time reserved for the return trip of a response that the primary sends at its deadline.
-const ANSWER_MARGIN: Duration = Duration::from_millis(100);
+pub(super) const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 
 /// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
@@ -50,13 +55,35 @@ impl Trace {
             // The namespace is not validated yet, so its length is capped.
             let namespace = request.namespace.chars().take(NAME_BYTES_MAX).collect();
             span.set_attribute("understudy.namespace", Value::Text(namespace));
-            if let Ok(id) = wire::to_request_id(request.request_id.clone()) {
+            if let Ok(id) = request_ids::of_write(request) {
                 span.set_attribute("understudy.request_id", Value::Text(id.to_string()));
             }
         }
         let span = span.map(Arc::new);
         Trace { span, parent }
     }
+}
+
+/// Returns a feature that the write needs and this node may not use yet, with its name for messages. An older primary
+/// would ignore the fields that it does not know, so such a write must not be forwarded.
+pub(super) fn missing_feature(
+    node: &Node,
+    request: &v1::ExecuteRequest,
+) -> Option<(Feature, &'static str)> {
+    use v1::precondition::Kind::{AtLeast, AtMost};
+    let is_missing = |feature| !node.database.may_use(feature);
+    let is_bound = |each: &v1::Precondition| matches!(each.kind, Some(AtLeast(_) | AtMost(_)));
+    if request_ids::is_keyed(request) && is_missing(Feature::IdempotencyKeys) {
+        Some((Feature::IdempotencyKeys, "idempotency keys"))
+    } else if request.preconditions.iter().any(is_bound) && is_missing(COUNTER_BOUNDS) {
+        Some((COUNTER_BOUNDS, "the conditions at_least and at_most"))
+    } else {
+        None
+    }
+}
+
+pub(super) fn deadline_of(request: &v1::ExecuteRequest, arrived: Instant) -> Instant {
+    arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms))
 }
 
 /// Validates a write and converts it for its shard. The write's deadline counts from `arrived`.
@@ -67,7 +94,7 @@ pub(super) fn check(
 ) -> Result<CheckedWrite, Failure> {
     // In a distribution, a write may require the subscribers' consent before it takes effect.
     let consent = wire::to_consent(&request)?;
-    let id = wire::to_request_id(request.request_id.clone())?;
+    let id = request_ids::of_write(&request)?;
     let namespace = node.namespace(&request.namespace)?;
     if request.copies >= COPIES_MAX {
         return Err(Failure::field(
@@ -85,10 +112,13 @@ pub(super) fn check(
     }
     let track_site = namespace.settings.primary_near_writers && !site.is_empty();
     let site = track_site.then(|| site.as_str().into());
-    let deadline = arrived + CoreDuration::from_millis(deadline_ms(request.deadline_ms));
-    let floor = Sequence(request.answered_upto);
-    if let Some((function_call, index)) = wire::to_call(&request, namespace.shards)? {
+    let deadline = deadline_of(&request, arrived);
+    // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
+    let is_keyed = id.client.is_keyed();
+    let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
+    if let Some((mut function_call, index)) = wire::to_call(&request, namespace.shards)? {
         node.check_calls()?;
+        function_call.first_attempt &= !is_keyed;
         let shard = namespace
             .shard(index)
             .expect("the index is below the count");
@@ -220,32 +250,43 @@ pub(super) fn response(
     }
 }
 
-/// Runs the write on the local replica, or forwards it to the primary.
+/// Runs the write on the local replica, or forwards it to the primary. If the write asks the node to wait, it is retried
+/// until `is_caller_gone` returns true.
 pub(super) async fn run(
     node: &Node,
     caller: &Principal,
     request: v1::ExecuteRequest,
     arrived: Instant,
     trace: Trace,
+    is_caller_gone: impl Fn() -> bool,
 ) -> Result<v1::ExecuteResponse, Failure> {
-    let span = trace.span.clone();
-    let answer = run_or_forward(node, caller, request, arrived, trace).await;
-    if let (Some(span), Err(failure)) = (&span, &answer) {
+    let answer = if waiting::is_requested(&request) {
+        // The box keeps the future of other writes small.
+        let retries = waiting::run(node, caller, request, arrived, &trace, is_caller_gone);
+        Box::pin(retries).await
+    } else {
+        let for_forwarding = (!request.refuse_forwarding).then(|| Cow::Owned(request.clone()));
+        attempt(node, caller, request, for_forwarding, arrived, &trace).await
+    };
+    if let (Some(span), Err(failure)) = (&trace.span, &answer) {
         span.fail(failure.reason.as_str());
     }
     answer
 }
 
-async fn run_or_forward(
+/// Makes one attempt. `for_forwarding` is the same request again, or `None` if the write must not be forwarded.
+pub(super) async fn attempt(
     node: &Node,
     caller: &Principal,
     request: v1::ExecuteRequest,
+    for_forwarding: Option<Cow<'_, v1::ExecuteRequest>>,
     arrived: Instant,
-    trace: Trace,
+    trace: &Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
     node.wait_for_namespace(&request.namespace).await;
-    let may_forward = !request.refuse_forwarding;
-    let for_forwarding = may_forward.then(|| request.clone());
+    if let Some((feature, name)) = missing_feature(node, &request) {
+        node.require_feature(feature, name).await?;
+    }
     let write = check(node, request, arrived)?;
     let (shard, deadline) = (write.shard, write.write.deadline);
     let local_failure = match run_locally(node, caller, write, trace.span.clone()).await {
@@ -254,7 +295,14 @@ async fn run_or_forward(
     };
     match (node.forward_target(shard, &local_failure), for_forwarding) {
         (Some(primary), Some(request)) => {
-            forward(node, caller, primary, request, deadline, trace).await
+            let is_waiting = waiting::is_requested(&request);
+            let request = request.into_owned();
+            let forwarding = move || forward(node, caller, primary, request, deadline, trace);
+            if is_waiting {
+                Box::pin(waiting::while_primary(node, shard, primary, forwarding())).await
+            } else {
+                forwarding().await
+            }
         }
         _ => Err(node.with_primary(shard, local_failure)),
     }
@@ -266,7 +314,7 @@ async fn forward(
     to: NodeId,
     request: v1::ExecuteRequest,
     deadline: Instant,
-    trace: Trace,
+    trace: &Trace,
 ) -> Result<v1::ExecuteResponse, Failure> {
     let timeout = time_left(deadline)?;
     // The primary gets a slightly shorter deadline, so that its response arrives in time.
@@ -280,6 +328,7 @@ async fn forward(
     };
     let span = trace
         .span
+        .as_ref()
         .map(|span| span.handle().begin("forward", Kind::Client));
     let context = match &span {
         Some(span) => {
@@ -309,7 +358,7 @@ async fn forward(
 }
 
 /// Returns the time until the deadline. Fails if the deadline has passed, so that the attempt does not start.
-fn time_left(deadline: Instant) -> Result<Duration, Failure> {
+pub(super) fn time_left(deadline: Instant) -> Result<Duration, Failure> {
     match deadline.since(clock::now()) {
         CoreDuration::ZERO => Err(deadline_passed()),
         left => Ok(Duration::from_micros(left.0)),

@@ -10,6 +10,7 @@
 
 use super::orphans::orphans_of;
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded, store_failure};
+use crate::request_ids;
 use crate::shard::{ClientWrite, DedupLookup, Responder};
 use futures::StreamExt;
 use std::ops::Range;
@@ -22,9 +23,11 @@ use understudy_proto::limits::{OUTCOME_NODES_MAX, OUTCOME_SHARDS_MAX};
 use understudy_proto::v1::get_outcome_response::{Found, found::Where};
 use understudy_proto::v1::op_result;
 use understudy_proto::{NodeId, RequestId, ShardId, v1};
+use understudy_protocol::features::Feature;
 use understudy_protocol::fence::{fence, has_outcome_of, is_fenced};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::shard::effect::DurabilityLevel;
+use understudy_protocol::store::Stored;
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::tables::access::Right;
 use understudy_protocol::time::Duration as CoreDuration;
@@ -52,8 +55,12 @@ pub(super) async fn get(
     let until = Instant::now() + caller_timeout(&request);
     let caller = principal_of(&request)?;
     let request = request.into_inner();
-    let id = wire::to_request_id(request.request_id.clone());
+    let id = request_ids::of_lookup(&request);
     let own = id.as_ref().is_ok_and(|id| {
+        // An idempotency key has no owner and may be guessed, so its lookup needs rights for the whole namespace.
+        if id.client.is_keyed() {
+            return caller.is_member();
+        }
         let directory = node.directory.read();
         let session = directory.session(id.client);
         caller.may_use(session.and_then(|session| session.owner.as_deref()))
@@ -64,6 +71,11 @@ pub(super) async fn get(
         own,
     })?;
     let id = id?;
+    if id.client.is_keyed() && !node.database.may_use(Feature::IdempotencyKeys) {
+        // An older primary would take the fence for the request of a session.
+        node.require_feature(Feature::IdempotencyKeys, "idempotency keys")
+            .await?;
+    }
     let namespace = node.resolve_namespace(&request.namespace).await?;
     let indexes = match request.shard {
         Some(index) if index >= namespace.shards => {
