@@ -4,8 +4,9 @@
 //! A decision is a write with its own request id. It runs only if the conflict and its objects are unchanged since they
 //! were shown, and it removes the conflict atomically with its own changes.
 
-use super::bytes::{to_json, to_text};
+use super::bytes::{Encoding, to_json, to_text};
 use super::client::{ClientFlags, Context};
+use super::conflicts_all::{self, Plan};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::{Listing, Table};
 use super::output::{Rows, note, print_raw};
@@ -54,7 +55,7 @@ enum Verb {
         #[command(flatten)]
         client: ClientFlags,
     },
-    /// Decide a conflict
+    /// Decide a conflict, or all conflicts
     Resolve(Box<Resolve>),
 }
 
@@ -62,7 +63,20 @@ enum Verb {
 #[derive(Debug, clap::Args)]
 struct Resolve {
     /// SHARD/CLIENT:SEQ@EPOCH.VERSION, as `list` prints it
-    id: ConflictId,
+    #[arg(required_unless_present = "all")]
+    id: Option<ConflictId>,
+    /// Decide all conflicts with --keep or --take, one by one, in the order in which their writes ran
+    #[arg(
+        long,
+        conflicts_with_all = ["id", "write_lines", "shown", "request_id", "idempotency_key"]
+    )]
+    all: bool,
+    /// With --all: only conflicts of which any key begins with this prefix. Such a conflict is decided with all its keys
+    #[arg(long, value_name = "PREFIX", requires = "all", conflicts_with = "id")]
+    prefix: Option<String>,
+    /// How the prefix is written
+    #[arg(long, value_enum, default_value_t)]
+    encoding: Encoding,
     #[command(flatten)]
     choice: Choice,
     /// Decide only if nothing has changed since `show` printed this state. Without it, the state that this command finds counts
@@ -97,8 +111,24 @@ pub async fn run(args: Args) -> CommandResult {
         } => list(&client.connect().await?, limit, shard).await,
         Verb::Show { id, client } => show(&client.connect().await?, id).await,
         Verb::Resolve(resolve) => {
+            let prefix = resolve.prefix.as_deref().unwrap_or_default();
+            let prefix = resolve.encoding.decode("the prefix", prefix)?;
             let context = resolve.client.connect().await?;
-            decide(&context, *resolve).await
+            match (resolve.id, resolve.all) {
+                (Some(id), _) => decide(&context, id, *resolve).await,
+                (None, true) => {
+                    let plan = Plan {
+                        prefix,
+                        take: resolve.choice.take,
+                        copies: resolve.write.copies(),
+                    };
+                    conflicts_all::run(&context, plan).await
+                }
+                (None, false) => Err(CommandError::usage(
+                    "no conflict is named",
+                    "give its id, or --all",
+                )),
+            }
         }
     }
 }
@@ -246,8 +276,7 @@ fn print_sides(conflict: &Conflict) -> std::io::Result<()> {
 
 const KEEP_INSTEAD: &str = "save the output of `understudy conflicts show -o json`, decide with --keep, and write the objects with ordinary requests";
 
-async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
-    let id = resolve.id;
+async fn decide(context: &Context, id: ConflictId, resolve: Resolve) -> CommandResult {
     // Both "found" and "not found" come from the shard's primary, so they are authoritative.
     let conflict = fetch_conflict(context, id).await;
     // If an earlier decision under this request id has removed the conflict, report that decision again. While the
@@ -255,10 +284,10 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     let is_gone = matches!(&conflict, Err(error) if error.exit == Exit::NotFound);
     let as_unsent = |error: CommandError| match error.exit {
         Exit::NotFound => error,
-        _ => error.before_write(resolve.write.request_id),
+        _ => error.before_write(resolve.write.request_id()),
     };
     let conflict = conflict.map_err(as_unsent);
-    if let Some(request) = resolve.write.request_id.filter(|_| is_gone)
+    if let Some(request) = resolve.write.request_id().filter(|_| is_gone)
         && let Some(written) = earlier_decision(context, id, request)
             .await
             .map_err(as_unsent)?
@@ -279,8 +308,8 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
             .ok_or_else(|| nothing_to_take(&conflict))?,
         false => namespace.overrule(&conflict, ops, conditions),
     };
-    let mut decision = decision.copies(resolve.write.copies);
-    if let Some(request) = resolve.write.request_id {
+    let mut decision = decision.copies(resolve.write.copies());
+    if let Some(request) = resolve.write.request_id() {
         decision = decision.request_id(request);
     }
     let sending = &mut decision;
@@ -320,7 +349,7 @@ async fn decide(context: &Context, resolve: Resolve) -> CommandResult {
     }
 }
 
-fn nothing_to_take(conflict: &Conflict) -> CommandError {
+pub fn nothing_to_take(conflict: &Conflict) -> CommandError {
     match conflict.decided() {
         Some(first) => CommandError::usage(
             format!(

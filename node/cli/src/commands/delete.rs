@@ -26,7 +26,8 @@ pub struct Args {
     #[arg(
         long,
         conflicts_with_all = [
-            "component", "request_id", "if_absent", "if_present", "if_pair", "if_value", "consent_ms", "consent_willing",
+            "component", "request_id", "idempotency_key", "if_absent", "if_present", "if_pair", "if_value",
+            "consent_ms", "consent_willing",
         ]
     )]
     prefix: bool,
@@ -80,7 +81,7 @@ async fn delete_all(
     let what = describe("prefix deletion", &prefix);
     let shards = namespace.shards_of_prefix(&prefix).await;
     let shards = shards
-        .map_err(|error| CommandError::of(what.clone(), &error).before_write(flags.request_id))?;
+        .map_err(|error| CommandError::of(what.clone(), &error).before_write(flags.request_id()))?;
     let mut deleted = 0;
     for shard in shards {
         let write = flags.apply(namespace.delete_prefix_in(shard, prefix.clone()));
@@ -126,7 +127,7 @@ async fn delete_in_batches(
 ) -> Result<u64, CommandError> {
     let what = describe("prefix deletion", &prefix);
     let batches = context.namespace().delete_prefix_in_batches(prefix);
-    let mut batches = batches.copies(flags.copies);
+    let mut batches = batches.copies(flags.copies());
     let (mut deleted, mut progress) = (0, Progress::new());
     loop {
         match batches.next_batch().await {

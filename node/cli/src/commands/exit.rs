@@ -138,7 +138,7 @@ impl CommandError {
             Exit::Unknown,
             format!("request {id} was not sent now, but may have run earlier"),
             format!("{}: {why}", self.what),
-            format!("fix the cause, and repeat the same command with --request-id {id}"),
+            format!("fix the cause, and {}", repeat_advice(id)),
         )
     }
 }
@@ -198,17 +198,29 @@ fn consent_advice(failure: &Failure) -> String {
 
 fn unknown_outcome_advice(error: &Error) -> String {
     match error.request_id() {
+        Some(id) if matches!(error, Error::Expired { .. }) && id.client.is_keyed() => {
+            format!(
+                "read the objects, or run `understudy request {id}`. Nothing runs under this key until the servers forget it"
+            )
+        }
         Some(id) if matches!(error, Error::Expired { .. }) => {
             format!(
                 "read the objects, or run `understudy request {id}`. Nothing runs under this id any more"
             )
         }
         Some(id) if error.failure().is_some_and(Failure::ends_retries) => format!(
-            "the last attempt was refused, but an earlier one may have run. Fix the cause, and repeat the same command with \
-             --request-id {id}; it runs at most once"
+            "the last attempt was refused, but an earlier one may have run. Fix the cause, and {}; it runs at most once",
+            repeat_advice(id)
         ),
-        Some(id) => format!("repeat the same command with --request-id {id}; it runs at most once"),
+        Some(id) => format!("{}; it runs at most once", repeat_advice(id)),
         None => "check whether it happened before you repeat it".to_string(),
+    }
+}
+
+fn repeat_advice(id: RequestId) -> String {
+    match id.client.is_keyed() {
+        true => "repeat the same command with the same idempotency key".to_string(),
+        false => format!("repeat the same command with --request-id {id}"),
     }
 }
 

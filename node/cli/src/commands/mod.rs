@@ -3,6 +3,7 @@
 //! Client commands use `understudy-client` and none of the servers' internals. Each command ends with a status from
 //! `exit`, prints its result to standard output, and prints everything else to standard error.
 
+mod add;
 mod advise;
 mod agent;
 mod backup;
@@ -19,6 +20,7 @@ mod cluster_verify;
 mod completion;
 mod config;
 mod conflicts;
+mod conflicts_all;
 mod consent;
 mod delete;
 mod demo;
@@ -109,6 +111,8 @@ enum Verb {
     Get(get::Args),
     /// Remove one object, or one component of it
     Delete(delete::Args),
+    /// Add to a counter
+    Add(add::Args),
     /// List objects in key order
     Scan(scan::Args),
     /// Run several operations as one, all or nothing, from JSON lines
@@ -231,6 +235,7 @@ async fn run(verb: Verb) -> CommandResult {
         Verb::Put(args) => put::run(args).await,
         Verb::Get(args) => get::run(args).await,
         Verb::Delete(args) => delete::run(args).await,
+        Verb::Add(args) => add::run(args).await,
         Verb::Scan(args) => scan::run(args).await,
         Verb::Txn(args) => txn::run(args).await,
         Verb::Watch(args) => watch::run(args).await,

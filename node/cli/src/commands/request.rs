@@ -5,6 +5,7 @@ use super::consent::{report_declined, report_pending};
 use super::exit::{CommandError, CommandResult, Exit};
 use super::output::{Rows, note};
 use super::show::outcome_text;
+use super::write::id_of_key;
 use understudy_client::object::pair;
 use understudy_client::proto::failure::Reason;
 use understudy_client::{Error, Explained, RequestId};
@@ -18,7 +19,11 @@ use understudy_wire::json::{explained_json, location_text};
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The request's id, CLIENT:SEQ
-    request_id: RequestId,
+    #[arg(required_unless_present = "idempotency_key")]
+    request_id: Option<RequestId>,
+    /// Look up the write with this idempotency key. The servers know a key, and refuse it after status 3, only for a limited time
+    #[arg(long, value_name = "KEY", value_parser = id_of_key, conflicts_with = "request_id")]
+    idempotency_key: Option<RequestId>,
     /// Ask only this shard of the namespace (index)
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
@@ -33,11 +38,13 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> CommandResult {
+    let id = args.request_id.or(args.idempotency_key);
+    let id = id.expect("clap requires a request id or an idempotency key");
     let context = args.client.connect().await?;
     if args.cancel {
-        cancel(&context, args.request_id).await?;
+        cancel(&context, id).await?;
     }
-    let mut lookup = context.namespace().outcome(args.request_id);
+    let mut lookup = context.namespace().outcome(id);
     if let Some(index) = args.shard {
         lookup = lookup.shard(index);
     }
@@ -48,7 +55,7 @@ pub async fn run(args: Args) -> CommandResult {
         .explain()
         .await
         .map_err(|error| CommandError::of("asking for the request", &error))?;
-    let document = explained_json(args.request_id, &explained);
+    let document = explained_json(id, &explained);
     context.output.print(&document, || rows(&explained))?;
     let Explained {
         traces,

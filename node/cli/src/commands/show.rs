@@ -163,6 +163,12 @@ fn condition_json(condition: &v1::Precondition) -> Value {
         Some(Kind::Component(held)) => json!({
             "if": "value", "key": key, "name": to_json(&held.name), "value": wire_value_json(held.value.as_ref())
         }),
+        Some(Kind::AtLeast(counter)) => json!({
+            "if": "at_least", "key": key, "name": to_json(&counter.name), "bound": counter.bound
+        }),
+        Some(Kind::AtMost(counter)) => json!({
+            "if": "at_most", "key": key, "name": to_json(&counter.name), "bound": counter.bound
+        }),
         None => Value::Null,
     }
 }

@@ -11,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 use std::time::Duration;
 use understudy_client::{Error, LogPosition, Outcome, RequestId, Write, Written};
+use understudy_proto::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use understudy_runtime::traces::{Kind, TraceContext, Value};
 
 /// How long a command waits for the receiver of its trace.
@@ -19,13 +20,34 @@ const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The flags of every write.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Write")]
-pub struct WriteFlags {
+pub struct BaseWriteFlags {
     /// Use this request id. However often you repeat the command with the same id, it runs at most once
     #[arg(long, value_name = "CLIENT:SEQ")]
     pub request_id: Option<RequestId>,
     /// Wait until this many secondaries have the write on disk, too
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     pub copies: u32,
+}
+
+/// The flags of a write that is one request, and has the same content whenever the command is repeated.
+#[derive(Clone, Debug, Default, Args)]
+#[command(next_help_heading = "Write")]
+pub struct WriteFlags {
+    /// Use this key of 1 to 255 bytes in place of a request id. A repeated command gets the first result, for 24 hours by default
+    #[arg(long, value_name = "KEY", value_parser = id_of_key, conflicts_with = "request_id")]
+    idempotency_key: Option<RequestId>,
+    #[command(flatten)]
+    base: BaseWriteFlags,
+}
+
+/// Parses an idempotency key into its request id.
+pub fn id_of_key(key: &str) -> Result<RequestId, String> {
+    match key.len() {
+        1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(RequestId::from_idempotency_key(key.as_bytes())),
+        length => Err(format!(
+            "an idempotency key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {length}"
+        )),
+    }
 }
 
 /// The conditions under which a write runs.
@@ -47,6 +69,25 @@ pub struct ConditionFlags {
 }
 
 impl WriteFlags {
+    /// Returns the id that the user chose, directly or by an idempotency key.
+    pub fn request_id(&self) -> Option<RequestId> {
+        self.idempotency_key.or(self.base.request_id)
+    }
+
+    pub fn copies(&self) -> u32 {
+        self.base.copies
+    }
+
+    pub fn apply(&self, write: Write) -> Write {
+        let flags = BaseWriteFlags {
+            request_id: self.request_id(),
+            copies: self.copies(),
+        };
+        flags.apply(write)
+    }
+}
+
+impl BaseWriteFlags {
     pub fn apply(&self, write: Write) -> Write {
         let write = write.copies(self.copies);
         match self.request_id {

@@ -87,6 +87,30 @@ fn names<const N: usize>(names: [&'static str; N]) -> BTreeSet<&'static str> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
+async fn a_bounded_addition_runs_once_under_its_idempotency_key() {
+    let world = World::start(1).await;
+    world.json(0, &["add", "stock", "3", "--if-at-least", "-1"]);
+    let sell = |status, key| {
+        let flags = ["--if-at-least", "2", "--idempotency-key", key];
+        world.json(status, &[&["add", "stock", "-2"][..], &flags].concat())
+    };
+    for is_duplicate in [false, true] {
+        let sold = sell(0, "order 1");
+        assert_eq!(sold["results"], json!([{ "counter": 1 }]));
+        assert_eq!(sold["duplicate"], json!(is_duplicate));
+    }
+    assert_eq!(sell(4, "order 2")["outcome"], json!("condition_failed"));
+    world.json(4, &["add", "stock", "1", "--if-at-most", "0"]);
+    world.json(0, &["request", "--idempotency-key", "order 1"]);
+    let reused = world.ask(&["put", "stock", "x", "--idempotency-key", "order 1"]);
+    assert_eq!(reused.status, 2, "{}", reused.stderr);
+    let log = world.ask(&["log", "--key", "stock", "-o", "json"]).lines();
+    let bound = json!([{ "if": "at_least", "key": "stock", "name": "", "bound": -1 }]);
+    assert!(log.iter().any(|it| it["conditions"] == bound), "{log:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; `make live` runs it"]
 async fn objects_are_written_read_and_followed() {
     let world = World::start(3).await;
 

@@ -221,6 +221,38 @@ async fn undone_resolution_cannot_be_applied_beside_its_conflict() {
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn all_conflicts_with_a_prefix_are_taken_in_log_order() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Hold)]).await;
+    let orders = client.namespace("orders");
+
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    // The list is sorted by request id, so it has the second write first.
+    let session = client.new_session();
+    let (low, high) = (session.next_request_id(), session.next_request_id());
+    for (id, value) in [(high, "first"), (low, "second")] {
+        orders.put("cart/a", value).request_id(id).await.unwrap();
+    }
+    orders.put("stock", "cut off").await.unwrap();
+    fail_over(&mut cluster, &client, &primary, &other).await;
+    until_conflicts(&cluster, 3).await;
+
+    let resolve = |flags: &[&str]| {
+        let ended = run(&cluster, &[&["resolve", "--all"], flags].concat());
+        assert_eq!(ended.status, 0, "{}", ended.stderr);
+        ended.document["resolved"].clone()
+    };
+    assert_eq!(resolve(&["--take", "--prefix", "cart/"]), json!(2));
+    let cart = orders.get("cart/a").await.unwrap().unwrap();
+    assert_eq!(cart.value().unwrap(), "second");
+    assert_eq!(resolve(&["--keep"]), json!(1));
+    assert_eq!(resolve(&["--keep"]), json!(0));
+    assert!(orders.get("stock").await.unwrap().is_none());
+    assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
 /// Kills the secondary once it has caught up. Returns the names of the primary and the secondary.
 async fn kill_secondary(cluster: &mut LocalCluster, client: &Client) -> (String, String) {
     serving::until_healthy(client, NODES, TIMEOUT).await;

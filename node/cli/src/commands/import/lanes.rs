@@ -1,8 +1,8 @@
 //! Sends an import's entries concurrently over *lanes*. A lane is a task that sends one entry at a time. A key always
 //! uses the same lane, so its entries keep their order.
 
-use super::Tally;
 use super::entries::{BudgetedEntry, Entry};
+use super::{LineError, Tally};
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
@@ -30,7 +30,7 @@ pub async fn load<S, F>(
     tally: &mut Tally,
 ) where
     S: Fn(Job) -> F + Clone + Send + 'static,
-    F: Future<Output = Result<bool, CommandError>> + Send,
+    F: Future<Output = Result<bool, LineError>> + Send,
 {
     let (results_tx, mut results) = mpsc::channel(RESULTS_MAX);
     let (to_lanes, lanes) = lanes(options.parallel, &send, &results_tx);
@@ -81,7 +81,7 @@ pub struct Job {
 #[derive(Debug)]
 pub struct EntryResult {
     pub line: u64,
-    pub result: Result<bool, CommandError>,
+    pub result: Result<bool, LineError>,
 }
 
 type ToLanes = Vec<mpsc::Sender<(Job, OwnedSemaphorePermit)>>;
@@ -94,7 +94,7 @@ fn lanes<S, F>(
 ) -> (ToLanes, Vec<tokio::task::JoinHandle<()>>)
 where
     S: Fn(Job) -> F + Clone + Send + 'static,
-    F: Future<Output = Result<bool, CommandError>> + Send,
+    F: Future<Output = Result<bool, LineError>> + Send,
 {
     let lane = |_| {
         let (sender, mut jobs) = mpsc::channel::<(Job, OwnedSemaphorePermit)>(LANE_MAX);
@@ -140,7 +140,7 @@ fn job(first: Option<RequestId>, entry: Entry) -> Result<Job, EntryResult> {
         let what = format!("line {line}: {why}");
         EntryResult {
             line,
-            result: Err(CommandError::new(Exit::Failed, what, "", "")),
+            result: Err(CommandError::new(Exit::Failed, what, "", "").into()),
         }
     })?;
     let id = first.map(|first| RequestId {
@@ -226,7 +226,7 @@ mod tests {
         };
         let wrong = job(Some(first), wrong).unwrap_err();
         assert_eq!(
-            wrong.result.unwrap_err().to_string(),
+            wrong.result.unwrap_err().error.to_string(),
             "error: line 5: nonsense"
         );
     }

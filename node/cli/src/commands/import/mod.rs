@@ -66,6 +66,12 @@ const ENTRIES_MAX: usize = 1_024;
 const ENTRIES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
 pub async fn run(args: Args) -> CommandResult {
+    if args.request_id.is_some_and(|id| id.client.is_keyed()) {
+        return Err(CommandError::usage(
+            "the id of an idempotency key names only one request",
+            "take a client id from `understudy session new`",
+        ));
+    }
     let input = open(args.file.as_deref())?;
     let context = args.client.connect().await?;
     // Check the namespace first, so that a missing one is reported once and not for every line.
@@ -92,11 +98,7 @@ pub async fn run(args: Args) -> CommandResult {
     tally.report(&context)
 }
 
-async fn send(
-    namespace: Namespace,
-    window: Arc<SendWindow>,
-    job: Job,
-) -> Result<bool, CommandError> {
+async fn send(namespace: Namespace, window: Arc<SendWindow>, job: Job) -> Result<bool, LineError> {
     let bytes: usize = job.ops.iter().map(Message::encoded_len).sum();
     let write: Write = namespace.transaction().wire(job.ops, []);
     let write = match job.id {
@@ -112,20 +114,36 @@ async fn send(
         Outcome::Applied(_) => Ok(written.duplicate),
         Outcome::ConditionFailed { .. } | Outcome::Failed { .. } => {
             let why = "the operation cannot run on the object as it is";
-            Err(CommandError::new(Exit::Failed, what, why, ""))
+            Err(CommandError::new(Exit::Failed, what, why, "").into())
         }
     }
 }
 
-/// Converts the error of one line. A key outside the caller's grants fails only that line and does not stop the import,
-/// also with `--request-id`. But if an attempt of this import may have run before the refusal, the outcome stays
-/// unknown: loading the line again under a new id could run it twice.
-fn line_error(what: &str, error: &Error) -> CommandError {
-    let mut failed = CommandError::of(what, error);
+/// The error of one line.
+#[derive(Debug)]
+struct LineError {
+    error: CommandError,
+    /// Whether the import starts no further entries.
+    stops: bool,
+}
+
+impl From<CommandError> for LineError {
+    fn from(error: CommandError) -> LineError {
+        let stops = matches!(error.exit, Exit::Unavailable | Exit::Unknown);
+        LineError { error, stops }
+    }
+}
+
+/// Converts the error of one line. A key outside the caller's grants fails only that line and does not stop the import.
+/// With `--request-id` the line's outcome is still unknown, because an earlier import may have run it.
+fn line_error(what: &str, error: &Error) -> LineError {
+    let mut failed = LineError::from(CommandError::of(what, error));
     if let Error::RefusedAfterUnknown { failure, .. } = error
         && failure.reason == Reason::PermissionDenied
     {
-        failed.exit = Exit::Failed;
+        failed.stops = false;
+        failed.error.todo =
+            "fix the cause, and repeat the import with the same --request-id".to_string();
     }
     failed
 }
@@ -138,6 +156,8 @@ struct Tally {
     duplicates: u64,
     failed: u64,
     errors: u64,
+    /// Whether the outcome of some line is unknown.
+    has_unknown: bool,
     /// Set when the import stops starting entries: the first line that did not run or has an unknown outcome, and the
     /// exit status.
     stop: Option<(u64, Exit)>,
@@ -145,7 +165,7 @@ struct Tally {
 
 impl Tally {
     fn record(&mut self, done: EntryResult) {
-        let error = match done.result {
+        let LineError { error, stops } = match done.result {
             Ok(duplicate) => {
                 self.loaded += 1;
                 self.duplicates += u64::from(duplicate);
@@ -154,11 +174,10 @@ impl Tally {
             Err(error) => error,
         };
         self.failed += 1;
-        if matches!(error.exit, Exit::Unavailable | Exit::Unknown) {
+        self.has_unknown |= error.exit == Exit::Unknown;
+        if stops {
             let first = self.stop.map_or(done.line, |(line, _)| line.min(done.line));
-            let unknown = matches!(self.stop, Some((_, Exit::Unknown)));
-            let exit = if unknown { Exit::Unknown } else { error.exit };
-            self.stop = Some((first, exit));
+            self.stop = Some((first, error.exit));
         }
         self.errors += 1;
         if self.errors <= REPORTED_MAX {
@@ -190,6 +209,7 @@ impl Tally {
             rows
         });
         Ok(match (self.stop, self.failed) {
+            _ if self.has_unknown => Exit::Unknown,
             (Some((_, exit)), _) => exit,
             (None, 0) => Exit::Done,
             (None, _) => Exit::Failed,
@@ -211,17 +231,20 @@ mod tests {
             sequence: Sequence(1),
         };
         let denied = || Failure::no(Reason::PermissionDenied, "no grant");
-        let exit = |error: Error| line_error("line 1", &error).exit;
+        let exit = |error: Error| {
+            let failed = line_error("line 1", &error);
+            (failed.error.exit, failed.stops)
+        };
         let after_lost_response = Error::OutcomeUnknown {
             request_id: Some(request_id),
             last: AttemptError::Failure(denied()),
         };
-        assert_eq!(exit(after_lost_response), Exit::Unknown);
+        assert_eq!(exit(after_lost_response), (Exit::Unknown, true));
         let under_callers_id = Error::RefusedAfterUnknown {
             request_id,
             failure: denied(),
         };
-        assert_eq!(exit(under_callers_id), Exit::Failed);
-        assert_eq!(exit(Error::Refused(denied())), Exit::Failed);
+        assert_eq!(exit(under_callers_id), (Exit::Unknown, false));
+        assert_eq!(exit(Error::Refused(denied())), (Exit::Failed, false));
     }
 }

@@ -15,7 +15,7 @@ use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Progress, Rows, note};
 use super::show::written_json;
 use super::subscribers::wait_until_used;
-use super::write::{WriteFlags, exit_of, failed};
+use super::write::{BaseWriteFlags, exit_of, failed};
 use ahead::{REFERENCE_BYTES, REFERENCE_OPS};
 use bytes::Bytes;
 use files::{FileToPublish, Files};
@@ -57,7 +57,7 @@ pub struct Args {
     #[arg(long, value_enum, default_value_t)]
     encoding: Encoding,
     #[command(flatten)]
-    write: WriteFlags,
+    write: BaseWriteFlags,
     #[command(flatten)]
     consent: ConsentFlags,
     #[command(flatten)]
