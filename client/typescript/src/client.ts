@@ -1,0 +1,39 @@
+// The client, which owns the connections and the session that its namespaces share.
+
+import { TIMEOUT_MS_MAX } from "./call.js";
+import { checkOptions, inRange, toBytes } from "./input.js";
+import { Namespace } from "./namespace.js";
+import { type SecurityOptions, Transport } from "./transport.js";
+import { Writer } from "./writer.js";
+
+export interface ClientOptions extends SecurityOptions {
+  /** The time limit of a call with all its attempts. The default is 10,000. */
+  timeoutMs?: number | undefined;
+  /** The time after which a call tries the next endpoint. It doubles after each round with a timeout. The default is 2,000. */
+  attemptTimeoutMs?: number | undefined;
+}
+
+const NAMESPACE_BYTES_MAX = 255;
+
+export class Client {
+  readonly #writer: Writer;
+
+  /** `endpoints` are the public addresses of data nodes, as `host:port`. The client connects at its first call. */
+  constructor(endpoints: readonly string[], options: ClientOptions = {}) {
+    checkOptions(options, ["timeoutMs", "attemptTimeoutMs", "tls", "token", "clusterId"]);
+    this.#writer = new Writer({
+      timeoutMs: inRange("timeoutMs", options.timeoutMs ?? 10_000, 1, TIMEOUT_MS_MAX),
+      attemptTimeoutMs: inRange("attemptTimeoutMs", options.attemptTimeoutMs ?? 2000, 1, TIMEOUT_MS_MAX),
+      transport: Transport.create(endpoints, options),
+    });
+  }
+
+  namespace(name: string): Namespace {
+    return new Namespace(this.#writer, toBytes("namespace", name, 1, NAMESPACE_BYTES_MAX).toString());
+  }
+
+  /** Cancels all calls and streams, and closes the connections. An idle client does not keep the process alive. */
+  close(): void {
+    this.#writer.sender.transport.closeAll();
+  }
+}

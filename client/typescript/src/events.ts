@@ -1,0 +1,71 @@
+// The events of watches and log followers.
+
+import type { CallOptions } from "./call.js";
+import type * as wire from "./generated/understudy/v1/types_pb.js";
+import type { Bytes } from "./input.js";
+import { asBuffer, decodeValue, type Value } from "./object.js";
+import type { Position } from "./position.js";
+
+/** The option `timeoutMs` limits each attempt to reconnect, not the stream. */
+export interface StreamOptions extends CallOptions {
+  /** Reports only keys with this prefix. */
+  prefix?: Bytes | undefined;
+}
+
+export type ComponentChange = { readonly name: Buffer } & (
+  | { readonly kind: "set"; readonly old: Value | undefined; readonly value: Value }
+  | { readonly kind: "remove"; readonly old: Value | undefined }
+  | { readonly kind: "add"; readonly delta: bigint }
+  | { readonly kind: "append"; readonly offset: bigint; readonly data: Buffer }
+);
+
+/** An object whose last component is removed is absent. */
+export interface ObjectChange {
+  readonly key: Buffer;
+  readonly components: readonly ComponentChange[];
+}
+
+interface Resumable {
+  /** An opaque string from which a later stream continues after this event. */
+  readonly cursor: string;
+}
+
+/** One write has changed these objects. */
+export interface ChangeEvent extends Resumable {
+  readonly kind: "change";
+  readonly shard: number;
+  readonly position: Position;
+  readonly changes: readonly ObjectChange[];
+}
+
+/** Changes of this shard are missing. The application has to scan the shard again. */
+export interface GapEvent extends Resumable {
+  readonly kind: "gap";
+  readonly shard: number;
+}
+
+/** A failover has cut off this shard's changes after the position `after`. The application has to undo them. */
+export interface UndoEvent extends Resumable {
+  readonly kind: "undo";
+  readonly shard: number;
+  readonly after: Position;
+}
+
+/** The cursor has advanced without a matching change. */
+export interface ProgressEvent extends Resumable {
+  readonly kind: "progress";
+}
+
+/** Converts the changes of keys with the prefix. Objects that the request only read or tested are left out. */
+export function decodeChanges(changes: wire.ObjectChange[], prefix: Buffer): ObjectChange[] {
+  return changes
+    .filter(({ key, components }) => components.length > 0 && prefix.equals(key.subarray(0, prefix.length)))
+    .map(({ key, components }) => ({ key: asBuffer(key), components: components.map(decodeComponentChange) }));
+}
+
+function decodeComponentChange(change: wire.ComponentChange): ComponentChange {
+  const [name, old, value] = [asBuffer(change.name), decodeValue(change.old), decodeValue(change.new)];
+  if (change.added !== undefined) return { kind: "add", name, delta: change.added };
+  if (change.appendedAt !== undefined && typeof value === "object") return { kind: "append", name, offset: change.appendedAt, data: value };
+  return value === undefined ? { kind: "remove", name, old } : { kind: "set", name, old, value };
+}

@@ -1,0 +1,120 @@
+// The methods with which applications use one namespace.
+
+import { Call, type CallOptions, type WriteOptions } from "./call.js";
+import { NotApplied } from "./errors.js";
+import type { StreamOptions } from "./events.js";
+import { follow, type FollowEvent } from "./follow.js";
+import { type Bytes, type Integer, invalid, toKey, tooLarge } from "./input.js";
+import type { StoredObject } from "./object.js";
+import { Reader, type ScanOptions } from "./reads.js";
+import type { Source } from "./reconnect.js";
+import { type ComponentOptions, Transaction } from "./transaction.js";
+import { watch, type WatchEvent } from "./watch.js";
+import type { Writer } from "./writer.js";
+import type { Written } from "./written.js";
+
+/** Computes an object's new plain value from its current state. The result `null` deletes the object. */
+export type Updater = (current: StoredObject | undefined) => Bytes | null | Promise<Bytes | null>;
+
+const GET_MANY_KEYS_MAX = 100_000;
+
+export class Namespace {
+  readonly name: string;
+  readonly #writer: Writer;
+  readonly #reader: Reader;
+
+  /** @internal */
+  constructor(writer: Writer, name: string) {
+    this.name = name;
+    this.#writer = writer;
+    this.#reader = new Reader(writer.sender, name);
+  }
+
+  /** Returns the object, or `undefined` if it is absent. The read is linearizable. */
+  async get(key: Bytes, options: CallOptions = {}): Promise<StoredObject | undefined> {
+    const [object] = await this.#reader.read([toKey(key)], this.#call(options));
+    return object;
+  }
+
+  /** Returns the objects in the order of the keys, with one read for each shard. The result is not a snapshot. */
+  async getMany(keys: readonly Bytes[], options: CallOptions = {}): Promise<(StoredObject | undefined)[]> {
+    const call = this.#call(options);
+    if (!(keys instanceof Array)) throw invalid("keys", "must be an array");
+    if (keys.length > GET_MANY_KEYS_MAX) throw tooLarge("keys", GET_MANY_KEYS_MAX, "elements");
+    return keys.length === 0 ? [] : this.#reader.readMany(Array.from(keys, toKey), call);
+  }
+
+  /** Replaces the object, with all its components, by one plain value. */
+  async put(key: Bytes, value: Bytes, options: WriteOptions = {}): Promise<Written> {
+    return this.transaction().put(key, value).commit(options);
+  }
+
+  /** Deletes the object, and returns whether it existed. */
+  async delete(key: Bytes, options: WriteOptions = {}): Promise<boolean> {
+    const call = this.#call(options, "idempotencyKey");
+    return this.transaction().delete(key).send(call, options.idempotencyKey, ({ results }) => results[0] as boolean);
+  }
+
+  /** Adds to a counter, and returns its new value. An absent counter counts as 0. */
+  async add(key: Bytes, delta: Integer, options: WriteOptions & ComponentOptions = {}): Promise<bigint> {
+    const call = this.#call(options, "idempotencyKey", "name");
+    const transaction = this.transaction().add(key, delta, { name: options.name });
+    return transaction.send(call, options.idempotencyKey, ({ results }) => results[0] as bigint);
+  }
+
+  transaction(): Transaction {
+    return new Transaction(this.#writer, this.name);
+  }
+
+  /**
+   * Reads the object, calls `updater`, and writes the result if the object is still unchanged. Otherwise the method starts
+   * again, so `updater` may run several times. An idempotency key is refused, because each round has other content.
+   */
+  async update(key: Bytes, updater: Updater, options: CallOptions = {}): Promise<Written> {
+    if (typeof updater !== "function") throw invalid("updater", "must be a function");
+    return this.#update(toKey(key), updater, this.#call(options), 0);
+  }
+
+  /** Yields objects in the order of their keys. The scan reads page by page, and is not a snapshot. */
+  scan(options: ScanOptions = {}): AsyncGenerator<StoredObject, void> {
+    return this.#reader.scan(options);
+  }
+
+  /** Yields the changes after `cursor`, or else future changes. The watch begins when its first event is requested. */
+  watch(cursor?: string, options: StreamOptions = {}): AsyncGenerator<WatchEvent, void> {
+    return this.#stream(options, (source) => watch(source, cursor));
+  }
+
+  /** Yields every change in the logs of all shards, after `cursor` or else from the beginning. */
+  follow(cursor?: string, options: StreamOptions = {}): AsyncGenerator<FollowEvent, void> {
+    return this.#stream(options, (source) => follow(source, cursor));
+  }
+
+  #call(options: CallOptions, ...otherOptions: string[]): Call {
+    return new Call(this.#writer.sender.timeoutMs, options, otherOptions);
+  }
+
+  async #update(key: Buffer, updater: Updater, call: Call, round: number): Promise<Written> {
+    const [current] = await this.#reader.read([key], call);
+    const transaction = current ? this.transaction().ifPosition(key, current.position) : this.transaction().ifAbsent(key);
+    const value = await updater(current);
+    if (value === null) transaction.delete(key);
+    else transaction.set(key, "", value);
+    // The next round is part of `finish`, so that `OutcomeUnknown.retry` also continues after a failed condition.
+    return transaction.send(call, undefined, async (written, call) => {
+      if (written.applied) return written;
+      await call.backOff(round);
+      if (!call.canRetry()) throw new NotApplied({ reason: "CONTENDED", message: "other writers kept changing the object until the deadline" });
+      return this.#update(key, updater, call, round + 1);
+    });
+  }
+
+  async *#stream<T>(options: StreamOptions, run: (source: Source) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
+    const transport = this.#writer.sender.transport.dedicated();
+    try {
+      yield* run({ sender: { ...this.#writer.sender, transport }, namespace: this.name, options });
+    } finally {
+      transport.close();
+    }
+  }
+}

@@ -1,0 +1,47 @@
+// Objects as reads return them.
+
+import type * as wire from "./generated/understudy/v1/types_pb.js";
+import { type Bytes, toName } from "./input.js";
+import { type Position, toPosition } from "./position.js";
+
+/** The value of a component: bytes, or a counter. */
+export type Value = Buffer | bigint;
+
+export interface Component {
+  readonly name: Buffer;
+  readonly value: Value;
+}
+
+export class StoredObject {
+  constructor(
+    readonly key: Buffer,
+    /** The log position of the object's last write, for `ifPosition`. */
+    readonly position: Position,
+    /** The components, in the order of their names. */
+    readonly components: readonly Component[],
+  ) {}
+
+  /** The plain value, which is the component with the empty name. */
+  get value(): Value | undefined {
+    return this.component("");
+  }
+
+  component(name: Bytes): Value | undefined {
+    const wanted = toName(name);
+    return this.components.find((component) => component.name.equals(wanted))?.value;
+  }
+}
+
+/** Returns a view of the same memory. */
+export function asBuffer(bytes: Uint8Array): Buffer {
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
+}
+
+export function decodeValue(value: wire.Value | undefined): Value | undefined {
+  return value?.kind.case === "data" ? asBuffer(value.kind.value) : value?.kind.value;
+}
+
+export function decodeObject(object: wire.Object$): StoredObject {
+  const components = object.components.map(({ name, value }) => ({ name: asBuffer(name), value: decodeValue(value) ?? Buffer.alloc(0) }));
+  return new StoredObject(asBuffer(object.key), toPosition(object.pair), components);
+}

@@ -1,0 +1,138 @@
+// Reads and scans the objects of a namespace, at the primaries.
+
+import { Call, type CallOptions } from "./call.js";
+import { NotApplied } from "./errors.js";
+import { Naming } from "./generated/understudy/v1/naming_pb.js";
+import { Objects } from "./generated/understudy/v1/objects_pb.js";
+import { type Bytes, inRange, toKeyBound } from "./input.js";
+import { decodeObject, type StoredObject } from "./object.js";
+import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
+import { shardIndex } from "./shards.js";
+
+/** The option `timeoutMs` applies to each page. */
+export interface ScanOptions extends CallOptions {
+  prefix?: Bytes | undefined;
+  /** The first key, inclusive. */
+  start?: Bytes | undefined;
+  /** The key at which the scan ends, exclusive. */
+  end?: Bytes | undefined;
+  /** The index of the only shard to scan. */
+  shard?: number | undefined;
+  /** Returns the objects without their components. */
+  keysOnly?: boolean | undefined;
+  /** The maximum number of objects in one response, up to 10,000. The default is 1,000. */
+  pageSize?: number | undefined;
+}
+
+/** The properties of a namespace that change only if it is deleted and created again. */
+export interface Layout {
+  readonly namespaceId: bigint;
+  readonly shardCount: number;
+}
+
+const SHARDS_MAX = 4096;
+const KEYS_PER_READ_MAX = 1000;
+const PAGE_SIZE_MAX = 10_000;
+const CONCURRENT_READS_MAX = 16;
+
+export async function readLayout(sender: Sender, namespace: string, call: Call): Promise<Layout> {
+  const { namespaceId, shardCount } = await retryRead(sender, call, (attempt) => sender.transport.unary(Naming.method.route, { namespace }, attempt));
+  return { namespaceId, shardCount: inRange("the server's shard count", shardCount, 1, SHARDS_MAX) };
+}
+
+export class Reader {
+  #layout: Layout | undefined;
+
+  constructor(
+    private readonly sender: Sender,
+    private readonly namespace: string,
+  ) {}
+
+  /** Reads keys of one shard. */
+  async read(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    const { sender, namespace } = this;
+    try {
+      const { objects } = await retryRead(sender, call, (attempt) =>
+        sender.transport.unary(Objects.method.read, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt),
+      );
+      return objects.map(({ object }) => object && decodeObject(object));
+    } catch (error) {
+      if (keys.length < 2 || !hasReason(error, "TOO_LARGE")) throw error;
+      // The objects do not fit into one response.
+      const half = keys.length >> 1;
+      return [...(await this.read(keys.slice(0, half), call)), ...(await this.read(keys.slice(half), call))];
+    }
+  }
+
+  /** Reads keys of any shards. */
+  async readMany(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[]> {
+    if (this.#layout) {
+      try {
+        return await this.#readByShard(keys, this.#layout, call);
+      } catch (error) {
+        // The namespace may have been created again with another number of shards.
+        if (!hasReason(error, "CROSS_SHARD")) throw error;
+      }
+    }
+    this.#layout = await readLayout(this.sender, this.namespace, call);
+    return this.#readByShard(keys, this.#layout, call);
+  }
+
+  async *scan(options: ScanOptions): AsyncGenerator<StoredObject, void> {
+    const { sender, namespace } = this;
+    const newCall = () => new Call(sender.timeoutMs, options, ["prefix", "start", "end", "shard", "keysOnly", "pageSize"]);
+    let call = newCall();
+    const range = {
+      namespace,
+      prefix: toKeyBound("prefix", options.prefix),
+      start: toKeyBound("start", options.start),
+      end: toKeyBound("end", options.end),
+      shard: options.shard === undefined ? undefined : inRange("shard", options.shard, 0, SHARDS_MAX - 1),
+      keysOnly: Boolean(options.keysOnly),
+      limit: inRange("pageSize", options.pageSize ?? 1000, 1, PAGE_SIZE_MAX),
+    };
+    for (let pageToken: Uint8Array = new Uint8Array(); ; call = newCall()) {
+      const page = await retryRead(sender, call, (attempt) =>
+        sender.transport.unary(Objects.method.scan, { ...range, pageToken, deadlineMs: serverDeadlineMs(attempt) }, attempt),
+      );
+      yield* page.objects.map(decodeObject);
+      if (page.pageToken.length === 0) return;
+      pageToken = page.pageToken;
+    }
+  }
+
+  async #readByShard(keys: Buffer[], { shardCount }: Layout, call: Call): Promise<(StoredObject | undefined)[]> {
+    type Batch = { key: Buffer; index: number }[];
+    const batches: Batch[] = [];
+    const newest = new Map<number, Batch>();
+    keys.forEach((key, index) => {
+      const shard = shardIndex(key, shardCount);
+      let batch = newest.get(shard);
+      if (!batch || batch.length === KEYS_PER_READ_MAX) {
+        batch = [];
+        batches.push(batch);
+        newest.set(shard, batch);
+      }
+      batch.push({ key, index });
+    });
+
+    const found = new Array<StoredObject | undefined>(keys.length);
+    const work = async () => {
+      try {
+        for (let batch = batches.pop(); batch; batch = batches.pop()) {
+          const objects = await this.read(batch.map(({ key }) => key), call);
+          batch.forEach(({ index }, offset) => (found[index] = objects[offset]));
+        }
+      } finally {
+        // After an error, the other workers start no further reads.
+        batches.length = 0;
+      }
+    };
+    await Promise.all(Array.from({ length: Math.min(CONCURRENT_READS_MAX, batches.length) }, work));
+    return found;
+  }
+}
+
+function hasReason(error: unknown, reason: string): boolean {
+  return error instanceof NotApplied && error.reason === reason;
+}

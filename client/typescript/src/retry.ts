@@ -1,0 +1,64 @@
+// Repeats the attempts of a request over the endpoints, and tracks whether any attempt may have run.
+
+import type { Call } from "./call.js";
+import { NotApplied } from "./errors.js";
+import { Failure } from "./failure.js";
+import type { Attempt, Transport } from "./transport.js";
+
+/** The connections and the timeouts with which a client sends its requests. */
+export interface Sender {
+  readonly transport: Transport;
+  readonly timeoutMs: number;
+  readonly attemptTimeoutMs: number;
+}
+
+export type Ending<T> = { response: T; failure?: undefined } | { failure: Failure; mayHaveRun: boolean };
+
+/** Sends attempts until one succeeds, a failure is final, or the deadline is near. */
+export async function retry<T>(sender: Sender, call: Call, send: (attempt: Attempt) => Promise<T>): Promise<Ending<T>> {
+  let addresses = sender.transport.addresses();
+  let attemptTimeoutMs = sender.attemptTimeoutMs;
+  let mayHaveRun = false;
+  let last: Failure | undefined;
+  for (let round = 0; ; round++) {
+    let timedOut = false;
+    for (const address of addresses) {
+      const remainingMs = Math.floor(call.remainingMs());
+      if (remainingMs < 1 || (last && !call.canRetry())) {
+        const failure = sender.transport.cancellation(call.signal, "no") ?? last;
+        return { failure: failure ?? Failure.local("DEADLINE_PASSED", "no time was left for an attempt", "no"), mayHaveRun };
+      }
+      try {
+        return { response: await send({ address, timeoutMs: Math.min(attemptTimeoutMs, remainingMs), signal: call.signal }) };
+      } catch (failure) {
+        if (!(failure instanceof Failure)) throw failure;
+        mayHaveRun ||= failure.mayHaveRun;
+        timedOut ||= failure.timedOut;
+        if (failure.reason === "UNIMPLEMENTED" && addresses.length > 1) {
+          // The endpoint is probably a manager, so the call continues with the other endpoints.
+          addresses = addresses.filter((other) => other !== address);
+        } else if (failure.isRetryable) {
+          last = failure;
+        } else {
+          return { failure, mayHaveRun };
+        }
+        sender.transport.avoid(address);
+      }
+    }
+    // A large message on a slow link would never fit into a constant timeout.
+    if (timedOut) attemptTimeoutMs *= 2;
+    await call.backOff(round);
+  }
+}
+
+/** Retries a request that changes nothing. */
+export async function retryRead<T>(sender: Sender, call: Call, send: (attempt: Attempt) => Promise<T>): Promise<T> {
+  const ending = await retry(sender, call, send);
+  if (ending.failure) throw new NotApplied(ending.failure);
+  return ending.response;
+}
+
+/** Returns the server's time limit. It is shorter than the attempt's, so that the server's reason arrives in time. */
+export function serverDeadlineMs(attempt: Attempt): number {
+  return Math.ceil(attempt.timeoutMs * 0.9);
+}

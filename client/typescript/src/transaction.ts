@@ -1,0 +1,140 @@
+// Builds the conditions and operations of one atomic write.
+
+import { create, type MessageInitShape } from "@bufbuild/protobuf";
+import { Call, type WriteOptions } from "./call.js";
+import { type Op, OpSchema, type Precondition, PreconditionSchema } from "./generated/understudy/v1/types_pb.js";
+import { type Bytes, checkOptions, type Integer, invalid, toInt64, toKey, toName, tooLarge, toValue } from "./input.js";
+import { isPosition, type Position, toPosition } from "./position.js";
+import type { Finish, Writer } from "./writer.js";
+import type { Written } from "./written.js";
+
+export interface ComponentOptions {
+  /** The name of the component. The default is the object's plain value. */
+  name?: Bytes | undefined;
+}
+
+const ITEMS_MAX = 1000;
+const REQUEST_BYTES_MAX = 4 * 1024 * 1024;
+
+/** All keys of a transaction must be in one shard. Keys with the same tag in braces are, such as `{7}cart` and `{7}order`. */
+export class Transaction {
+  readonly #writer: Writer;
+  readonly #namespace: string;
+  readonly #ops: Op[] = [];
+  readonly #preconditions: Precondition[] = [];
+  #bytes = 0;
+
+  /** @internal */
+  constructor(writer: Writer, namespace: string) {
+    this.#writer = writer;
+    this.#namespace = namespace;
+  }
+
+  ifAbsent(key: Bytes): this {
+    return this.#condition(key, { case: "absent", value: true });
+  }
+
+  ifPresent(key: Bytes): this {
+    return this.#condition(key, { case: "absent", value: false });
+  }
+
+  /** Requires that the object's last write has this position. */
+  ifPosition(key: Bytes, position: Position): this {
+    if (!isPosition(position)) throw invalid("position", "must have an epoch and a version, both unsigned 64-bit bigints");
+    return this.#condition(key, { case: "pair", value: toPosition(position) });
+  }
+
+  /** Requires that the component has these bytes, or is a counter with this value. */
+  ifEquals(key: Bytes, value: Bytes | Integer, options: ComponentOptions = {}): this {
+    const kind =
+      typeof value === "bigint" || typeof value === "number"
+        ? { case: "counter" as const, value: toInt64("value", value) }
+        : { case: "data" as const, value: this.#count(toValue(value)) };
+    return this.#condition(key, { case: "component", value: { name: this.#name(options), value: { kind } } });
+  }
+
+  /** Requires that the counter is `bound` or more. An absent counter counts as 0. */
+  ifAtLeast(key: Bytes, bound: Integer, options: ComponentOptions = {}): this {
+    return this.#condition(key, { case: "atLeast", value: { name: this.#name(options), bound: toInt64("bound", bound) } });
+  }
+
+  /** Requires that the counter is `bound` or less. An absent counter counts as 0. */
+  ifAtMost(key: Bytes, bound: Integer, options: ComponentOptions = {}): this {
+    return this.#condition(key, { case: "atMost", value: { name: this.#name(options), bound: toInt64("bound", bound) } });
+  }
+
+  /** Replaces the object, with all its components, by one plain value. */
+  put(key: Bytes, value: Bytes): this {
+    return this.#operation({ case: "put", value: { key: this.#key(key), value: this.#count(toValue(value)) } });
+  }
+
+  delete(key: Bytes): this {
+    return this.#operation({ case: "delete", value: { key: this.#key(key) } });
+  }
+
+  /** Sets one component, and keeps the others. */
+  set(key: Bytes, name: Bytes, value: Bytes): this {
+    return this.#operation({ case: "setComponent", value: { key: this.#key(key), name: this.#name({ name }), value: this.#count(toValue(value)) } });
+  }
+
+  /** Removes one component. */
+  remove(key: Bytes, name: Bytes): this {
+    return this.#operation({ case: "removeComponent", value: { key: this.#key(key), name: this.#name({ name }) } });
+  }
+
+  add(key: Bytes, delta: Integer, options: ComponentOptions = {}): this {
+    return this.#operation({ case: "add", value: { key: this.#key(key), name: this.#name(options), delta: toInt64("delta", delta) } });
+  }
+
+  append(key: Bytes, data: Bytes, options: ComponentOptions = {}): this {
+    return this.#operation({ case: "append", value: { key: this.#key(key), name: this.#name(options), data: this.#count(toValue(data)) } });
+  }
+
+  /** Reads the object as the earlier operations have left it. */
+  get(key: Bytes): this {
+    return this.#operation({ case: "get", value: { key: this.#key(key) } });
+  }
+
+  /** Runs the transaction. A condition that does not hold is not an error: `applied` is then false. */
+  async commit(options: WriteOptions = {}): Promise<Written> {
+    const call = new Call(this.#writer.sender.timeoutMs, options, ["idempotencyKey"]);
+    return this.send(call, options.idempotencyKey, (written) => written);
+  }
+
+  /** @internal */
+  send<T>(call: Call, idempotencyKey: Bytes | undefined, finish: Finish<T>): Promise<T> {
+    if (this.#bytes > REQUEST_BYTES_MAX) throw tooLarge("transaction", REQUEST_BYTES_MAX, "bytes");
+    const content = { namespace: this.#namespace, ops: [...this.#ops], preconditions: [...this.#preconditions] };
+    return this.#writer.write(content, call, idempotencyKey, finish);
+  }
+
+  #condition(key: Bytes, kind: NonNullable<MessageInitShape<typeof PreconditionSchema>["kind"]>): this {
+    this.#checkCount();
+    this.#preconditions.push(create(PreconditionSchema, { key: this.#key(key), kind }));
+    return this;
+  }
+
+  #operation(kind: NonNullable<MessageInitShape<typeof OpSchema>["kind"]>): this {
+    this.#checkCount();
+    this.#ops.push(create(OpSchema, { kind }));
+    return this;
+  }
+
+  #checkCount(): void {
+    if (this.#ops.length + this.#preconditions.length >= ITEMS_MAX) throw tooLarge("transaction", ITEMS_MAX, "operations and conditions");
+  }
+
+  #key(key: Bytes): Buffer {
+    return this.#count(toKey(key));
+  }
+
+  #name(options: ComponentOptions): Buffer {
+    checkOptions(options, ["name"]);
+    return this.#count(toName(options.name));
+  }
+
+  #count(bytes: Buffer): Buffer {
+    this.#bytes += bytes.length;
+    return bytes;
+  }
+}

@@ -1,0 +1,261 @@
+// The connections to the endpoints. Each method that sends makes exactly one attempt.
+
+import { createSecureContext } from "node:tls";
+import { create, type DescMessage, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
+import * as grpc from "@grpc/grpc-js";
+import { onAbort } from "./abort.js";
+import { Failure } from "./failure.js";
+import { checkOptions, invalid, tooLarge } from "./input.js";
+import { failureOf } from "./status.js";
+
+/** The contents of PEM files. */
+export interface TlsOptions {
+  /** The certificate of the cluster's CA. */
+  ca: string | Uint8Array;
+  /** The client's certificate. A client with a token needs none. */
+  cert?: string | Uint8Array | undefined;
+  /** The private key of `cert`. */
+  key?: string | Uint8Array | undefined;
+}
+
+export interface SecurityOptions {
+  /** Encrypts the connections. */
+  tls?: TlsOptions | undefined;
+  /** An access token, in place of a client certificate. A token requires `tls`. */
+  token?: string | undefined;
+  /** The UUID of the cluster. By default the client pins the cluster of its first successful response. */
+  clusterId?: string | undefined;
+}
+
+/** A gRPC method, as the generated code describes it. */
+export interface Method<I extends DescMessage, O extends DescMessage> {
+  name: string;
+  parent: { typeName: string };
+  input: I;
+  output: O;
+}
+
+/** The destination and the limits of one attempt. */
+export interface Attempt {
+  address: string;
+  timeoutMs: number;
+  signal: AbortSignal | undefined;
+}
+
+const ENDPOINTS_MAX = 1000;
+const CLUSTER_HEADER = "understudy-cluster-id";
+const CHANNEL_OPTIONS: grpc.ChannelOptions = {
+  // A retry inside gRPC would hide an attempt that may have run.
+  "grpc.enable_retries": 0,
+  "grpc.service_config_disable_resolution": 1,
+  "grpc.enable_http_proxy": 0,
+  "grpc.use_local_subchannel_pool": 1,
+  // A log record has up to 16 MiB.
+  "grpc.max_receive_message_length": 20 * 1024 * 1024,
+  "grpc.initial_reconnect_backoff_ms": 100,
+  "grpc.max_reconnect_backoff_ms": 1000,
+  "grpc.keepalive_time_ms": 5000,
+  "grpc.keepalive_timeout_ms": 10_000,
+};
+
+/** The state that a client's transport shares with the transports of its watches and followers. */
+interface Shared {
+  readonly addresses: readonly string[];
+  readonly credentials: grpc.ChannelCredentials;
+  readonly token: string | undefined;
+  readonly open: Set<Transport>;
+  clusterId: string | undefined;
+  preferred: number;
+}
+
+export class Transport {
+  readonly #shared: Shared;
+  readonly #channels = new Map<string, grpc.Client>();
+  readonly #calls = new Set<{ cancel(): void }>();
+
+  private constructor(shared: Shared) {
+    this.#shared = shared;
+    shared.open.add(this);
+  }
+
+  /** Checks the options. Connections open at their first use. */
+  static create(endpoints: readonly string[], { tls, token, clusterId }: SecurityOptions): Transport {
+    if (!(endpoints instanceof Array) || endpoints.length === 0) throw invalid("endpoints", "must be an array of at least one address");
+    if (endpoints.length > ENDPOINTS_MAX) throw tooLarge("endpoints", ENDPOINTS_MAX, "addresses");
+    if (token !== undefined && !tls) throw invalid("token", "requires the option tls");
+    if (token !== undefined && (typeof token !== "string" || !/^\s*[!-~]{1,4096}\s*$/.test(token))) {
+      throw invalid("token", "must be a string of 1 to 4096 printable ASCII characters");
+    }
+    if (clusterId !== undefined && !/^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i.test(clusterId)) throw invalid("clusterId", "must be a UUID");
+    const addresses = [...new Set(endpoints.map((endpoint) => toAddress(endpoint, tls ? "https" : "http")))];
+    const credentials = tls ? tlsCredentials(tls) : grpc.credentials.createInsecure();
+    const preferred = Math.floor(Math.random() * addresses.length);
+    return new Transport({ addresses, credentials, token: token?.trim(), open: new Set(), clusterId, preferred });
+  }
+
+  /** Returns a transport with its own connections, so that a stream with a slow reader cannot stall other calls. */
+  dedicated(): Transport {
+    const transport = new Transport(this.#shared);
+    if (!this.#shared.open.has(this)) transport.close();
+    return transport;
+  }
+
+  /** Returns all addresses, beginning with the preferred one. */
+  addresses(): string[] {
+    const { addresses, preferred } = this.#shared;
+    return [...addresses.slice(preferred), ...addresses.slice(0, preferred)];
+  }
+
+  /** Makes later calls begin at another address. */
+  avoid(address: string): void {
+    const shared = this.#shared;
+    if (shared.addresses[shared.preferred] === address) shared.preferred = (shared.preferred + 1) % shared.addresses.length;
+  }
+
+  unary<I extends DescMessage, O extends DescMessage>(method: Method<I, O>, request: MessageInitShape<I>, attempt: Attempt) {
+    return new Promise<MessageShape<O>>((resolve, reject) => {
+      const channel = this.#channel(attempt);
+      let headers: grpc.Metadata | undefined;
+      const options = { deadline: Date.now() + attempt.timeoutMs };
+      const call = channel.makeUnaryRequest(...codec(method), request, this.#headers(), options, (error, response) => {
+        release();
+        if (response && !error) {
+          this.#pinCluster(headers);
+          resolve(response);
+        } else {
+          reject(error ? this.#failure(attempt, channel, error) : Failure.local("NO_RESPONSE", "the response is empty", "unknown"));
+        }
+      });
+      call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata));
+      const release = this.#track(call, attempt.signal);
+    });
+  }
+
+  /** Yields a stream's messages. The attempt's timeout applies to the first message, and `idleMs` to each later one. */
+  async *stream<I extends DescMessage, O extends DescMessage>(
+    method: Method<I, O>,
+    request: MessageInitShape<I>,
+    attempt: Attempt,
+    idleMs: number | undefined,
+  ): AsyncGenerator<MessageShape<O>, void> {
+    const channel = this.#channel(attempt);
+    const call = channel.makeServerStreamRequest(...codec(method), request, this.#headers());
+    const release = this.#track(call, attempt.signal);
+    let headers: grpc.Metadata | undefined;
+    call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata));
+    // A cancelled call emits an error, which would end the process if the iterator had already removed its listener.
+    call.on("error", () => undefined);
+    const onSilence = () => call.destroy(new Failure("NO_RESPONSE", `${attempt.address}: the stream is silent`, {}, true));
+    let timer: NodeJS.Timeout | undefined = setTimeout(onSilence, attempt.timeoutMs);
+    try {
+      for await (const message of call) {
+        clearTimeout(timer);
+        this.#pinCluster(headers);
+        yield message as MessageShape<O>;
+        timer = idleMs === undefined ? undefined : setTimeout(onSilence, idleMs);
+      }
+    } catch (error) {
+      throw error instanceof Failure ? error : this.#failure(attempt, channel, error as grpc.ServiceError);
+    } finally {
+      clearTimeout(timer);
+      release();
+      call.cancel();
+    }
+  }
+
+  /** Cancels this transport's calls, and closes its connections. */
+  close(): void {
+    this.#shared.open.delete(this);
+    for (const call of this.#calls) call.cancel();
+    for (const channel of this.#channels.values()) channel.close();
+    this.#channels.clear();
+  }
+
+  /** Closes this transport and all dedicated ones. */
+  closeAll(): void {
+    for (const transport of this.#shared.open) transport.close();
+  }
+
+  /** Returns the failure for a call that the caller has ended, by its signal or by closing the client. */
+  cancellation(signal: AbortSignal | undefined, applied: "no" | "unknown"): Failure | undefined {
+    if (signal?.aborted) return Failure.local("CANCELLED", "the call was aborted", applied, signal.reason);
+    return this.#shared.open.has(this) ? undefined : Failure.local("CANCELLED", "the client is closed", applied);
+  }
+
+  #channel({ address, signal }: Attempt): grpc.Client {
+    const cancelled = this.cancellation(signal, "no");
+    if (cancelled) throw cancelled;
+    let channel = this.#channels.get(address);
+    if (!channel) {
+      channel = new grpc.Client(`dns:${address}`, this.#shared.credentials, CHANNEL_OPTIONS);
+      this.#channels.set(address, channel);
+    }
+    return channel;
+  }
+
+  #headers(): grpc.Metadata {
+    const { token, clusterId } = this.#shared;
+    const headers = new grpc.Metadata();
+    if (token !== undefined) headers.set("authorization", `Bearer ${token}`);
+    if (clusterId !== undefined) headers.set(CLUSTER_HEADER, clusterId);
+    return headers;
+  }
+
+  #pinCluster(headers: grpc.Metadata | undefined): void {
+    this.#shared.clusterId ??= headers?.get(CLUSTER_HEADER)[0]?.toString();
+  }
+
+  /** Lets the signal and `close` cancel the call, until the returned function is called. */
+  #track(call: { cancel(): void }, signal: AbortSignal | undefined): () => void {
+    this.#calls.add(call);
+    const stopListening = onAbort(signal, () => call.cancel());
+    return () => {
+      this.#calls.delete(call);
+      stopListening();
+    };
+  }
+
+  #failure({ address, signal }: Attempt, channel: grpc.Client, error: grpc.ServiceError): Failure {
+    // The address leads to another cluster. A new channel resolves the name again.
+    if (error.metadata.get("understudy-mismatch").length > 0 && this.#channels.get(address) === channel) {
+      this.#channels.delete(address);
+      channel.close();
+    }
+    return this.cancellation(signal, "unknown") ?? failureOf(address, error);
+  }
+}
+
+/** Returns the path, the encoder and the decoder of a method. */
+function codec<I extends DescMessage, O extends DescMessage>({ parent, name, input, output }: Method<I, O>) {
+  const encode = (request: MessageInitShape<I>) => {
+    const bytes = toBinary(input, create(input, request));
+    return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
+  };
+  return [`/${parent.typeName}/${name}`, encode, (bytes: Buffer) => fromBinary(output, bytes)] as const;
+}
+
+function toAddress(endpoint: string, expectedScheme: string): string {
+  const [, scheme, host, port] = /^(?:(https?):\/\/)?([\w.-]{1,253}|\[[\da-fA-F:.]{2,45}\]):(\d{1,5})\/?$/.exec(endpoint) ?? [];
+  if (host === undefined || Number(port) < 1 || Number(port) > 65_535) throw invalid("endpoints", `must be host:port, but one is '${endpoint}'`);
+  if (scheme !== undefined && scheme !== expectedScheme) {
+    throw invalid("endpoints", `must use https:// with the option tls and http:// without it, but one is '${endpoint}'`);
+  }
+  return `${host}:${Number(port)}`;
+}
+
+function tlsCredentials(tls: TlsOptions): grpc.ChannelCredentials {
+  checkOptions(tls, ["ca", "cert", "key"]);
+  const pem = (field: string, input: unknown) => {
+    const text = input instanceof Uint8Array ? Buffer.from(input).toString() : input;
+    if (typeof text !== "string" || !text.includes("-----BEGIN ")) throw invalid(field, "must be the contents of a PEM file");
+    return text;
+  };
+  const hasCertificate = tls.cert !== undefined || tls.key !== undefined;
+  const identity = hasCertificate ? { cert: pem("tls.cert", tls.cert), key: pem("tls.key", tls.key) } : {};
+  const ca = pem("tls.ca", tls.ca);
+  try {
+    return grpc.credentials.createFromSecureContext(createSecureContext({ ca, ...identity, minVersion: "TLSv1.3" }));
+  } catch (error) {
+    throw invalid("tls", `is not usable: ${String(error)}`);
+  }
+}

@@ -1,0 +1,98 @@
+// Sends a write under one id until its outcome is known, and chooses between NotApplied and OutcomeUnknown.
+
+import { Call, type CallOptions } from "./call.js";
+import { type ErrorDetails, NotApplied, OutcomeUnknown } from "./errors.js";
+import { Objects } from "./generated/understudy/v1/objects_pb.js";
+import { type Op, Outcome_Status, type Precondition } from "./generated/understudy/v1/types_pb.js";
+import { type Bytes, toBytes } from "./input.js";
+import { retry, type Sender, serverDeadlineMs } from "./retry.js";
+import { type Session, Sessions } from "./sessions.js";
+import { decodeWritten, type Written } from "./written.js";
+
+const IDEMPOTENCY_KEY_BYTES_MAX = 255;
+
+export interface Content {
+  readonly namespace: string;
+  readonly ops: Op[];
+  readonly preconditions: Precondition[];
+}
+
+/** Turns the outcome into the result of the caller's method. `OutcomeUnknown.retry` runs the same function. */
+export type Finish<T> = (written: Written, call: Call) => T | Promise<T>;
+
+type Id = { session: Session; sequence: bigint } | { session?: undefined; idempotencyKey: Uint8Array };
+
+interface Write<T> {
+  readonly content: Content;
+  readonly id: Id;
+  readonly finish: Finish<T>;
+  /** The result of `finish`, which may send further writes and therefore must not run again in a second retry. */
+  result?: Promise<T>;
+}
+
+export class Writer {
+  readonly #sessions = new Sessions();
+
+  constructor(readonly sender: Sender) {}
+
+  write<T>(content: Content, call: Call, key: Bytes | undefined, finish: Finish<T>): Promise<T> {
+    if (key === undefined) return this.#send({ content, id: this.#newId(), finish }, call, "new");
+    const idempotencyKey = toBytes("idempotencyKey", key, 1, IDEMPOTENCY_KEY_BYTES_MAX);
+    // Another process may have sent the same key before.
+    return this.#send({ content, id: { idempotencyKey }, finish }, call, "maybe-sent");
+  }
+
+  #newId(): Id {
+    const session = this.#sessions.current();
+    return { session, sequence: session.begin() };
+  }
+
+  /** `history` describes the id. A "replacement" is new as well, but is not replaced a second time. */
+  async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
+    const { content, id } = write;
+    const ending = await retry(this.sender, call, (attempt) => {
+      const identity = id.session
+        ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
+        : { idempotencyKey: id.idempotencyKey };
+      return this.sender.transport.unary(Objects.method.execute, { ...content, ...identity, deadlineMs: serverDeadlineMs(attempt) }, attempt);
+    });
+
+    if (!ending.failure) {
+      const { response } = ending;
+      if (response.conflict) {
+        throw this.#unknown(write, { reason: "CONFLICT", message: "a failover cut off the write, and an operator has to resolve the conflict" });
+      }
+      if (!response.outcome?.status || !(response.outcome.status in Outcome_Status)) {
+        throw this.#unknown(write, { reason: "UNIMPLEMENTED", message: "this version of the library does not know the write's outcome" });
+      }
+      release(id);
+      return (write.result ??= Promise.resolve(response).then((response) => write.finish(decodeWritten(response), call)));
+    }
+
+    const { failure } = ending;
+    if (failure.endsSession && id.session) this.#sessions.retire(id.session, failure);
+    if ((ending.mayHaveRun || history === "maybe-sent") && !failure.coversAllAttempts) throw this.#unknown(write, failure);
+    release(id);
+    if (failure.endsSession && history === "new") return this.#send({ ...write, id: this.#newId() }, call, "replacement");
+    throw new NotApplied(failure);
+  }
+
+  #unknown<T>(write: Write<T>, details: ErrorDetails): OutcomeUnknown<T> {
+    const resend = async (options: CallOptions = {}) => {
+      if (write.result) return write.result;
+      let call;
+      try {
+        call = new Call(this.sender.timeoutMs, options);
+      } catch (error) {
+        // Invalid options of a retry say nothing about the earlier attempts.
+        throw error instanceof NotApplied ? this.#unknown(write, { reason: error.reason, message: "the retry has invalid options", cause: error }) : error;
+      }
+      return this.#send(write, call, "maybe-sent");
+    };
+    return new OutcomeUnknown(details, resend, () => release(write.id));
+  }
+}
+
+function release(id: Id): void {
+  id.session?.finish(id.sequence);
+}

@@ -1,0 +1,50 @@
+// The outcome of a write, as callers see it.
+
+import { NotApplied } from "./errors.js";
+import type { ExecuteResponse } from "./generated/understudy/v1/objects_pb.js";
+import { type OpResult, Outcome_FailedOp, Outcome_Status } from "./generated/understudy/v1/types_pb.js";
+import { decodeObject, type StoredObject } from "./object.js";
+import { type Position, toPosition } from "./position.js";
+
+/**
+ * The result of one operation. `add` returns the new counter, `append` the new length, and `get` the object or `undefined`.
+ * The other operations return whether the object or component existed.
+ */
+export type Result = boolean | bigint | StoredObject | undefined;
+
+export interface Written {
+  /** False if a condition did not hold, so that nothing changed. */
+  readonly applied: boolean;
+  /** The index of the condition that did not hold, counted among the conditions only. */
+  readonly failedCondition: number | undefined;
+  /** One result for each operation, if the write was applied. */
+  readonly results: readonly Result[];
+  /** The position of the write in its shard's log. */
+  readonly position: Position;
+  /** True if the request had run before, so that this is its first outcome. */
+  readonly duplicate: boolean;
+}
+
+const OPERATION_FAILURES = new Map([
+  [Outcome_FailedOp.WRONG_KIND, { reason: "WRONG_KIND", problem: "adds to bytes, or appends to a counter" }],
+  [Outcome_FailedOp.OVERFLOW, { reason: "OVERFLOW", problem: "would overflow a signed 64-bit counter" }],
+  [Outcome_FailedOp.TOO_LARGE, { reason: "TOO_LARGE", problem: "would make a value, an object or the log record too large" }],
+]);
+
+/** Converts a response. Throws `NotApplied` if an operation could not run. */
+export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse): Written {
+  const common = { position: toPosition(pair), duplicate };
+  if (outcome?.status === Outcome_Status.APPLIED) {
+    return { applied: true, failedCondition: undefined, results: outcome.results.map(decodeResult), ...common };
+  }
+  if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
+    return { applied: false, failedCondition: outcome.failedIndex, results: [], ...common };
+  }
+  const { reason, problem } = OPERATION_FAILURES.get(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED) ?? { reason: "FAILED", problem: "could not run" };
+  const operation = String(outcome?.failedIndex);
+  throw new NotApplied({ reason, message: `operation ${operation} ${problem}`, metadata: { operation } });
+}
+
+function decodeResult({ kind }: OpResult): Result {
+  return kind.case === "object" ? kind.value.object && decodeObject(kind.value.object) : kind.value;
+}

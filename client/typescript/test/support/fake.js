@@ -1,0 +1,65 @@
+// A gRPC server whose responses a test scripts, for errors that a real cluster gives only under faults.
+
+import { promisify } from "node:util";
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
+import { anyPack } from "@bufbuild/protobuf/wkt";
+import grpc from "@grpc/grpc-js";
+import { Client } from "understudy-client";
+
+const generated = (name) => import(new URL(`generated/${name}_pb.js`, import.meta.resolve("understudy-client")));
+const { Objects } = await generated("understudy/v1/objects");
+const { Naming } = await generated("understudy/v1/naming");
+const { RequestLog } = await generated("understudy/v1/request_log");
+const { StatusSchema } = await generated("google/rpc/status");
+const { ErrorInfoSchema } = await generated("google/rpc/error_details");
+
+export const APPLIED = { outcome: { status: 1, results: [{ kind: { case: "counter", value: 1n } }] } };
+
+/** Returns a status with an ErrorInfo. The code is always the same, because the client must decide by the reason. */
+export function refusal(reason, metadata = {}) {
+  const info = create(ErrorInfoSchema, { reason, domain: "understudy", metadata: { applied: "no", ...metadata } });
+  const status = create(StatusSchema, { details: [anyPack(ErrorInfoSchema, info)] });
+  const error = lost(grpc.status.ABORTED);
+  error.metadata.set("grpc-status-details-bin", Buffer.from(toBinary(StatusSchema, status)));
+  return error;
+}
+
+/** Returns a status without an ErrorInfo. */
+export function lost(code = grpc.status.UNAVAILABLE) {
+  return Object.assign(new Error("scripted"), { code, metadata: new grpc.Metadata() });
+}
+
+/**
+ * Each handler gets a request and the number of earlier ones. It returns a response or an error, or an array of them for a
+ * stream, which then stays open. `requests` records the requests of each method.
+ */
+export async function startFake(t, handlers, options = {}) {
+  const server = new grpc.Server();
+  const requests = {};
+  handlers = { route: () => ({ namespaceId: 7n, shardCount: 1 }), ...handlers };
+  for (const method of [Objects.method.execute, Objects.method.read, Objects.method.watch, Naming.method.route, RequestLog.method.follow]) {
+    const seen = (requests[method.localName] = []);
+    const respond = (call) => handlers[method.localName](call.request, seen.push(call.request) - 1, call);
+    const unary = async (call, done) => {
+      const response = await respond(call);
+      return response instanceof Error ? done(response) : done(null, response);
+    };
+    const stream = (call) => {
+      for (const item of respond(call)) {
+        if (item instanceof Error) call.emit("error", item);
+        else call.write(item);
+      }
+    };
+    const encode = (message) => Buffer.from(toBinary(method.output, create(method.output, message)));
+    const [handler, type] = method.methodKind === "unary" ? [unary, "unary"] : [stream, "serverStream"];
+    server.register(`/${method.parent.typeName}/${method.name}`, handler, encode, (bytes) => fromBinary(method.input, bytes), type);
+  }
+  const port = await promisify(server.bindAsync.bind(server))("127.0.0.1:0", grpc.ServerCredentials.createInsecure());
+  const address = `127.0.0.1:${port}`;
+  const client = new Client([address], { attemptTimeoutMs: 10_000, ...options });
+  t.after(() => {
+    client.close();
+    server.forceShutdown();
+  });
+  return { address, client, shop: client.namespace("shop"), requests };
+}

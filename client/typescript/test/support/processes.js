@@ -1,0 +1,31 @@
+// Runs the program in UNDERSTUDY_BINARY as a command or as a server.
+
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { promisify } from "node:util";
+
+const binary = process.env.UNDERSTUDY_BINARY;
+// The program would take other variables with this prefix for its settings.
+const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("UNDERSTUDY_")));
+
+export async function command(args, cwd) {
+  return (await promisify(execFile)(binary, args, { env, cwd })).stdout;
+}
+
+/** Starts a server, and waits until its output matches `ready`, if that is given. `timeout` ends a server that a test has leaked. */
+export async function startServer(args, ready, cwd) {
+  const child = spawn("timeout", ["-k", "5", "170", binary, ...args], { env, cwd, stdio: ["ignore", "pipe", "pipe"] });
+  const exited = once(child, "exit");
+  let [stdout, stderr] = ["", ""];
+  child.stderr.on("data", (data) => (stderr = (stderr + data).slice(-4096)));
+  await new Promise((resolve, reject) => {
+    if (!ready) resolve();
+    child.stdout.on("data", (data) => ready?.test((stdout += data)) && resolve());
+    exited.then(() => reject(new Error(`understudy ${args[0]} ended: ${stderr}`)), reject);
+  });
+  const stop = async () => {
+    child.kill();
+    await exited;
+  };
+  return { stdout, stop };
+}

@@ -1,0 +1,33 @@
+// A TCP proxy that can lose responses.
+
+import { once } from "node:events";
+import { connect, createServer } from "node:net";
+
+/** While `dropping` is true, requests still reach the target, but nothing comes back. */
+export async function startProxy(t, target) {
+  const sockets = new Set();
+  const server = createServer((near) => {
+    const far = connect(Number(new URL(target).port), "127.0.0.1");
+    for (const [socket, other] of [[near, far], [far, near]]) {
+      sockets.add(socket);
+      socket.on("error", () => undefined).on("close", () => other.destroy());
+    }
+    near.pipe(far);
+    far.on("data", (data) => proxy.dropping || near.write(data));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const proxy = {
+    address: `127.0.0.1:${server.address().port}`,
+    dropping: false,
+    /** Breaks all connections, and passes responses again. */
+    reset() {
+      for (const socket of sockets) socket.destroy();
+      proxy.dropping = false;
+    },
+  };
+  t.after(() => {
+    proxy.reset();
+    server.close();
+  });
+  return proxy;
+}
