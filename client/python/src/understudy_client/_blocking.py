@@ -1,0 +1,124 @@
+"""The blocking API."""
+
+from collections.abc import Generator, Iterable
+
+from . import _reads, _streams, _writes
+from ._blocking_driver import BlockingDriver
+from ._builder import Builder
+from ._core import Core, Scope
+from ._cursor import Cursor
+from ._events import Change, Gap, Undo
+from ._settings import Settings, Tls
+from ._values import Data, Object, Written
+
+
+class Client:
+    """A client of one cluster. It connects at its first call, and threads can share it.
+
+    `endpoints` are the public addresses of nodes. `timeout` limits a call with all its retries, and
+    `attempt_timeout` limits the first attempt, both in seconds. Servers of other clusters than
+    `cluster_id` refuse the client. By default, the client takes this id from the first response.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str],
+        *,
+        timeout: float = 10,
+        attempt_timeout: float = 2,
+        tls: Tls | None = None,
+        token: str | None = None,
+        cluster_id: str | None = None,
+    ) -> None:
+        self._core = Core(Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id))
+        self._driver = BlockingDriver(self._core)
+
+    def namespace(self, name: str, *, timeout: float | None = None) -> "Namespace":
+        """Returns a handle for an existing namespace. `timeout` overrides the client's timeout."""
+        return Namespace(self._driver, Scope(self._core, name, timeout))
+
+    def close(self) -> None:
+        """Closes the connections, and ends watches and followers. Running calls finish their attempt."""
+        self._driver.close()
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class Namespace:
+    """The objects of one namespace. Every read is linearizable within its shard."""
+
+    def __init__(self, driver: BlockingDriver, scope: Scope) -> None:
+        self._driver = driver
+        self._scope = scope
+
+    def get(self, key: Data) -> Object | None:
+        """Returns the object, or None if it is absent."""
+        return self._driver.run(_reads.get(self._scope, key, self._scope.deadline()))
+
+    def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
+        """Returns the objects in the order of the keys. Each shard gets one read, without a snapshot."""
+        return self._driver.run(_reads.get_many(self._scope, keys))
+
+    def put(
+        self, key: Data, value: Data, *, name: Data | None = None, idempotency_key: Data | None = None
+    ) -> Written:
+        """Replaces the object by a plain value, or sets only the named component."""
+        return self.transaction().put(key, value, name=name).commit(idempotency_key=idempotency_key)
+
+    def delete(self, key: Data, *, name: Data | None = None, idempotency_key: Data | None = None) -> Written:
+        """Removes the object, or only the named component. An absent object is not an error."""
+        return self.transaction().delete(key, name=name).commit(idempotency_key=idempotency_key)
+
+    def add(self, key: Data, delta: int, *, name: Data = "", idempotency_key: Data | None = None) -> int:
+        """Adds to a counter, and returns the new value. An absent counter is 0."""
+        builder = Builder().add(key, delta, name=name)
+        return self._driver.run(_writes.add(self._scope, builder, idempotency_key))
+
+    def update(self, key: Data, function: _writes.Updater, *, name: Data = "") -> bytes | None:
+        """Atomically replaces a value by `function(value)`, and returns the new value.
+
+        None stands for an absent value, as the argument and as the result. The function is called again
+        if another client has changed the object meanwhile, so it should have no side effects.
+        """
+        return self._driver.run(_writes.update(self._scope, key, function, name))
+
+    def transaction(self) -> "Transaction":
+        """Starts to build an atomic write to keys of one shard."""
+        return Transaction(self._driver, self._scope)
+
+    def scan(
+        self, prefix: Data = "", *, start: Data = "", end: Data = "", limit: int | None = None
+    ) -> Generator[Object, None, None]:
+        """Yields the objects with the prefix in key order, from `start` and before `end`."""
+        return self._driver.iterate(_reads.scan(self._scope, prefix, start, end, limit))
+
+    def cursor(self, prefix: Data = "") -> Cursor:
+        """Returns a cursor after all writes so far, for a watch or a follower of this prefix."""
+        return self._driver.run(_reads.cursor(self._scope, prefix))
+
+    def watch(self, prefix: Data = "", cursor: Cursor | None = None) -> Generator[Change | Gap, None, None]:
+        """Yields the changes of keys with the prefix, after the cursor or from the start of the loop."""
+        return self._driver.iterate(_streams.watch(self._scope, prefix, cursor))
+
+    def follow(
+        self, cursor: Cursor | None = None, *, prefix: Data = "", shards: Iterable[int] | None = None
+    ) -> Generator[Change | Undo | Gap, None, None]:
+        """Yields the changes in the logs of all or some shards, after the cursor or from the first record."""
+        return self._driver.iterate(_streams.follow(self._scope, cursor, prefix, shards))
+
+
+class Transaction(Builder):
+    """An atomic write. Its methods add conditions and operations, and `commit` sends them."""
+
+    def __init__(self, driver: BlockingDriver, scope: Scope) -> None:
+        super().__init__()
+        self._driver = driver
+        self._scope = scope
+
+    def commit(self, *, idempotency_key: Data | None = None) -> Written:
+        """Runs the transaction. A condition that does not hold is not an error; see `Written.applied`."""
+        return self._driver.run(_writes.commit(self._scope, self, idempotency_key))

@@ -1,0 +1,84 @@
+"""Collects the conditions and operations of a transaction."""
+
+from typing import Any, TypeVar
+
+from ._generated import objects_pb2
+from ._values import Data, Position, to_bytes, to_counter, to_pair
+
+Self = TypeVar("Self", bound="Builder")
+
+
+class Builder:
+    """Conditions and operations on keys of one shard. The operations run only if all conditions hold.
+
+    The argument `name` selects a component. The default is the object's plain value.
+    """
+
+    def __init__(self) -> None:
+        self._request = objects_pb2.ExecuteRequest()
+
+    def if_absent(self: Self, key: Data) -> Self:
+        """Requires that the object does not exist."""
+        return self._condition(key, absent=True)
+
+    def if_present(self: Self, key: Data) -> Self:
+        """Requires that the object exists."""
+        return self._condition(key, absent=False)
+
+    def if_position(self: Self, key: Data, position: Position) -> Self:
+        """Requires that the object's last write has this position."""
+        return self._condition(key, pair=to_pair(position))
+
+    def if_value(self: Self, key: Data, value: Data | int, *, name: Data = "") -> Self:
+        """Requires that the component has these bytes, or is a counter with this value."""
+        expected: dict[str, int | bytes]
+        if isinstance(value, int):
+            expected = {"counter": to_counter("value", value)}
+        else:
+            expected = {"data": to_bytes("value", value)}
+        return self._condition(key, component={"name": to_bytes("name", name), "value": expected})
+
+    def if_at_least(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
+        """Requires that the counter is at least `bound`. An absent counter is 0."""
+        return self._condition(key, at_least=_bound(name, bound))
+
+    def if_at_most(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
+        """Requires that the counter is at most `bound`. An absent counter is 0."""
+        return self._condition(key, at_most=_bound(name, bound))
+
+    def put(self: Self, key: Data, value: Data, *, name: Data | None = None) -> Self:
+        """Replaces the object, or only the named component. The result is whether it existed."""
+        if name is None:
+            return self._operation("put", key, value=to_bytes("value", value))
+        name, value = to_bytes("name", name), to_bytes("value", value)
+        return self._operation("set_component", key, name=name, value=value)
+
+    def delete(self: Self, key: Data, *, name: Data | None = None) -> Self:
+        """Removes the object, or only the named component. The result is whether it existed."""
+        if name is None:
+            return self._operation("delete", key)
+        return self._operation("remove_component", key, name=to_bytes("name", name))
+
+    def add(self: Self, key: Data, delta: int, *, name: Data = "") -> Self:
+        """Adds to a counter. The result is the new value."""
+        return self._operation("add", key, name=to_bytes("name", name), delta=to_counter("delta", delta))
+
+    def append(self: Self, key: Data, data: Data, *, name: Data = "") -> Self:
+        """Appends to the bytes of a component. The result is the new length."""
+        return self._operation("append", key, name=to_bytes("name", name), data=to_bytes("data", data))
+
+    def get(self: Self, key: Data) -> Self:
+        """Reads the object after the earlier operations. The result is an `Object` or None."""
+        return self._operation("get", key)
+
+    def _condition(self: Self, key: Data, **kind: Any) -> Self:
+        self._request.preconditions.add(key=to_bytes("key", key), **kind)
+        return self
+
+    def _operation(self: Self, kind: str, key: Data, **fields: Any) -> Self:
+        self._request.ops.add(**{kind: {"key": to_bytes("key", key), **fields}})
+        return self
+
+
+def _bound(name: Data, bound: int) -> dict[str, bytes | int]:
+    return {"name": to_bytes("name", name), "bound": to_counter("bound", bound)}

@@ -1,0 +1,121 @@
+"""The state that all calls of a client share, and the loop that retries a request."""
+
+import random
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from ._effects import Method, Plan, Send, Sleep
+from ._errors import OutcomeExpired, OutcomeUnknown, Refused, Unavailable, UnderstudyError
+from ._failure import ENDS_SESSION, Failure
+from ._process import PerProcess
+from ._sessions import Sessions
+from ._settings import Settings, check_timeout
+
+BACKOFF_FIRST = 0.01
+BACKOFF_MAX = 0.5
+# A retry at the last moment would time out, and turn a definite failure into an unknown outcome.
+RETRY_SECONDS_MIN = 0.1
+MESSAGE_BYTES_MAX = 5 * 1024 * 1024
+CLOSED = Failure("CANCELLED", "the client is closed")
+
+
+class Core:
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.sessions = PerProcess(Sessions)
+        self.cluster_id = settings.cluster_id
+        self.closed = False
+        # All calls use this address until an attempt fails there.
+        self.address = settings.addresses[0]
+
+    def address_after(self, failed: str) -> str:
+        """Returns the address for the next attempt. Later calls avoid the failed address, too."""
+        addresses = self.settings.addresses
+        following = addresses[(addresses.index(failed) + 1) % len(addresses)]
+        if self.address == failed:
+            self.address = following
+        return following
+
+    def backoff(self, failures: int) -> float:
+        """Returns the pause after this number of failures. Only a full round of failures causes a pause."""
+        rounds, rest = divmod(failures, len(self.settings.addresses))
+        if rest:
+            return 0
+        return min(BACKOFF_FIRST * 2.0 ** min(rounds - 1, 16), BACKOFF_MAX) * random.uniform(0.5, 1)
+
+    def headers(self) -> tuple[tuple[str, str], ...]:
+        token = self.settings.token
+        headers = {"understudy-cluster-id": self.cluster_id, "authorization": token and f"Bearer {token}"}
+        return tuple((name, value) for name, value in headers.items() if value)
+
+
+class Scope:
+    """A namespace of a client, with the timeout of its calls."""
+
+    def __init__(self, core: Core, name: str, timeout: float | None) -> None:
+        if not isinstance(name, str):
+            raise TypeError(f"the namespace's name must be str, not {type(name).__name__}")
+        self.core = core
+        self.name = name
+        self.timeout = core.settings.timeout if timeout is None else check_timeout("timeout", timeout)
+        self.shard_count: int | None = None
+
+    def deadline(self) -> float:
+        return time.monotonic() + self.timeout
+
+
+@dataclass
+class Attempts:
+    """The knowledge about a write, combined over all its attempts."""
+
+    may_have_run: bool
+
+
+def call(core: Core, method: Method, request: Any, deadline: float, write: Attempts | None) -> Plan[Any]:
+    """Sends the request to one node after another, and returns the first response."""
+    if request.ByteSize() > MESSAGE_BYTES_MAX:
+        raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
+    address, attempt_timeout = core.address, core.settings.attempt_timeout
+    last, failures = CLOSED, 0
+    unimplemented = set()
+    while not core.closed:
+        timeout = min(attempt_timeout, max(deadline - time.monotonic(), RETRY_SECONDS_MIN))
+        if hasattr(request, "deadline_ms"):
+            # The server's deadline is earlier, so that its error arrives and says whether the write ran.
+            request.deadline_ms = max(1, int(timeout * 800))
+        response = yield Send(address, method, request, timeout)
+        if not isinstance(response, Failure):
+            return response
+        if write is not None and response.may_have_run:
+            write.may_have_run = True
+        if response.is_final or response.metadata.get("lasting") == "true":
+            raise error_for(response, write)
+        if response.code == "UNIMPLEMENTED":
+            unimplemented.add(address)
+            if len(unimplemented) == len(core.settings.addresses):
+                raise error_for(response, write)
+        # A manager's refusal says less about the request than a node's error.
+        if response.code != "UNIMPLEMENTED" or failures == 0:
+            last = response
+        if response.code == "DEADLINE_EXCEEDED":
+            # A large message on a slow link needs a longer attempt.
+            attempt_timeout *= 1.5
+        failures += 1
+        address = core.address_after(address)
+        pause = core.backoff(failures)
+        if deadline - time.monotonic() < pause + RETRY_SECONDS_MIN:
+            break
+        if pause:
+            yield Sleep(pause)
+    raise error_for(last, write)
+
+
+def error_for(last: Failure, write: Attempts | None) -> UnderstudyError:
+    """Returns the error of the whole request, given the failure that ended its attempts."""
+    if write is not None and write.may_have_run and not last.covers_all_attempts:
+        unknown = OutcomeExpired if last.reason in ENDS_SESSION else OutcomeUnknown
+        metadata = {**last.metadata, "applied": "unknown"}
+        return unknown(f"the write may have run; the last error was {last}", last.reason, metadata)
+    certain = Refused if last.is_final or last.code == "UNIMPLEMENTED" else Unavailable
+    return certain(str(last), last.reason, {**last.metadata, "applied": "no"})

@@ -1,0 +1,67 @@
+"""The interface between the core, which does no I/O, and the drivers, which do.
+
+Each call is a generator, called a plan. The plan yields effects. A driver performs each effect, and
+sends its result into the plan.
+"""
+
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+from google.protobuf.message import Message
+
+from ._generated import naming_pb2, objects_pb2, request_log_pb2
+
+
+class Method(NamedTuple):
+    path: str
+    response: type[Message]
+
+
+EXECUTE = Method("/understudy.v1.Objects/Execute", objects_pb2.ExecuteResponse)
+READ = Method("/understudy.v1.Objects/Read", objects_pb2.ReadResponse)
+SCAN = Method("/understudy.v1.Objects/Scan", objects_pb2.ScanResponse)
+WATCH = Method("/understudy.v1.Objects/Watch", objects_pb2.WatchResponse)
+FOLLOW = Method("/understudy.v1.RequestLog/Follow", request_log_pb2.FollowResponse)
+ROUTE = Method("/understudy.v1.Naming/Route", naming_pb2.RouteResponse)
+
+
+@dataclass
+class Send:
+    """Makes one unary call. The result is the response or a `Failure`."""
+
+    address: str
+    method: Method
+    request: Message
+    timeout: float
+
+
+@dataclass
+class Sleep:
+    """Pauses the plan."""
+
+    seconds: float
+
+
+@dataclass
+class Subscribe:
+    """Closes the plan's streams, and opens one stream for each request on a new connection."""
+
+    address: str
+    method: Method
+    requests: Mapping[int, Message]
+
+
+class Receive:
+    """Waits for any stream. The result is the key of its request, and a message or a `Failure`."""
+
+
+@dataclass
+class Emit:
+    """Passes an item to the application's loop."""
+
+    item: Any
+
+
+T = TypeVar("T")
+Plan = Generator[Send | Sleep | Subscribe | Receive | Emit, Any, T]

@@ -1,0 +1,75 @@
+"""The events of watches and log followers."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ._cursor import Cursor
+from ._generated import types_pb2
+from ._values import Position, value_of
+
+
+@dataclass(frozen=True)
+class ComponentChange:
+    """The change of one component. The value None means that the component is absent."""
+
+    name: bytes
+    old: bytes | int | None
+    new: bytes | int | None
+    added: int | None
+    """The delta of an addition. If it is set, `old` and `new` have no meaning."""
+    appended_at: int | None
+    """The length before an append. If it is set, `new` has only the appended bytes."""
+
+
+@dataclass(frozen=True)
+class ObjectChange:
+    """The changes of one object."""
+
+    key: bytes
+    components: tuple[ComponentChange, ...]
+
+
+@dataclass(frozen=True)
+class Change:
+    """One write has changed these objects."""
+
+    shard: int
+    position: Position
+    objects: tuple[ObjectChange, ...]
+    cursor: Cursor
+
+
+@dataclass(frozen=True)
+class Undo:
+    """A failover has cut off the shard's changes after the position `after`. The reader has to undo them."""
+
+    shard: int
+    after: Position
+    cursor: Cursor
+
+
+@dataclass(frozen=True)
+class Gap:
+    """Changes of the shard are missing, so the reader has to read the objects again."""
+
+    shard: int
+    cursor: Cursor
+
+
+def changes_of(changes: Iterable[types_pb2.ObjectChange], prefix: bytes) -> tuple[ObjectChange, ...]:
+    """Converts the changes of keys with the prefix, and omits objects that were only read."""
+    return tuple(
+        ObjectChange(change.key, tuple(map(_component_change, change.components)))
+        for change in changes
+        if change.components and change.key.startswith(prefix)
+    )
+
+
+def _component_change(change: types_pb2.ComponentChange) -> ComponentChange:
+    return ComponentChange(
+        name=change.name,
+        old=value_of(change.old) if change.HasField("old") else None,
+        new=value_of(change.new) if change.HasField("new") else None,
+        added=change.added if change.HasField("added") else None,
+        appended_at=change.appended_at if change.HasField("appended_at") else None,
+    )

@@ -1,0 +1,92 @@
+"""The plans of reads and scans."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from ._core import Scope, call
+from ._cursor import Cursor
+from ._effects import READ, ROUTE, SCAN, Emit, Plan
+from ._errors import Refused
+from ._generated import naming_pb2, objects_pb2
+from ._sharding import shard_of, tag_of
+from ._values import Data, Object, object_of, object_or_none, position_of, to_bytes
+
+KEYS_PER_READ_MAX = 1000
+PAGE_OBJECTS = 1000
+
+
+def get(scope: Scope, key: Data, deadline: float) -> Plan[Object | None]:
+    return (yield from _read(scope, [to_bytes("key", key)], deadline))[0]
+
+
+def get_many(scope: Scope, keys: Iterable[Data]) -> Plan[list[Object | None]]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("keys must be a collection of keys, not a single key")
+    encoded = [to_bytes("key", key) for key in keys]
+    deadline = scope.deadline()
+    try:
+        found = yield from _read_by_shard(scope, encoded, deadline)
+    except Refused as error:
+        if error.reason != "CROSS_SHARD":
+            raise
+        # The namespace was created again, with another number of shards.
+        scope.shard_count = None
+        found = yield from _read_by_shard(scope, encoded, deadline)
+    return [found[key] for key in encoded]
+
+
+def scan(scope: Scope, prefix: Data, start: Data, end: Data, limit: int | None) -> Plan[None]:
+    if limit is not None and limit < 0:
+        raise ValueError(f"limit must not be negative, but is {limit}")
+    request = objects_pb2.ScanRequest(
+        namespace=scope.name,
+        prefix=to_bytes("prefix", prefix),
+        start=to_bytes("start", start),
+        end=to_bytes("end", end),
+    )
+    while limit is None or limit > 0:
+        request.limit = min(limit or PAGE_OBJECTS, PAGE_OBJECTS)
+        page = yield from call(scope.core, SCAN, request, scope.deadline(), None)
+        for stored in page.objects:
+            yield Emit(object_of(stored))
+        if not page.page_token:
+            return
+        request.page_token = page.page_token
+        if limit is not None:
+            limit -= len(page.objects)
+
+
+def cursor(scope: Scope, prefix: Data) -> Plan[Cursor]:
+    """Returns the current end of each shard's log, which the first page of a scan reports."""
+    prefix = to_bytes("prefix", prefix)
+    request = objects_pb2.ScanRequest(namespace=scope.name, prefix=prefix, limit=1, keys_only=True)
+    page = yield from call(scope.core, SCAN, request, scope.deadline(), None)
+    return Cursor({shard: (position_of(token),) for shard, token in page.tokens.items()})
+
+
+def shard_count(scope: Scope, deadline: float) -> Plan[int]:
+    route = yield from call(scope.core, ROUTE, naming_pb2.RouteRequest(namespace=scope.name), deadline, None)
+    count: int = route.shard_count
+    scope.shard_count = count
+    return count
+
+
+def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dict[bytes, Object | None]]:
+    shards = 1
+    if len(set(map(tag_of, keys))) > 1:
+        shards = scope.shard_count or (yield from shard_count(scope, deadline))
+    groups = defaultdict(list)
+    for key in dict.fromkeys(keys):
+        groups[shard_of(key, shards)].append(key)
+    found: dict[bytes, Object | None] = {}
+    for group in groups.values():
+        for first in range(0, len(group), KEYS_PER_READ_MAX):
+            batch = group[first : first + KEYS_PER_READ_MAX]
+            found.update(zip(batch, (yield from _read(scope, batch, deadline)), strict=True))
+    return found
+
+
+def _read(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None]]:
+    request = objects_pb2.ReadRequest(namespace=scope.name, keys=keys)
+    response = yield from call(scope.core, READ, request, deadline, None)
+    return [object_or_none(found) for found in response.objects]

@@ -1,0 +1,173 @@
+"""The plans of writes."""
+
+import random
+import time
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+from . import _reads
+from ._builder import Builder
+from ._core import BACKOFF_FIRST, BACKOFF_MAX, RETRY_SECONDS_MIN, Attempts, Scope, call
+from ._effects import EXECUTE, Plan, Sleep
+from ._errors import (
+    InConflict,
+    NotApplied,
+    OperationFailed,
+    OutcomeUnknown,
+    Refused,
+    Unavailable,
+    UnderstudyError,
+)
+from ._failure import ENDS_SESSION
+from ._generated import objects_pb2
+from ._generated.types_pb2 import Outcome
+from ._sessions import RequestId
+from ._values import Data, Written, position_of, result_of, to_bytes
+
+T = TypeVar("T")
+Updater = Callable[[bytes | None], Data | None]
+
+IDEMPOTENCY_KEY_BYTES_MAX = 255
+_FAILED_OPERATIONS = {1: "WRONG_KIND", 2: "OVERFLOW", 3: "TOO_LARGE"}
+
+
+class Write:
+    """One request with its id. `send` can be repeated until the outcome is known."""
+
+    def __init__(self, scope: Scope, builder: Builder, idempotency_key: Data | None) -> None:
+        self._core = scope.core
+        self._request = objects_pb2.ExecuteRequest(namespace=scope.name)
+        self._request.MergeFrom(builder._request)
+        self._id: RequestId | None = None
+        self._response: objects_pb2.ExecuteResponse | None = None
+        # Another process may already have sent a request with the same idempotency key.
+        self._attempts = Attempts(may_have_run=idempotency_key is not None)
+        if idempotency_key is None:
+            self._take_id()
+            return
+        self._request.idempotency_key = to_bytes("idempotency_key", idempotency_key)
+        if not 0 < len(self._request.idempotency_key) <= IDEMPOTENCY_KEY_BYTES_MAX:
+            raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+
+    def send(self, deadline: float) -> Plan[Written]:
+        # Any other exception, such as a cancellation, leaves the id open, because the write may still run.
+        try:
+            self._response = self._response or (yield from self._execute(deadline))
+        except OutcomeUnknown as error:
+            error.request_id = None if self._id is None else str(self._id)
+            raise
+        except NotApplied:
+            self._release_id()
+            raise
+        self._release_id()
+        return _written(self._response)
+
+    def _execute(self, deadline: float) -> Plan[objects_pb2.ExecuteResponse]:
+        may_replace_id = True
+        while True:
+            try:
+                response = yield from call(self._core, EXECUTE, self._request, deadline, self._attempts)
+            except UnderstudyError as error:
+                if self._id is None or error.reason not in ENDS_SESSION:
+                    raise
+                self._core.sessions.get().retire(self._id.session, error.metadata.get("table_time_ms", ""))
+                if self._attempts.may_have_run or not may_replace_id:
+                    raise
+                may_replace_id = False
+                self._take_id()
+                continue
+            if response.conflict:
+                self._attempts.may_have_run = True
+                raise InConflict("a failover cut off the write; see `understudy conflicts list`")
+            return cast(objects_pb2.ExecuteResponse, response)
+
+    def _take_id(self) -> None:
+        self._id = self._core.sessions.get().take()
+        self._request.request_id.client_id = self._id.session.client_id
+        self._request.request_id.sequence = self._id.sequence
+        self._request.answered_upto = self._id.answered_upto
+
+    def _release_id(self) -> None:
+        # A forked process can retry its parent's write, but does not own the session.
+        if self._id is not None and self._id.owner is self._core.sessions.get():
+            self._id.owner.release(self._id)
+
+
+def commit(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[Written]:
+    write = Write(scope, builder, idempotency_key)
+    return (yield from _retryable(lambda: write.send(scope.deadline())))
+
+
+def add(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[int]:
+    write = Write(scope, builder, idempotency_key)
+
+    def plan() -> Plan[int]:
+        return cast(int, (yield from write.send(scope.deadline())).results[0])
+
+    return (yield from _retryable(plan))
+
+
+def update(scope: Scope, key: Data, function: Updater, name: Data) -> Plan[bytes | None]:
+    # The write outlives `plan`, so that a retry learns its outcome before it calls the function again.
+    pending: tuple[Write, bytes | None] | None = None
+
+    def plan() -> Plan[bytes | None]:
+        nonlocal pending
+        deadline, backoff = scope.deadline(), BACKOFF_FIRST
+        while True:
+            pending = pending or (yield from _prepare_update(scope, key, function, name, deadline))
+            write, value = pending
+            if (yield from write.send(deadline)).applied:
+                return value
+            pending = None
+            if deadline - time.monotonic() < backoff + RETRY_SECONDS_MIN:
+                raise Unavailable("other clients kept changing the object until the timeout")
+            yield Sleep(random.uniform(0, backoff))
+            backoff = min(backoff * 2, BACKOFF_MAX)
+
+    return _retryable(plan)
+
+
+def _prepare_update(
+    scope: Scope, key: Data, function: Updater, name: Data, deadline: float
+) -> Plan[tuple[Write, bytes | None]]:
+    found = yield from _reads.get(scope, key, deadline)
+    old = None if found is None else found.get(name)
+    if isinstance(old, int):
+        raise OperationFailed("update cannot change a counter; use add", "WRONG_KIND", {"operation": "0"})
+    builder = Builder().if_absent(key) if found is None else Builder().if_position(key, found.position)
+    result = function(old)
+    if result is None:
+        return Write(scope, builder.delete(key, name=name), None), None
+    new = to_bytes("the function's result", result)
+    return Write(scope, builder.put(key, new, name=name), None), new
+
+
+def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:
+    """Runs the plan, and lets `OutcomeUnknown.retry` run it again."""
+    try:
+        return (yield from plan())
+    except OutcomeUnknown as error:
+        # An error that already has a plan comes from a write inside the function of `update`.
+        error._plan = error._plan or (lambda: _retryable(plan))
+        raise
+
+
+def _written(response: objects_pb2.ExecuteResponse) -> Written:
+    outcome = response.outcome
+    if outcome.status == Outcome.STATUS_FAILED:
+        reason = _FAILED_OPERATIONS.get(outcome.failed, "")
+        index = str(outcome.failed_index)
+        raise OperationFailed(f"operation {index} failed: {reason}", reason, {"operation": index})
+    if outcome.status == Outcome.STATUS_DECLINED:
+        raise Refused("the subscribers declined the write")
+    if outcome.status not in (Outcome.STATUS_APPLIED, Outcome.STATUS_CONDITION_FAILED):
+        raise OutcomeUnknown(f"this version of the library does not know the outcome {outcome.status}")
+    applied = outcome.status == Outcome.STATUS_APPLIED
+    return Written(
+        applied=applied,
+        failed_condition=None if applied else outcome.failed_index,
+        results=tuple(map(result_of, outcome.results)),
+        duplicate=response.duplicate,
+        position=position_of(response.pair),
+    )

@@ -1,0 +1,133 @@
+"""Fixtures: a real cluster, fake nodes, and clients of both APIs behind one blocking interface."""
+
+import asyncio
+import contextlib
+import inspect
+import json
+import os
+import subprocess
+
+import pytest
+from fake_node import FakeNode
+
+from understudy_client import AsyncClient, AsyncNamespace, AsyncTransaction, Client
+
+for name in [name for name in os.environ if name.startswith("UNDERSTUDY_") and name != "UNDERSTUDY_BINARY"]:
+    del os.environ[name]
+BINARY = os.environ.pop("UNDERSTUDY_BINARY", None)
+os.environ["no_grpc_proxy"] = "127.0.0.1"  # noqa: SIM112
+
+
+class Cluster:
+    def __init__(self, description):
+        self.members = [member for member in description["members"] if member["name"].startswith("node")]
+        self.nodes = [member["endpoint"].removeprefix("http://") for member in self.members]
+        self.manager = description["endpoints"][0]
+
+    def command(self, *arguments):
+        environment = {**os.environ, "UNDERSTUDY_ENDPOINTS": self.manager}
+        subprocess.run([BINARY, *arguments], env=environment, check=True, timeout=60)
+
+
+@pytest.fixture(scope="session")
+def binary():
+    assert BINARY, "UNDERSTUDY_BINARY must be the path of the program understudy"
+    return BINARY
+
+
+@pytest.fixture(scope="session")
+def cluster(binary):
+    command = ["timeout", "-k", "5", "600", binary, "dev", "--port-base", "0", "--output", "json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            text = ""
+            for line in process.stdout:
+                text += line
+                if line.startswith("}"):
+                    break
+            cluster = Cluster(json.loads(text))
+            cluster.command("namespace", "create", "shop", "--mode", "in_sync", "--shards", "4")
+            yield cluster
+        finally:
+            process.terminate()
+
+
+@pytest.fixture
+def node():
+    with contextlib.closing(FakeNode()) as node:
+        yield node
+
+
+@pytest.fixture
+def other_node():
+    with contextlib.closing(FakeNode()) as node:
+        yield node
+
+
+@pytest.fixture
+def proxy(cluster):
+    with contextlib.closing(FakeNode(cluster.nodes[0])) as node:
+        yield node
+
+
+class Blocking:
+    """Wraps an object of the asyncio API, so that one test covers both APIs."""
+
+    def __init__(self, target, wait):
+        self._target, self._wait = target, wait
+
+    def __getattr__(self, name):
+        return lambda *arguments, **options: self._wait(getattr(self._target, name)(*arguments, **options))
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        # The first step has to begin inside the loop, or the loop would not finalize the generator.
+        async def step():
+            return await anext(self._target)
+
+        try:
+            return self._wait(step())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+@pytest.fixture
+def wait():
+    """Returns a function that turns any result of the asyncio API into that of the blocking API."""
+    loop = asyncio.new_event_loop()
+
+    def wait(result):
+        if inspect.isawaitable(result):
+            return loop.run_until_complete(asyncio.wait_for(result, 60))
+        if inspect.isasyncgen(result) or isinstance(result, AsyncClient | AsyncNamespace | AsyncTransaction):
+            return Blocking(result, wait)
+        return result
+
+    yield wait
+    loop.run_until_complete(loop.shutdown_asyncgens())
+    loop.close()
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+def connect(request, wait):
+    with contextlib.ExitStack() as clients:
+
+        def connect(endpoints, **options):
+            client = wait(request.param(endpoints, **{"timeout": 30, "attempt_timeout": 10, **options}))
+            clients.callback(client.close)
+            return client
+
+        yield connect
+
+
+@pytest.fixture
+def shop(cluster, connect):
+    return connect(cluster.nodes).namespace("shop")
+
+
+@pytest.fixture
+def key():
+    """Returns a key that no other test uses. Keys with this prefix are in one shard."""
+    return f"{{{os.urandom(6).hex()}}}"

@@ -1,0 +1,112 @@
+"""A gRPC server that follows a script, and otherwise forwards requests to a real node or accepts them."""
+
+import threading
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+
+from understudy_client import _effects
+from understudy_client._generated import error_details_pb2, naming_pb2, objects_pb2, request_log_pb2
+
+CLUSTER_ID = "5a1f27c0-93b1-4f6e-8d0e-2f6b1c9a7e44"
+APPLIED = objects_pb2.ExecuteResponse(outcome={"status": 1, "results": [{"counter": 1}]})
+UNARY = {
+    _effects.EXECUTE.path: (objects_pb2.ExecuteRequest, APPLIED),
+    _effects.READ.path: (objects_pb2.ReadRequest, objects_pb2.ReadResponse(objects=[{}])),
+    _effects.ROUTE.path: (naming_pb2.RouteRequest, naming_pb2.RouteResponse(shard_count=1)),
+}
+STREAMS = {
+    _effects.WATCH.path: objects_pb2.WatchRequest,
+    _effects.FOLLOW.path: request_log_pb2.FollowRequest,
+}
+
+
+def error(reason, code="UNAVAILABLE", applied="no", trailers=(), domain="understudy", **metadata):
+    """Returns a step that fails the call with an ErrorInfo."""
+    info = error_details_pb2.ErrorInfo(
+        reason=reason, domain=domain, metadata={"applied": applied, **metadata}
+    )
+    detail = {"type_url": "type.googleapis.com/google.rpc.ErrorInfo", "value": info.SerializeToString()}
+    status = error_details_pb2.Status(details=[detail]).SerializeToString()
+
+    def step(context, run):
+        context.set_trailing_metadata([("grpc-status-details-bin", status), *trailers])
+        context.abort(grpc.StatusCode[code], "scripted")
+
+    return step
+
+
+def lose_response(context, run):
+    run()
+    context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
+
+
+def hang(context, run):
+    ended = threading.Event()
+    if context.add_callback(ended.set):
+        ended.wait()
+
+
+def respond(response):
+    return lambda context, run: response.SerializeToString()
+
+
+class FakeNode(grpc.GenericRpcHandler):
+    """Each call except Route takes one step from `script`. A stream takes a list of messages and steps."""
+
+    def __init__(self, upstream=None, credentials=None):
+        self.script = deque()
+        self.default = lambda context, run: run()
+        self.requests = []
+        self.headers = []
+        self.called = threading.Event()
+        self._upstream = upstream and grpc.insecure_channel(upstream)
+        self._server = grpc.server(ThreadPoolExecutor(8), [self])
+        if credentials:
+            port = self._server.add_secure_port("127.0.0.1:0", credentials)
+        else:
+            port = self._server.add_insecure_port("127.0.0.1:0")
+        self.address = f"127.0.0.1:{port}"
+        self._server.start()
+
+    def close(self):
+        self._server.stop(0).wait()
+        if self._upstream:
+            self._upstream.close()
+
+    def service(self, details):
+        if details.method in STREAMS:
+            return grpc.unary_stream_rpc_method_handler(self._stream, STREAMS[details.method].FromString)
+        return grpc.unary_unary_rpc_method_handler(lambda *call: self._unary(details.method, *call))
+
+    def _unary(self, path, data, context):
+        request_type, response = UNARY[path]
+        context.send_initial_metadata([("understudy-cluster-id", CLUSTER_ID)])
+
+        def run():
+            if self._upstream is None:
+                return response.SerializeToString()
+            try:
+                return self._upstream.unary_unary(path)(data)
+            except grpc.RpcError as failure:
+                context.set_trailing_metadata(failure.trailing_metadata())
+                context.abort(failure.code(), failure.details())
+
+        if path == _effects.ROUTE.path:
+            return run()
+        return self._next_step(request_type.FromString(data), context)(context, run)
+
+    def _stream(self, request, context):
+        steps = self._next_step(request, context)
+        for step in steps if isinstance(steps, list) else [steps]:
+            if callable(step):
+                step(context, lambda: None)
+            else:
+                yield step.SerializeToString()
+
+    def _next_step(self, request, context):
+        self.requests.append(request)
+        self.headers.append(dict(context.invocation_metadata()))
+        self.called.set()
+        return self.script.popleft() if self.script else self.default
