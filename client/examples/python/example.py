@@ -132,7 +132,11 @@ class Cluster:
                 info = self.error_info(error)
                 # Without our ErrorInfo nobody knows whether the request ran.
                 may_have_run |= info is None or info.metadata["applied"] != "no"
-                if error.code() in FINAL:
+                id_has_ended = info is not None and info.reason in {"REQUEST_EXPIRED", "CLIENT_ID_REFUSED"}
+                if id_has_ended and request["request_id"]["client_id"] == self.client_id:
+                    # Later requests get a new client id. This request keeps its id and fails, because it may have run.
+                    self.client_id, self.sequence = uuid7(), 0
+                if id_has_ended or error.code() in FINAL:
                     if may_have_run and "request_id" in request and not covers_all_attempts(info):
                         raise OutcomeUnknown(str(error)) from None
                     raise Refused(error, info) from None
