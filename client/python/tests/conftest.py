@@ -37,7 +37,7 @@ def binary():
 
 @pytest.fixture(scope="session")
 def cluster(binary):
-    command = ["timeout", "-k", "5", "600", binary, "dev", "--port-base", "0", "--output", "json"]
+    command = ["timeout", "--foreground", "-k", "5", "600", binary, "dev", "--port-base", "0", "-o", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             text = ""
