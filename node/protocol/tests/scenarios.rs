@@ -145,6 +145,7 @@ stories! {
     an_idempotency_key_expires_by_age_across_a_failover
     a_full_shard_refuses_new_idempotency_keys
     an_open_cut_keeps_idempotency_keys
+    a_second_use_of_an_idempotency_key_is_not_dropped
     counter_bounds_guard_a_write
     an_old_value_again_is_not_the_same_write
     an_orphan_leaves_the_orphan_log_once

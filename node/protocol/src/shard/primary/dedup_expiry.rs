@@ -168,9 +168,7 @@ impl DedupExpiry {
         mark: Sequence,
     ) -> Result<Result<(), Failure>, StoreError> {
         if id.client.is_keyed() {
-            return Ok(self
-                .keys
-                .check_capacity(context.clients.dedup_retention(local.shard())));
+            return Ok(self.keys.check_capacity(local, context));
         }
         let floor = self.sequences.floor(local, context, id.client)?;
         if id.sequence <= floor {

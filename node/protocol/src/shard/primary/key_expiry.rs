@@ -18,7 +18,6 @@
 //! records. So marks are replicated, undone, copied and backed up together with the entries that they date.
 
 use super::dedup_expiry::{SWEEPS_PER_AGE, expirable_upto, shard_entry};
-use crate::policy::DedupRetention;
 use crate::record::expiry::{
     ClientExpiry, ClientState, ExpiryBody, client_state_id, time_mark_client, time_mark_version,
 };
@@ -81,14 +80,18 @@ struct Sweep {
 
 impl KeyExpiry {
     /// Fails if the shard cannot remember another key.
-    pub fn check_capacity(&self, retention: DedupRetention) -> Result<(), Failure> {
-        if self.count < retention.keys {
+    pub fn check_capacity(&self, local: &LocalCopy, context: &Context<'_>) -> Result<(), Failure> {
+        let limit = context.clients.dedup_retention(local.shard()).keys;
+        if self.count < limit {
             return Ok(());
         }
-        let why = format!(
-            "this shard already remembers {} idempotency keys; retry later, or lower the namespace's dedup_age_ms",
-            retention.keys
-        );
+        let advice = match local.assignment().oldest_open_cut {
+            Some(_) => {
+                "none since a failover can expire until the copy that it left behind is back or declared lost"
+            }
+            None => "retry when old keys have expired",
+        };
+        let why = format!("this shard already remembers {limit} idempotency keys; {advice}");
         Err(Failure::no(Reason::Overloaded, why))
     }
 

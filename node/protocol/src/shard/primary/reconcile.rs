@@ -7,7 +7,7 @@
 //! | condition | outcome |
 //! |---|---|
 //! | The record is in the primary's log | nothing to do |
-//! | Its id has a dedup entry with the same content, outcome and effect (`same_effect.rs`) | nothing to do |
+//! | Its id has a dedup entry with the same content, outcome and effect (`same_effect.rs`), unless the entry is from an earlier use of an idempotency key | nothing to do |
 //! | Its id has a different dedup entry | conflict, `outcome-conflict` |
 //! | The orphan is itself a conflict or a discard record | logged again as such. The reason becomes `may-have-run` if the next condition holds, because the operator may have applied it here |
 //! | The request may have run here, and its dedup entry may have expired since | conflict, `may-have-run` |
@@ -323,7 +323,8 @@ impl OrphanCheck<'_> {
             let mut positions = body.earlier.iter().chain([&position]);
             let is_salvaged = prior.is_some_and(Conflict::lacks_its_record);
             if positions.any(|at| entry.conflicts.contains(at))
-                || has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))?
+                || !self.is_earlier_use_of_key(record, body, &entry)?
+                    && has_same_effect(body, is_salvaged, &entry, |at| self.record_at(at))?
             {
                 return Ok(Decision::Present(entry.position));
             }
@@ -357,6 +358,31 @@ impl OrphanCheck<'_> {
         };
         let conflict = self.conflict_of(record, None, reason)?;
         Ok(decision(conflict, None))
+    }
+
+    /// Whether the entry belongs to a record that precedes the orphan in the orphan's own log. The idempotency key then
+    /// expired there and was used again, so the orphan is a second write, however similar it is.
+    fn is_earlier_use_of_key(
+        &self,
+        orphan: &Record,
+        body: &RequestBody,
+        entry: &DedupEntry,
+    ) -> Result<bool, StoreError> {
+        if !body.id.client.is_keyed() {
+            return Ok(false);
+        }
+        if entry.position <= self.diverged_at {
+            return Ok(true);
+        }
+        // The first use may have been orphaned too, and logged again here.
+        let Some(Body::Request(first)) = self.record_at(entry.position)?.map(|record| record.body)
+        else {
+            return Ok(false);
+        };
+        let precedes = |at: &LogPosition| {
+            *at < orphan.position && branch::contains(self.branch, orphan.position, *at)
+        };
+        Ok(first.earlier.iter().any(precedes))
     }
 
     /// Returns the request's changes rebased onto the current objects, or a conflict reason if any object differs from
