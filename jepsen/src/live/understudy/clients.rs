@@ -7,7 +7,7 @@ use super::logs::Logs;
 use crate::checker::history::Value;
 use crate::live::system::{Client, Completion, Op};
 use crate::live::workload::{
-    ELEMENT_PREFIX, Interface, account_key, list_key, object_key, register_key,
+    ELEMENT_PREFIX, Interface, KEYED_COUNTER, account_key, list_key, object_key, register_key,
 };
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -144,7 +144,17 @@ impl Worker {
                 };
                 let id = self.namespace.session().next_request_id();
                 let add = || self.namespace.add(COUNTER_KEY, "", delta);
-                self.retry_until_known(op, id, add).await
+                if op.key != Some(Value::text(KEYED_COUNTER)) {
+                    return self.retry_until_known(op, id, add).await;
+                }
+                // The session's id only serves as a unique key.
+                self.namespace.session().forget(id);
+                let key = id.to_string();
+                let keyed = RequestId::from_idempotency_key(key.as_bytes());
+                let done = self.retry_until_known(op, keyed, add).await?;
+                // The outcome of the repeat does not matter. If the repeat runs, the counter becomes too high.
+                let _ = add().idempotency_key(key).send().await;
+                Ok(done)
             }
             "read" => {
                 let found = self.read(op, vec![COUNTER_KEY.to_string()]).await?;

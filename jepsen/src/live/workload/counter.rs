@@ -1,5 +1,5 @@
-//! The `counter` workload: each add is retried with the same request id until its outcome is known, and must count
-//! once.
+//! The workloads `counter` and `idempotency`: each add is retried until its outcome is known, and must count once.
+//! `counter` retries under a request id. `idempotency` uses an idempotency key, and also repeats acknowledged adds.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::{InputError, Operations, Value};
@@ -9,26 +9,48 @@ use crate::live::system::{Guarantees, Op};
 
 const LAST_READS: usize = 3;
 
-pub struct Counter;
+/// The name of the counter whose adds have idempotency keys. The operations of `idempotency` have it as their key.
+pub const KEYED_COUNTER: &str = "keyed";
 
-struct WorkerGenerator;
+#[derive(Clone, Copy)]
+pub struct Counter {
+    pub uses_keys: bool,
+}
 
-impl Generator for WorkerGenerator {
+impl Counter {
+    fn op(self, f: &'static str, value: Value) -> Op {
+        let key = self.uses_keys.then(|| Value::text(KEYED_COUNTER));
+        Op { f, key, value }
+    }
+}
+
+impl Generator for Counter {
     fn next(&mut self, rng: &mut SeededRng) -> Op {
         match rng.permille(200) {
-            true => Op::new("read", Value::Nil),
-            false => Op::new("add", Value::Int(rng.between(1, 5) as i64)),
+            true => self.op("read", Value::Nil),
+            false => self.op("add", Value::Int(rng.between(1, 5) as i64)),
         }
     }
 }
 
 impl Workload for Counter {
     fn name(&self) -> &'static str {
-        "counter"
+        if self.uses_keys {
+            "idempotency"
+        } else {
+            "counter"
+        }
     }
 
     fn about(&self) -> &'static str {
-        "adds, repeated under the same request id until their outcome is known; each counts exactly once"
+        match self.uses_keys {
+            false => {
+                "adds, repeated under the same request id until their outcome is known; each counts exactly once"
+            }
+            true => {
+                "adds under idempotency keys, repeated also after they were acknowledged; each counts exactly once"
+            }
+        }
     }
 
     fn interface(&self) -> Interface {
@@ -36,15 +58,15 @@ impl Workload for Counter {
     }
 
     fn generator(&self, _worker: usize, _workers: usize) -> Box<dyn Generator> {
-        Box::new(WorkerGenerator)
+        Box::new(*self)
     }
 
     fn write(&self, _attempt: i64) -> Op {
-        Op::new("add", Value::Int(1))
+        self.op("add", Value::Int(1))
     }
 
     fn last(&self) -> Vec<Op> {
-        vec![Op::new("read", Value::Nil); LAST_READS]
+        vec![self.op("read", Value::Nil); LAST_READS]
     }
 
     fn expectation(&self, _guarantees: Guarantees) -> Expectation {

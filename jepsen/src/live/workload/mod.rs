@@ -17,6 +17,7 @@ mod watch;
 
 pub use append::list_key;
 pub use bank::account_key;
+pub use counter::KEYED_COUNTER;
 pub use lock::{LEASE_SECONDS, lock_key};
 pub use log::object_key;
 pub use register::register_key;
@@ -129,7 +130,8 @@ pub fn all() -> Vec<Box<dyn Workload>> {
     vec![
         Box::new(register::Register::default()),
         Box::new(set::Set::default()),
-        Box::new(counter::Counter),
+        Box::new(counter::Counter { uses_keys: false }),
+        Box::new(counter::Counter { uses_keys: true }),
         Box::new(bank::Bank),
         Box::new(append::Append::default()),
         Box::new(sessions::Sessions::default()),

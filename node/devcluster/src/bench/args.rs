@@ -147,6 +147,9 @@ pub struct Workload {
     /// Wait until this many secondaries have each write on disk, too
     #[arg(long, default_value_t = 0)]
     pub copies: u32,
+    /// Give each put a new idempotency key
+    #[arg(long)]
+    pub idempotency_keys: bool,
     /// Seconds before the measurement begins
     #[arg(long, default_value_t = 2.0, value_name = "SECONDS")]
     pub warm_up: f64,

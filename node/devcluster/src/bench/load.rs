@@ -161,7 +161,12 @@ impl Worker {
             self.workload.puts >= 1.0 || self.rng.random_bool(self.workload.puts.clamp(0.0, 1.0));
         let result = if put {
             let value = self.values[self.rng.random_range(0..VALUES)].clone();
-            let write = self.namespace.put(key, value).copies(self.workload.copies);
+            let mut write = self.namespace.put(key, value).copies(self.workload.copies);
+            if self.workload.idempotency_keys {
+                // The time keeps the keys apart from those of an earlier run with the same seed.
+                let unique = (started, self.rng.random::<u64>());
+                write = write.idempotency_key(format!("{unique:?}"));
+            }
             write.deadline(DEADLINE).await.map(|_| ())
         } else {
             let read = self.namespace.get(key).deadline(DEADLINE);
