@@ -2,7 +2,8 @@
 //!
 //! Each archive in `recorded/format-N` holds the directories of three managers and three nodes (`data`), each
 //! namespace's expected export (`NAMESPACE.jsonl`), and the id of a request that ran (`id`). From format 8 on, it also
-//! holds the id of a request that was waiting for consent when all processes were killed (`open`). The managers' Raft
+//! holds the id of a request that was waiting for consent when all processes were killed (`open`), and from
+//! format 11 on an idempotency key (`key`). The managers' Raft
 //! group knows its members by address, so the recording's ports must be free. `record.sh` records a new format.
 
 use crate::asked::ask;
@@ -62,6 +63,14 @@ async fn data_of_format_10_opens_intact_after_a_clean_stop_and_after_a_kill() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; the gate's part `released` runs it"]
+async fn data_of_format_11_opens_intact_after_a_clean_stop_and_after_a_kill() {
+    for name in ["clean", "killed"] {
+        opens_whole(&format!("format-11/{name}.tar.gz")).await;
+    }
+}
+
 async fn opens_whole(archive: &str) {
     let dir = tempfile::tempdir().unwrap();
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/recorded");
@@ -109,6 +118,24 @@ async fn opens_whole(archive: &str) {
             assert_eq!(status, 6, "{}", again.stderr);
             assert!(again.stderr.contains("EXPIRED"), "{}", again.stderr);
         }
+    }
+    // A key ages only while its shard has a primary, so the recorded key is still young.
+    if let Ok(key) = fs::read_to_string(dir.path().join("key")) {
+        let add = [
+            "add",
+            "paid",
+            "5",
+            "--if-at-most",
+            "0",
+            "--idempotency-key",
+            key.trim(),
+            "-o",
+            "json",
+        ];
+        let again = ask(&endpoints, &add, b"");
+        assert_eq!(again.status, 0, "{archive}: {}", again.stderr);
+        let answer: serde_json::Value = serde_json::from_str(&again.stdout).unwrap();
+        assert_eq!(answer["duplicate"], true, "{archive}: {answer}");
     }
     if let Ok(open) = fs::read_to_string(dir.path().join("open")) {
         let cancel = ["request", open.trim(), "-n", "rollout", "--cancel"];

@@ -48,6 +48,8 @@ fill() {
     id=$(understudy session new):1
     understudy put once first --request-id "$id" --copies 2
     echo "$id" >id
+    echo order-17 >key
+    understudy add paid 5 --if-at-most 0 --idempotency-key order-17 --copies 2
     understudy put empty '' --copies 2
     for number in $(seq 1 40); do
         understudy put "fruit/$number" "$(printf 'ripe %.0s' $(seq 1 "$number"))" --copies 2
@@ -100,7 +102,7 @@ pack() { # NAME SIGNAL
     end "$2"
     local waits=()
     [[ ! -e open ]] || waits=(open)
-    tar -czf "$to/$1.tar.gz" data id "${waits[@]}" ./*.jsonl
+    tar -czf "$to/$1.tar.gz" data id key "${waits[@]}" ./*.jsonl
 }
 
 start
