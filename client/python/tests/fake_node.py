@@ -14,7 +14,7 @@ APPLIED = objects_pb2.ExecuteResponse(outcome={"status": 1, "results": [{"counte
 UNARY = {
     _effects.EXECUTE.path: (objects_pb2.ExecuteRequest, APPLIED),
     _effects.READ.path: (objects_pb2.ReadRequest, objects_pb2.ReadResponse(objects=[{}])),
-    _effects.ROUTE.path: (naming_pb2.RouteRequest, naming_pb2.RouteResponse(shard_count=1)),
+    _effects.ROUTE.path: (naming_pb2.RouteRequest, None),
 }
 STREAMS = {
     _effects.WATCH.path: objects_pb2.WatchRequest,
@@ -58,6 +58,9 @@ class FakeNode(grpc.GenericRpcHandler):
     def __init__(self, upstream=None, credentials=None):
         self.script = deque()
         self.default = lambda context, run: run()
+        # Requests of other types take the default step.
+        self.scripted_type = object
+        self.namespace_id = 7
         self.requests = []
         self.headers = []
         self.called = threading.Event()
@@ -82,6 +85,8 @@ class FakeNode(grpc.GenericRpcHandler):
 
     def _unary(self, path, data, context):
         request_type, response = UNARY[path]
+        if path == _effects.ROUTE.path:
+            response = naming_pb2.RouteResponse(namespace_id=self.namespace_id, shard_count=1)
         context.send_initial_metadata([("understudy-cluster-id", CLUSTER_ID)])
 
         def run():
@@ -109,4 +114,5 @@ class FakeNode(grpc.GenericRpcHandler):
         self.requests.append(request)
         self.headers.append(dict(context.invocation_metadata()))
         self.called.set()
-        return self.script.popleft() if self.script else self.default
+        is_scripted = self.script and isinstance(request, self.scripted_type)
+        return self.script.popleft() if is_scripted else self.default

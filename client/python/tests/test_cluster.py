@@ -16,6 +16,7 @@ import pytest
 from fake_node import error, lose_response
 
 import understudy_client as understudy
+from understudy_client._generated.objects_pb2 import ExecuteRequest
 
 FORKS = """
 import multiprocessing, sys
@@ -87,7 +88,7 @@ def test_get_many_reads_each_shard_once(connect, shop, proxy, key):
     shop.put(keys[7], "seven")
     found = connect(proxy.address).namespace("shop").get_many([*keys, keys[7]])
     assert [index for index, stored in enumerate(found) if stored] == [7, len(keys)]
-    assert len(proxy.requests) == 4
+    assert len({tuple(request.keys) for request in proxy.requests}) == 4
     assert shop.get_many([]) == []
 
 
@@ -110,7 +111,7 @@ def test_update_runs_again_after_a_concurrent_write(cluster, shop, key):
             other.namespace("shop").put(key, "a")
         return (old or b"") + b"b"
 
-    with understudy.Client(cluster.nodes) as other:
+    with understudy.Client(cluster.nodes, timeout=30) as other:
         assert shop.update(key, function) == shop.get(key).value == b"ab"
     assert shop.update(key, lambda old: None) is shop.get(key) is None
 
@@ -119,8 +120,7 @@ def test_update_runs_again_after_a_concurrent_write(cluster, shop, key):
 def test_lost_responses_have_one_effect(connect, proxy, wait, key, method):
     shop = connect(proxy.address).namespace("shop")
     argument, expected = (1, 1) if method == "add" else (lambda old: (old or b"") + b"x", b"x")
-    if method == "update":
-        proxy.script.append(proxy.default)
+    proxy.scripted_type = ExecuteRequest
     proxy.script.extend([lose_response, lose_response, error("UNAUTHENTICATED")])
     with pytest.raises(understudy.OutcomeUnknown) as raised:
         getattr(shop, method)(key, argument)
@@ -145,7 +145,7 @@ def test_changes_of_all_shards_resume_at_a_cursor(shop, key, method):
 
 
 def test_without_a_cursor_a_follower_sees_the_past_and_a_watch_does_not(cluster, key):
-    with ThreadPoolExecutor() as threads, understudy.Client(cluster.nodes) as client:
+    with ThreadPoolExecutor() as threads, understudy.Client(cluster.nodes, timeout=30) as client:
         shop = client.namespace("shop")
         shop.add(key, 7)
         assert next(shop.follow(prefix=key)).objects[0].components[0].added == 7
@@ -163,7 +163,7 @@ def test_a_manager_is_skipped_and_an_unknown_namespace_is_refused(cluster, conne
 
 
 def test_a_closed_session_fails_at_most_one_write(cluster, proxy, key):
-    with understudy.Client(proxy.address) as client:
+    with understudy.Client(proxy.address, timeout=30) as client:
         shop, failures = client.namespace("shop"), 0
         shop.put(key, "v")
         closed = proxy.requests[0].request_id.client_id

@@ -3,14 +3,16 @@
 import asyncio
 import pickle
 import socket
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fake_node import CLUSTER_ID, error, hang, lose_response, respond
 
 import understudy_client as understudy
 from understudy_client import _sessions
-from understudy_client._generated.objects_pb2 import ExecuteResponse
+from understudy_client._generated.objects_pb2 import ExecuteRequest, ExecuteResponse
 
 ABOUT_CONTENT = ["FIELD_INVALID", "TOO_LARGE", "CROSS_SHARD", "REQUEST_ID_REUSED"]
 ABOUT_ATTEMPT = [
@@ -126,6 +128,43 @@ def test_answered_upto_waits_for_an_unknown_outcome(node, shop, wait):
     sent = [(request.request_id.sequence, request.answered_upto) for request in node.requests]
     assert sent == [(1, 0), (2, 1), (2, 1), (3, 1), (2, 1), (4, 3)]
     assert pickle.loads(pickle.dumps(raised.value)).request_id == raised.value.request_id
+
+
+@pytest.mark.parametrize("delayed", ["write", "read"])
+def test_concurrent_retries_apply_an_update_once(node, delayed):
+    failed = respond(ExecuteResponse(outcome={"status": 2}))
+    arrived, resume = threading.Event(), threading.Event()
+
+    def delay(context, run):
+        arrived.set()
+        resume.wait(60)
+        return failed(context, run) if delayed == "write" else run()
+
+    node.script.extend([node.default, lose_response, DENIED])
+    node.script.extend([delay, failed] if delayed == "write" else [failed, delay])
+    client = understudy.Client(node.address, timeout=60, attempt_timeout=60)
+    with client, ThreadPoolExecutor() as threads:
+        shop = client.namespace("shop")
+        with pytest.raises(understudy.OutcomeUnknown) as raised:
+            shop.update("k", lambda old: "v")
+        slower = threads.submit(raised.value.retry)
+        assert arrived.wait(60)
+        assert raised.value.retry() == b"v"
+        resume.set()
+        assert slower.result() == b"v"
+        writes = [request for request in node.requests if isinstance(request, ExecuteRequest)]
+        assert {write.request_id.sequence for write in writes} == {1, 2}
+        # A write that was prepared but not sent leaves no open id.
+        shop.add("k", 1)
+        assert node.requests[-1].answered_upto == node.requests[-1].request_id.sequence - 1
+
+
+def test_an_unknown_write_inside_an_updater_is_not_the_outcome_of_the_update(node, shop):
+    node.script.extend([node.default, lose_response, DENIED])
+    with understudy.Client(node.address, timeout=30) as inner:
+        with pytest.raises(understudy.UpdaterFailed) as raised:
+            shop.update("k", lambda old: str(inner.namespace("shop").add("n", 1)))
+        assert raised.value.__cause__.retry() == 1
 
 
 def test_a_cancelled_write_stays_open(node):

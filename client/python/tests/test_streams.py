@@ -47,21 +47,47 @@ def test_a_stored_cursor_finds_the_divergence_point(node, shop):
     events = shop.follow(Cursor.parse(stored))
     first, second, third = (next(events) for _ in range(3))
     assert [(type(event), event.after) for event in (first, second)] == [(Undo, (1, 10)), (Undo, (1, 8))]
-    assert (third.position, str(third.cursor)) == ((2, 9), "0:0.0,1.8,2.9")
+    assert (third.position, str(third.cursor)) == ((2, 9), "7/0:0.0,1.8,2.9")
 
 
 def test_a_follower_reports_a_gap_if_it_cannot_resume(node, shop):
     node.script.extend([error("FORKED", cut="2.5"), error("COMPACTED", first="40"), [record(4, 40), hang]])
-    events = shop.follow(Cursor.parse("0:3.9"))
+    events = shop.follow(Cursor.parse("7/0:3.9"))
     assert [type(next(events)) for _ in range(3)] == [Gap, Gap, Change]
     assert [request.from_version for request in node.requests] == [0, 1, 40]
+
+
+@pytest.mark.parametrize(("start", "cut", "expected"), [("3.9", 8, Gap), ("3.9", 9, Undo), ("0.9", 8, Gap)])
+def test_an_undo_never_reaches_before_the_start(node, shop, start, cut, expected):
+    node.script.extend([[record(3, 10), hang], error("FORKED", cut=f"3.{cut}")])
+    events = shop.follow(Cursor.parse(f"7/0:{start}"))
+    stored = str(next(events).cursor)
+    assert type(next(shop.follow(Cursor.parse(stored)))) is expected
+
+
+@pytest.mark.parametrize("method", ["watch", "follow"])
+@pytest.mark.parametrize("failure", [None, lose_response, error("FORKED", cut="1.1")])
+def test_a_cursor_is_refused_in_a_recreated_namespace(node, shop, method, failure):
+    def recreate(context, run):
+        node.namespace_id = 8
+        failure(context, run)
+
+    change = WatchResponse(change={"pair": pair(1, 5), "changes": CHANGES})
+    node.default = [change if method == "watch" else record(1, 5), hang]
+    if failure is None:
+        node.namespace_id = 8
+    else:
+        node.script.append(recreate)
+    with pytest.raises(Refused):
+        next(getattr(shop, method)(cursor=Cursor.parse("7/0:1.1,1.2")))
+    assert len(node.requests) == (0 if failure is None else 1)
 
 
 def test_a_watch_resumes_after_progress_and_gaps(node, shop):
     node.script.append([WatchResponse(progress={"positions": {0: pair(1, 9)}}), lose_response])
     node.script.append([WatchResponse(gap={"first": pair(1, 4)}), error("STOPPING")])
     node.script.append([WatchResponse(change={"pair": pair(2, 5), "changes": CHANGES}), hang])
-    events = shop.watch("", Cursor.parse("0:1.2"))
+    events = shop.watch("", Cursor.parse("7/0:1.2"))
     assert [type(next(events)) for _ in range(2)] == [Gap, Change]
     assert [request.after[0].version for request in node.requests] == [2, 9, 4]
 
@@ -103,7 +129,9 @@ def test_a_program_exits_with_an_open_follower(node):
     subprocess.run([sys.executable, "-c", program], check=True, timeout=20)
 
 
-@pytest.mark.parametrize("text", ["1.2", "0:", "0:1.2;", "0:-1.2", "0:" + "9" * 20 + ".1"])
+@pytest.mark.parametrize(
+    "text", ["", "0:1.2", "7/1.2", "7/0:", "7/0:1.2;", "7/0:-1.2", "7/0:" + "9" * 20 + ".1"]
+)
 def test_a_malformed_cursor_is_refused(text):
     with pytest.raises(ValueError, match="not a cursor"):
         Cursor.parse(text)

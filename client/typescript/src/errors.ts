@@ -29,6 +29,11 @@ export class NotApplied extends UnderstudyError {
   override readonly name = "NotApplied";
 }
 
+/** The updater threw `OutcomeUnknown`, which is the `cause`. The update was not applied, but the updater's own write may have run. */
+export class UpdaterFailed extends UnderstudyError {
+  override readonly name = "UpdaterFailed";
+}
+
 /** The write may have run, or may still run. A new call without an idempotency key could run it a second time. */
 export class OutcomeUnknown<T = unknown> extends UnderstudyError {
   override readonly name = "OutcomeUnknown";

@@ -1,7 +1,7 @@
 // The public API of the package.
 
 export { Client, type ClientOptions } from "./client.js";
-export { NotApplied, OutcomeUnknown, UnderstudyError } from "./errors.js";
+export { NotApplied, OutcomeUnknown, UnderstudyError, UpdaterFailed } from "./errors.js";
 export type { CallOptions, WriteOptions } from "./call.js";
 export type { ChangeEvent, ComponentChange, GapEvent, ObjectChange, ProgressEvent, StreamOptions, UndoEvent } from "./events.js";
 export type { FollowEvent } from "./follow.js";

@@ -1,7 +1,7 @@
 // The methods with which applications use one namespace.
 
 import { Call, type CallOptions, type WriteOptions } from "./call.js";
-import { NotApplied } from "./errors.js";
+import { NotApplied, OutcomeUnknown, UpdaterFailed } from "./errors.js";
 import type { StreamOptions } from "./events.js";
 import { follow, type FollowEvent } from "./follow.js";
 import { type Bytes, type Integer, invalid, toKey, tooLarge } from "./input.js";
@@ -97,7 +97,14 @@ export class Namespace {
   async #update(key: Buffer, updater: Updater, call: Call, round: number): Promise<Written> {
     const [current] = await this.#reader.read([key], call);
     const transaction = current ? this.transaction().ifPosition(key, current.position) : this.transaction().ifAbsent(key);
-    const value = await updater(current);
+    let value;
+    try {
+      value = await updater(current);
+    } catch (cause) {
+      if (!(cause instanceof OutcomeUnknown)) throw cause;
+      // The error's `retry` repeats only the updater's write, and would never run the update.
+      throw new UpdaterFailed({ reason: cause.reason, message: "a write inside the updater has an unknown outcome", cause });
+    }
     if (value === null) transaction.delete(key);
     else transaction.set(key, "", value);
     // The next round is part of `finish`, so that `OutcomeUnknown.retry` also continues after a failed condition.

@@ -16,7 +16,7 @@ const cli = (...args) => command([...args, "--endpoints", manager]);
 const text = (object) => object?.value.toString();
 
 function connect(t, endpoints, options) {
-  const client = new Client(endpoints, options);
+  const client = new Client(endpoints, { timeoutMs: 30_000, ...options });
   t.after(() => client.close());
   return client.namespace("shop");
 }

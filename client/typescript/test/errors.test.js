@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { Client, NotApplied, OutcomeUnknown } from "understudy-client";
+import { Client, NotApplied, OutcomeUnknown, UpdaterFailed } from "understudy-client";
 import { failure } from "./support/checks.js";
 import { APPLIED, lost, refusal, startFake } from "./support/fake.js";
 
@@ -118,6 +118,24 @@ test("the retry of an update continues after a failed condition, and only once",
   const error = await failure(shop.update("k", () => "v"), OutcomeUnknown);
   assert.deepEqual([(await error.retry()).applied, (await error.retry()).applied], [true, true]);
   assert.deepEqual(requests.execute.map(({ requestId }) => requestId.sequence), [1n, 1n, 2n]);
+});
+
+test("concurrent retries apply an update once", async (t) => {
+  const execute = ({ requestId }, n) => {
+    if (n === 0) return refusal("NOT_ALLOWED", { applied: "unknown" });
+    return requestId.sequence === 1n ? { outcome: { status: 2 } } : APPLIED;
+  };
+  const { shop, requests } = await startFake(t, { read: () => ({ objects: [{}] }), execute });
+  const error = await failure(shop.update("k", () => "v"), OutcomeUnknown);
+  await Promise.all([error.retry(), error.retry()]);
+  assert.deepEqual(new Set(requests.execute.map(({ requestId }) => requestId.sequence)), new Set([1n, 2n]));
+});
+
+test("an unknown write inside an updater is not the outcome of the update", async (t) => {
+  const execute = (_, n) => (n === 0 ? refusal("NOT_ALLOWED", { applied: "unknown" }) : APPLIED);
+  const { shop } = await startFake(t, { read: () => ({ objects: [{}] }), execute });
+  const error = await failure(shop.update("k", async () => `${await shop.add("n", 1)}`), UpdaterFailed);
+  assert.equal(await error.cause.retry(), 1n);
 });
 
 test("a silent endpoint is left for the next one", async (t) => {

@@ -27,15 +27,25 @@ test("certificates and tokens", async (t) => {
     await rm(dir, { recursive: true });
   });
   const run = (line) => command(line.split(" "), dir);
-  const start = async (line, ready) => {
+  const start = async (line, ready, stream) => {
     const args = `${line} --tls-cert certs/n1.crt --shutdown-timeout-ms 500`.split(" ");
-    servers.push(await startServer(args, ready, dir));
-    return ready?.exec(servers.at(-1).stdout)[1];
+    servers.push(await startServer(args, ready, dir, stream));
+    return ready.exec(servers.at(-1).stdout)?.[1];
   };
   for (const line of ["create-ca", "create-server n1 127.0.0.1", "create-client alice --admin", "create-ca --dir other"]) await run(`cert ${line}`);
-  const [manager, internal] = await freeAddresses(2);
-  const ports = `--listen-public ${manager} --listen-internal ${internal} --listen-admin 127.0.0.1:0`;
-  await start(`manager --id 1 --data-dir m ${ports} --initial-managers 1@${internal}/${manager}`);
+  // Another process can take a free port before the manager binds it.
+  const startManager = async (attempt) => {
+    const [manager, internal] = await freeAddresses(2);
+    const ports = `--listen-public ${manager} --listen-internal ${internal} --listen-admin 127.0.0.1:0`;
+    try {
+      await start(`manager --id 1 --data-dir m${attempt} ${ports} --initial-managers 1@${internal}/${manager}`, /listening role=/, "stderr");
+      return [manager, internal];
+    } catch (error) {
+      if (attempt === 5) throw error;
+      return startManager(attempt + 1);
+    }
+  };
+  const [manager, internal] = await startManager(1);
   const node = await start(`node --name n1 --data-dir n --port-base 0 --managers ${internal}`, /public (\S+) /);
   const admin = (line) => run(`${line} --endpoints https://${manager} --tls-cert certs/alice.crt --deadline-ms 30000`);
   await admin("namespace create shop --shards 1 --copies 1");

@@ -12,6 +12,7 @@ from ._errors import (
     Refused,
     Unavailable,
     UnderstudyError,
+    UpdaterFailed,
 )
 from ._events import Change, ComponentChange, Gap, ObjectChange, Undo
 from ._settings import Tls
@@ -41,5 +42,6 @@ __all__ = [
     "Unavailable",
     "UnderstudyError",
     "Undo",
+    "UpdaterFailed",
     "Written",
 ]

@@ -32,6 +32,13 @@ class OperationFailed(NotApplied):
     """
 
 
+class UpdaterFailed(UnderstudyError):
+    """The function of `update` raised `OutcomeUnknown`, which is this exception's `__cause__`.
+
+    The update has not been applied, but the function's own write may have run.
+    """
+
+
 class OutcomeUnknown(UnderstudyError):
     """The write may have run, or may still run. Calling the method again could apply it twice."""
 

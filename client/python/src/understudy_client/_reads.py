@@ -60,21 +60,24 @@ def cursor(scope: Scope, prefix: Data) -> Plan[Cursor]:
     """Returns the current end of each shard's log, which the first page of a scan reports."""
     prefix = to_bytes("prefix", prefix)
     request = objects_pb2.ScanRequest(namespace=scope.name, prefix=prefix, limit=1, keys_only=True)
-    page = yield from call(scope.core, SCAN, request, scope.deadline(), None)
-    return Cursor({shard: (position_of(token),) for shard, token in page.tokens.items()})
+    deadline = scope.deadline()
+    # The id is read first, so that the positions of a deleted namespace never get its successor's id.
+    namespace_id, _ = yield from layout(scope, deadline)
+    page = yield from call(scope.core, SCAN, request, deadline, None)
+    return Cursor(namespace_id, {shard: (position_of(token),) for shard, token in page.tokens.items()})
 
 
-def shard_count(scope: Scope, deadline: float) -> Plan[int]:
+def layout(scope: Scope, deadline: float) -> Plan[tuple[int, int]]:
+    """Returns the namespace's id and its number of shards."""
     route = yield from call(scope.core, ROUTE, naming_pb2.RouteRequest(namespace=scope.name), deadline, None)
-    count: int = route.shard_count
-    scope.shard_count = count
-    return count
+    scope.shard_count = route.shard_count
+    return route.namespace_id, route.shard_count
 
 
 def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dict[bytes, Object | None]]:
     shards = 1
     if len(set(map(tag_of, keys))) > 1:
-        shards = scope.shard_count or (yield from shard_count(scope, deadline))
+        shards = scope.shard_count or (yield from layout(scope, deadline))[1]
     groups = defaultdict(list)
     for key in dict.fromkeys(keys):
         groups[shard_of(key, shards)].append(key)

@@ -7,6 +7,7 @@ from . import _reads
 from ._core import CLOSED, Scope, error_for
 from ._cursor import START, Cursor, advance, divergence_point, restart
 from ._effects import FOLLOW, WATCH, Emit, Plan, Receive, Sleep, Subscribe
+from ._errors import Refused, UnderstudyError
 from ._events import Change, Gap, Undo, changes_of
 from ._failure import Failure
 from ._generated.objects_pb2 import WatchRequest
@@ -51,7 +52,7 @@ class _Reconnects:
 def watch(scope: Scope, prefix: Data, cursor: Cursor | None) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
     cursor = (yield from _reads.cursor(scope, prefix)) if cursor is None else _checked(cursor)
-    shards = range((yield from _reads.shard_count(scope, scope.deadline())))
+    cursor, shards = yield from _start(scope, cursor)
     reconnects = _Reconnects(scope)
     while not scope.core.closed:
         after = {shard: to_pair(cursor.position(shard)) for shard in shards}
@@ -74,12 +75,12 @@ def watch(scope: Scope, prefix: Data, cursor: Cursor | None) -> Plan[None]:
             for shard, pair in message.progress.positions.items():
                 if position_of(pair) > cursor.position(shard):
                     cursor = advance(cursor, shard, position_of(pair))
+        yield from _check_namespace(scope, cursor)
 
 
 def follow(scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[int] | None) -> Plan[None]:
     prefix = to_bytes("prefix", prefix)
-    cursor = Cursor() if cursor is None else _checked(cursor)
-    existing = range((yield from _reads.shard_count(scope, scope.deadline())))
+    cursor, existing = yield from _start(scope, None if cursor is None else _checked(cursor))
     shards = set(existing if shards is None else shards)
     if not shards.issubset(existing):
         raise ValueError(f"the namespace has only the shards 0 to {len(existing) - 1}")
@@ -96,6 +97,10 @@ def follow(scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[i
                 if event is None:
                     yield from reconnects.on_failure(shard, message)
                 else:
+                    # Another namespace's log would cause the same failures.
+                    yield from _check_namespace(scope, cursor)
+                    if scope.core.closed:
+                        return
                     cursor = event.cursor
                     yield Emit(event)
                 break
@@ -109,6 +114,25 @@ def follow(scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[i
                         yield Emit(Change(shard, position, objects, cursor))
             if position_of(message.through) > cursor.position(shard):
                 cursor = advance(cursor, shard, position_of(message.through))
+        yield from _check_namespace(scope, cursor)
+
+
+def _start(scope: Scope, cursor: Cursor | None) -> Plan[tuple[Cursor, range]]:
+    """Returns the cursor, or else one before the first record, and the namespace's shards."""
+    namespace_id, shard_count = yield from _reads.layout(scope, scope.deadline())
+    if cursor is not None and cursor._namespace_id != namespace_id:
+        message = f"the cursor belongs to another namespace, or {scope.name!r} was deleted and created again"
+        raise Refused(f"NAMESPACE_UNKNOWN: {message}", "NAMESPACE_UNKNOWN", {"applied": "no"})
+    return cursor or Cursor(namespace_id), range(shard_count)
+
+
+def _check_namespace(scope: Scope, cursor: Cursor) -> Plan[None]:
+    """Fails if the name no longer means the cursor's namespace. A closed client is not a failure."""
+    try:
+        yield from _start(scope, cursor)
+    except UnderstudyError:
+        if not scope.core.closed:
+            raise
 
 
 def _checked(cursor: Cursor) -> Cursor:

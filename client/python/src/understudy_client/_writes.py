@@ -1,6 +1,7 @@
 """The plans of writes."""
 
 import random
+import threading
 import time
 from collections.abc import Callable
 from typing import TypeVar, cast
@@ -17,6 +18,7 @@ from ._errors import (
     Refused,
     Unavailable,
     UnderstudyError,
+    UpdaterFailed,
 )
 from ._failure import ENDS_SESSION
 from ._generated import objects_pb2
@@ -57,9 +59,9 @@ class Write:
             error.request_id = None if self._id is None else str(self._id)
             raise
         except NotApplied:
-            self._release_id()
+            self.release_id()
             raise
-        self._release_id()
+        self.release_id()
         return _written(self._response)
 
     def _execute(self, deadline: float) -> Plan[objects_pb2.ExecuteResponse]:
@@ -87,7 +89,7 @@ class Write:
         self._request.request_id.sequence = self._id.sequence
         self._request.answered_upto = self._id.answered_upto
 
-    def _release_id(self) -> None:
+    def release_id(self) -> None:
         # A forked process can retry its parent's write, but does not own the session.
         if self._id is not None and self._id.owner is self._core.sessions.get():
             self._id.owner.release(self._id)
@@ -109,17 +111,30 @@ def add(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[in
 
 def update(scope: Scope, key: Data, function: Updater, name: Data) -> Plan[bytes | None]:
     # The write outlives `plan`, so that a retry learns its outcome before it calls the function again.
+    # Concurrent retries share it, and only a failed condition makes room for another write.
     pending: tuple[Write, bytes | None] | None = None
+    lock = threading.Lock()
 
     def plan() -> Plan[bytes | None]:
         nonlocal pending
         deadline, backoff = scope.deadline(), BACKOFF_FIRST
         while True:
-            pending = pending or (yield from _prepare_update(scope, key, function, name, deadline))
-            write, value = pending
+            current = pending
+            if current is None:
+                prepared = yield from _prepare_update(scope, key, function, name, deadline)
+                with lock:
+                    current = pending = pending or prepared
+                if current is not prepared:
+                    prepared[0].release_id()
+            write, value = current
             if (yield from write.send(deadline)).applied:
                 return value
-            pending = None
+            with lock:
+                if pending is current:
+                    pending = None
+                elif pending is not None:
+                    # Another retry's write decides the outcome, even if the time is up.
+                    continue
             if deadline - time.monotonic() < backoff + RETRY_SECONDS_MIN:
                 raise Unavailable("other clients kept changing the object until the timeout")
             yield Sleep(random.uniform(0, backoff))
@@ -136,7 +151,11 @@ def _prepare_update(
     if isinstance(old, int):
         raise OperationFailed("update cannot change a counter; use add", "WRONG_KIND", {"operation": "0"})
     builder = Builder().if_absent(key) if found is None else Builder().if_position(key, found.position)
-    result = function(old)
+    try:
+        result = function(old)
+    except OutcomeUnknown as error:
+        # The error's `retry` repeats only the function's write, and would never run the update.
+        raise UpdaterFailed(f"a write inside the function of update failed: {error}") from error
     if result is None:
         return Write(scope, builder.delete(key, name=name), None), None
     new = to_bytes("the function's result", result)
@@ -148,8 +167,7 @@ def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:
     try:
         return (yield from plan())
     except OutcomeUnknown as error:
-        # An error that already has a plan comes from a write inside the function of `update`.
-        error._plan = error._plan or (lambda: _retryable(plan))
+        error._plan = lambda: _retryable(plan)
         raise
 
 

@@ -12,15 +12,15 @@ export async function command(args, cwd) {
   return (await promisify(execFile)(binary, args, { env, cwd })).stdout;
 }
 
-/** Starts a server, and waits until its output matches `ready`, if that is given. `timeout` ends a server that a test has leaked. */
-export async function startServer(args, ready, cwd) {
-  const child = spawn("timeout", ["-k", "5", "170", binary, ...args], { env, cwd, stdio: ["ignore", "pipe", "pipe"] });
+/** Starts a server, and waits until its output on `stream` matches `ready`. `timeout` ends a server that a test has leaked. */
+export async function startServer(args, ready, cwd, stream = "stdout") {
+  const child = spawn("timeout", ["-k", "5", "600", binary, ...args], { env, cwd, stdio: ["ignore", "pipe", "pipe"] });
   const exited = once(child, "exit");
   let [stdout, stderr] = ["", ""];
   child.stderr.on("data", (data) => (stderr = (stderr + data).slice(-4096)));
   await new Promise((resolve, reject) => {
-    if (!ready) resolve();
-    child.stdout.on("data", (data) => ready?.test((stdout += data)) && resolve());
+    child.stdout.on("data", (data) => (stdout += data));
+    child[stream].on("data", () => ready.test({ stdout, stderr }[stream]) && resolve());
     exited.then(() => reject(new Error(`understudy ${args[0]} ended: ${stderr}`)), reject);
   });
   const stop = async () => {
