@@ -75,7 +75,7 @@ enum Handled {
     Resolved,
     /// The conflict does not match, or another client has resolved it.
     Ignored,
-    /// The conflict has nothing to take, so it does not delay later conflicts.
+    /// The conflict has nothing that is safe to take, so it does not delay later conflicts.
     NothingToTake(CommandError),
 }
 
@@ -186,6 +186,12 @@ async fn resolve(
             error.what = format!("{what}: {}", error.what);
             return Ok(Handled::NothingToTake(error));
         };
+        if plan.take && matches!(&*conflict.reason, "outcome-conflict" | "may-have-run") {
+            let why = format!("a retry of this write may have run ({})", conflict.reason);
+            let todo = "look at this conflict with `conflicts show`, and resolve it separately";
+            let error = CommandError::new(Exit::Failed, what, why, todo);
+            return Ok(Handled::NothingToTake(error));
+        }
         let write = namespace.transaction().wire(ops, []).copies(plan.copies);
         let written = write.resolve(id, conflict.pair).await;
         match written.map_err(|error| write_error(&what, &error))?.outcome {

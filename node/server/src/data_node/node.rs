@@ -55,6 +55,8 @@ use understudy_store::storage::{Database, Writer};
 const NAMESPACE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval for polling the node's tables during that wait.
 const NAMESPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The time for which a request waits for the feature level that it needs.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for queries about the data that other nodes hold.
 pub(super) const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -183,6 +185,15 @@ impl Node {
         feature: Feature,
         name: &str,
     ) -> Result<(), Failure> {
+        // A new cluster raises its level a moment after it starts serving.
+        let enabled = async {
+            while !self.database.may_use(feature) {
+                sleep(NAMESPACE_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(FEATURE_TIMEOUT, enabled).await.is_ok() {
+            return Ok(());
+        }
         let level = || self.directory.read().settings().feature_level;
         let catching_up = self.catch_up_while(|| !level().has(feature));
         let is_current = timeout(NAMESPACE_TIMEOUT, catching_up).await == Ok(true);

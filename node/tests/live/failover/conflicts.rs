@@ -253,6 +253,33 @@ async fn all_conflicts_with_a_prefix_are_taken_in_log_order() {
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn taking_all_conflicts_leaves_out_a_write_whose_retry_ran() {
+    let (mut cluster, _dir) = real::cluster(1, NODES, &[]).await;
+    let client = with_namespaces(&cluster, &[("orders", CutOff::Unspecified)]).await;
+    let orders = client.namespace("orders");
+    let pay = || orders.add("n", "", 10).idempotency_key("order-17");
+
+    let (primary, other) = kill_secondary(&mut cluster, &client).await;
+    pay().await.unwrap();
+    cluster.kill(&primary).await.unwrap();
+    serving::restart(&mut cluster, &other, TIMEOUT).await;
+    orders.add("n", "", 1).await.unwrap();
+    assert!(!pay().await.unwrap().duplicate);
+    serving::restart(&mut cluster, &primary, TIMEOUT).await;
+    until_conflicts(&cluster, 1).await;
+
+    let ended = run(&cluster, &["resolve", "--all", "--take"]);
+    assert_eq!(ended.status, 1, "{}", ended.stderr);
+    assert_eq!(ended.document["failed"], json!(1));
+    assert_eq!(
+        orders.get("n").await.unwrap().unwrap().counter(""),
+        Some(11)
+    );
+    assert_eq!(cluster.stop().await, Vec::<String>::new());
+}
+
 /// Kills the secondary once it has caught up. Returns the names of the primary and the secondary.
 async fn kill_secondary(cluster: &mut LocalCluster, client: &Client) -> (String, String) {
     serving::until_healthy(client, NODES, TIMEOUT).await;

@@ -371,16 +371,16 @@ impl OrphanCheck<'_> {
         if !body.id.client.is_keyed() {
             return Ok(false);
         }
-        if entry.position <= self.diverged_at {
-            return Ok(true);
-        }
-        // The first use may have been orphaned too, and logged again here.
-        let Some(Body::Request(first)) = self.record_at(entry.position)?.map(|record| record.body)
-        else {
-            return Ok(false);
-        };
+        // The first use is in the shared history, or was orphaned too. It then became a conflict, or was logged again.
         let precedes = |at: &LogPosition| {
             *at < orphan.position && branch::contains(self.branch, orphan.position, *at)
+        };
+        if entry.position <= self.diverged_at || entry.conflicts.iter().any(precedes) {
+            return Ok(true);
+        }
+        let first = self.record_at(entry.position)?.map(|record| record.body);
+        let Some(Body::Request(first)) = first else {
+            return Ok(false);
         };
         Ok(first.earlier.iter().any(precedes))
     }

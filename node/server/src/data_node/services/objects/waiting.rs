@@ -74,10 +74,23 @@ pub(super) async fn run(
             call.first_attempt = false;
         }
     };
-    Err(match earlier_may_have_run {
-        true => after_retry(failure),
-        false => failure,
-    })
+    Err(final_failure(&request, failure, earlier_may_have_run))
+}
+
+/// Returns the error for the caller, from the failure of the last attempt.
+fn final_failure(
+    request: &v1::ExecuteRequest,
+    last: Failure,
+    earlier_may_have_run: bool,
+) -> Failure {
+    if earlier_may_have_run {
+        after_retry(last)
+    } else if !request.idempotency_key.is_empty() {
+        // A proxy or another process may have sent the key before. A caller that read "no" could write again with a new key.
+        last.for_request(true)
+    } else {
+        last
+    }
 }
 
 /// `OVERLOADED` is returned at once, because retries by the node would add to the load and hide it from the caller.
@@ -109,5 +122,24 @@ pub(super) async fn while_primary(
             let why = "the primary was replaced before it responded; retry with the same request id or idempotency key";
             Err(Failure::unknown(Reason::PeerUnreachable, why))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_invalid_content_proves_that_a_keyed_write_did_not_run() {
+        let plain = v1::ExecuteRequest::default();
+        let keyed = v1::ExecuteRequest {
+            idempotency_key: "order-17".into(),
+            ..plain.clone()
+        };
+        let applied =
+            |request, reason| final_failure(request, Failure::no(reason, ""), false).applied;
+        assert_eq!(applied(&plain, Reason::NoLease), Applied::No);
+        assert_eq!(applied(&keyed, Reason::NoLease), Applied::Unknown);
+        assert_eq!(applied(&keyed, Reason::FieldInvalid), Applied::No);
     }
 }
