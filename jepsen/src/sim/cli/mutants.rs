@@ -64,8 +64,10 @@ impl Mutants {
 /// longer catches its mutant, the normal search runs.
 const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::LeaselessBeaconResets, 186),
-    (Mutant::JudgeMembersByOwnCommit, 393),
-    (Mutant::CountWhatIsStaged, 100),
+    (Mutant::JudgeMembersByOwnCommit, 181),
+    (Mutant::TrimWhatJoiningCopyLacks, 296),
+    (Mutant::ForgetWhatWasAsked, 431),
+    (Mutant::CountWhatIsStaged, 2640),
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
     (Mutant::BelieveOldTables, 59),
