@@ -88,6 +88,10 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 /// Idempotency keys that a shard remembers; a write with a new key is `OVERLOADED` until old keys expire. A new primary
 /// counts the keys in the background, and accepts writes meanwhile.
 pub const IDEMPOTENCY_KEYS_PER_SHARD_MAX: usize = 50_000_000;
+/// An object's time to live: 100 years.
+pub const TTL_MS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
+/// The time at which an object expires, in milliseconds since 1970: the end of the year 9999.
+pub const EXPIRES_AT_MS_MAX: u64 = 253_402_300_799_999;
 /// The smallest `--log-bytes`.
 pub const LOG_BYTES_MIN: u64 = 256 * 1024;
 /// The largest `--log-bytes`.

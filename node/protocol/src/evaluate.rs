@@ -15,6 +15,7 @@ use crate::record::change::{Change, ComponentChange, ObjectChange};
 use crate::record::conflict::{is_conflict_key, is_reserved};
 use crate::record::{RequestBody, sent};
 use crate::request::{Op, Precondition, Request};
+use crate::ttl;
 use bytes::{BufMut, Bytes};
 use understudy_proto::limits::{
     COMPONENTS_PER_OBJECT_MAX, COMPUTED_ANSWER_BYTES_MAX, COMPUTED_CONTENT_BYTES_MAX,
@@ -76,6 +77,8 @@ const _: () = assert!(
 const COMPONENT_OVERHEAD: usize = 32;
 /// The overhead of an object besides its key and components: lengths, tags, a log position and a request id.
 const OBJECT_OVERHEAD: usize = 80;
+/// The size of a change to the index of expiry times, besides the object's key.
+const INDEX_OVERHEAD: usize = OBJECT_OVERHEAD + COMPONENT_OVERHEAD + ttl::INDEX_HEADER_BYTES;
 
 /// The objects that a request wrote, in key order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -135,6 +138,7 @@ fn to_record_body(request: Request, evaluated: Evaluated) -> (RequestBody, Writt
     } = evaluated;
     if outcome.size() > RECORD_BYTES_MAX / 4 {
         outcome = record_too_large(&request);
+        changes.retain(|change| !ttl::is_index_key(&change.key));
         changes
             .iter_mut()
             .for_each(|change| change.components.clear());
@@ -158,10 +162,7 @@ pub fn evaluate<E>(
     position: LogPosition,
     mut lookup: impl FnMut(&Bytes) -> Result<Option<Object>, E>,
 ) -> Result<Evaluated, E> {
-    let tested = request.preconditions.iter().map(|p| p.key());
-    let mut keys: Vec<&Bytes> = tested
-        .chain(request.ops.iter().map(|op| op.key()))
-        .collect();
+    let mut keys: Vec<&Bytes> = request.keys().collect();
     keys.sort_unstable();
     keys.dedup();
     let mut state = RequestedObjects(Vec::with_capacity(keys.len()));
@@ -188,7 +189,17 @@ pub fn evaluate<E>(
         state.0.push((key.clone(), working));
     }
     let outcome = run(request, position, &mut state);
-    Ok(to_evaluated(request.id, position, outcome, state))
+    let mut evaluated = to_evaluated(request.id, position, outcome, state);
+    let last = LastWrite {
+        pair: position,
+        request: request.id,
+    };
+    for update in ttl::index_updates(&evaluated.changes, last, lookup)? {
+        let key = update.change.key.clone();
+        evaluated.written.push(key, update.before, update.after);
+        evaluated.changes.push(update.change);
+    }
+    Ok(evaluated)
 }
 
 impl RequestedObjects {
@@ -212,7 +223,9 @@ fn run(request: &Request, position: LogPosition, state: &mut RequestedObjects) -
     let mut results_size = 0;
     for (index, op) in request.ops.iter().enumerate() {
         let object = state.object_mut(op.key());
-        match run_op(op, object, last) {
+        let result = run_op(op, object, last);
+        object.settle_expiry(position);
+        match result {
             // Operations on reserved keys are internal, and have no result. The exception is a conflict's removal,
             // which the caller requested.
             Ok(_) if is_reserved(op.key()) && !is_conflict_key(op.key()) => {}
@@ -349,6 +362,24 @@ fn run_op(op: &Op, object: &mut WorkingObject, last: LastWrite) -> Result<OpResu
             )?;
             Ok(OpResult::Length(length as u64))
         }
+        Op::Expire {
+            at_ms,
+            only_if_unset,
+            ..
+        } => {
+            let exists = !object.components().is_empty();
+            let is_set = ttl::split(object.components()).1.is_some();
+            let new = (*at_ms != 0).then_some(*at_ms);
+            let keeps = if is_set {
+                *only_if_unset
+            } else {
+                new.is_none()
+            };
+            if exists && !keeps {
+                object.set_expiry(new, last.pair);
+            }
+            Ok(OpResult::Existed(exists))
+        }
         Op::Get { .. } => Ok(OpResult::Object(object.view(last).map(Box::new))),
     }
 }
@@ -423,7 +454,7 @@ impl WorkingObject {
                 let component = &mut self.components_mut()[at];
                 (component.value, component.pair) = (value, position);
             }
-            Err(_) if self.components().len() >= COMPONENTS_PER_OBJECT_MAX => {
+            Err(_) if ttl::split(self.components()).0.len() >= COMPONENTS_PER_OBJECT_MAX => {
                 return Err(FailedOp::TooLarge);
             }
             Err(at) => self.components_mut().insert(
@@ -449,6 +480,23 @@ impl WorkingObject {
         Ok(())
     }
 
+    fn set_expiry(&mut self, at_ms: Option<u64>, position: LogPosition) {
+        let visible = ttl::split(self.components()).0.len();
+        let components = self.components_mut();
+        components.truncate(visible);
+        components.extend(at_ms.map(|at_ms| ttl::component(at_ms, position)));
+        touch(&mut self.touched, &ttl::EXPIRY_NAME, |_| ChangeKind::Set);
+    }
+
+    /// Makes the expiry time part of every write of the object, and removes it with the last visible component.
+    fn settle_expiry(&mut self, position: LogPosition) {
+        if let (visible, Some(at_ms)) = ttl::split(self.components())
+            && !self.touched.is_empty()
+        {
+            self.set_expiry((!visible.is_empty()).then_some(at_ms), position);
+        }
+    }
+
     /// Returns the object as a `Get` within the request sees it.
     fn view(&self, last: LastWrite) -> Option<Object> {
         if self.touched.is_empty() {
@@ -464,18 +512,23 @@ impl WorkingObject {
         let values = if self.touched.is_empty() {
             0
         } else {
-            let before = self.before.as_ref().map_or(0, |o| size_of(&o.components));
-            before + size_of(self.components())
+            let with_index = |components: &[Component]| {
+                let is_indexed = ttl::split(components).1.is_some();
+                size_of(components) + usize::from(is_indexed) * (INDEX_OVERHEAD + key.len())
+            };
+            let before = self.before.as_ref();
+            before.map_or(0, |o| with_index(&o.components)) + with_index(self.components())
         };
         OBJECT_OVERHEAD + key.len() + values
     }
 }
 
 fn size_of(components: &[Component]) -> usize {
-    components
+    let (visible, expiry) = ttl::split(components);
+    let sizes = visible
         .iter()
-        .map(|c| COMPONENT_OVERHEAD + c.name.len() + c.value.size())
-        .sum()
+        .map(|c| COMPONENT_OVERHEAD + c.name.len() + c.value.size());
+    sizes.sum::<usize>() + expiry.map_or(0, |_| COMPONENT_OVERHEAD + 8)
 }
 
 fn result_size(result: &OpResult) -> usize {

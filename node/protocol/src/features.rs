@@ -45,7 +45,15 @@ features! {
     Journal,
     /// A write may have an idempotency key in place of a session's request id.
     IdempotencyKeys,
+    /// Objects may have a time to live.
+    Expiry,
 }
+
+/// A namespace may have the policy that merges orphans, and a log may have merged records.
+pub const MERGE: Feature = Feature::Expiry;
+
+/// Nodes count keys and scan backwards for each other.
+pub const RANGE_READS: Feature = Feature::Expiry;
 
 /// A precondition may compare a counter with a bound.
 pub const COUNTER_BOUNDS: Feature = Feature::IdempotencyKeys;

@@ -30,6 +30,7 @@ pub mod startup;
 pub mod store;
 mod ticks;
 pub mod time;
+pub mod ttl;
 pub mod writers;
 
 // With the feature `mutants`, `build.rs` compiles a copy of these modules into which it injects deliberate bugs.

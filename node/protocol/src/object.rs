@@ -4,6 +4,7 @@
 //! An object without components is absent. There are no tombstones, because the log records deletions.
 
 use crate::codec::{Malformed, Put, Reader};
+use crate::ttl;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{LogPosition, RequestId};
 
@@ -62,7 +63,8 @@ pub struct LastWrite {
     pub request: RequestId,
 }
 
-/// An object. It has at least one component, and its components are sorted by their unique names.
+/// An object. It has at least one component, and its components are sorted by their unique names. The last one may be
+/// the hidden component that holds the expiry time ([`crate::ttl`]).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Object {
     pub last: LastWrite,
@@ -86,8 +88,18 @@ impl Object {
 
     /// Returns the total size of the component names and values.
     pub fn size(&self) -> usize {
-        let components = self.components.iter();
+        let components = self.visible_components().iter();
         components.map(|it| it.name.len() + it.value.size()).sum()
+    }
+
+    /// Returns the components that clients see.
+    pub fn visible_components(&self) -> &[Component] {
+        ttl::split(&self.components).0
+    }
+
+    /// Returns when the object expires, in milliseconds since 1970 on the managers' clock.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        ttl::split(&self.components).1
     }
 
     pub fn component(&self, name: &[u8]) -> Option<&Component> {
@@ -113,7 +125,7 @@ impl Object {
         out.put_request_id(self.last.request);
         out.put_varint(self.components.len() as u64);
         for component in &self.components {
-            out.put_bytes_field(&component.name);
+            ttl::put_component_name(&mut out, &component.name);
             out.put_log_position(component.pair);
             component.value.encode(&mut out);
         }
@@ -132,7 +144,7 @@ impl Object {
         let count = reader.count()?;
         let mut components: Vec<Component> = Vec::with_capacity(count.min(64));
         for _ in 0..count {
-            let name = reader.bytes_field()?;
+            let name = ttl::read_component_name(&mut reader)?;
             let position = reader.log_position()?;
             let value = Value::decode(&mut reader)?;
             if components.last().is_some_and(|before| before.name >= name) {

@@ -87,8 +87,8 @@ impl Outcome {
         }
     }
 
-    /// Returns whether both outcomes have the same result and values, ignoring the log positions at which the values
-    /// were written.
+    /// Returns whether both outcomes have the same result and values, ignoring when the values were written and when
+    /// they expire.
     pub fn is_same_as(&self, other: &Outcome) -> bool {
         match (self, other) {
             (Outcome::Applied(mine), Outcome::Applied(others)) => {
@@ -194,7 +194,7 @@ impl OpResult {
         match (self, other) {
             (OpResult::Object(Some(mine)), OpResult::Object(Some(other))) => {
                 let values = |object: &Object| -> Vec<(Bytes, Value)> {
-                    let components = object.components.iter();
+                    let components = object.visible_components().iter();
                     components
                         .map(|c| (c.name.clone(), c.value.clone()))
                         .collect()

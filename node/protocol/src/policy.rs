@@ -25,6 +25,8 @@ pub enum ConflictPolicy {
     Discard,
     /// The operator decides on every orphan, even one that could be reapplied.
     HoldForAPerson,
+    /// Like `ReapplyIfUnchanged`, but an orphan that commutes with the later writes is applied to changed objects too.
+    Merge,
 }
 
 /// The amount of log to retain beyond what the replicas need. A `None` field defers to the node's settings.

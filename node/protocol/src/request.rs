@@ -11,6 +11,7 @@
 //! | 5 | add | key, name, signed delta |
 //! | 6 | append | key, name, data |
 //! | 7 | get | key |
+//! | 8 | expire, from feature level 12 on | key, varint time to live, varint expiry time, flag *only if unset* |
 //!
 //! | tag | precondition | fields |
 //! |---|---|---|
@@ -60,6 +61,15 @@ pub enum Op {
     Get {
         key: Bytes,
     },
+    /// Sets the object's expiry time to `at_ms`, or removes it if that is 0.
+    Expire {
+        key: Bytes,
+        /// The time to live that the client requested. If it is not 0, `at_ms` is 0 until the primary has computed it. So
+        /// every attempt has the same fingerprint, and a secondary can rerun the logged operation without a clock.
+        after_ms: u64,
+        at_ms: u64,
+        only_if_unset: bool,
+    },
 }
 
 /// A condition that must hold before the operations run.
@@ -101,6 +111,7 @@ impl Op {
             | Op::RemoveComponent { key, .. }
             | Op::Add { key, .. }
             | Op::Append { key, .. }
+            | Op::Expire { key, .. }
             | Op::Get { key } => key,
         }
     }
@@ -112,6 +123,7 @@ impl Op {
             Op::SetComponent { name, value, .. } => name.len() + value.len(),
             Op::Append { name, data, .. } => name.len() + data.len(),
             Op::Add { name, .. } | Op::RemoveComponent { name, .. } => name.len() + 8,
+            Op::Expire { .. } => 16,
             Op::Delete { .. } | Op::Get { .. } => 0,
         };
         self.key().len() + rest
@@ -126,13 +138,25 @@ impl Op {
             Op::Add { key, name, .. } => (5, [Some(key), Some(name), None]),
             Op::Append { key, name, data } => (6, [Some(key), Some(name), Some(data)]),
             Op::Get { key } => (7, [Some(key), None, None]),
+            Op::Expire { key, .. } => (8, [Some(key), None, None]),
         };
         out.put_u8(tag);
         for field in fields.into_iter().flatten() {
             out.put_bytes_field(field);
         }
-        if let Op::Add { delta, .. } = self {
-            out.put_signed(*delta);
+        match self {
+            Op::Add { delta, .. } => out.put_signed(*delta),
+            Op::Expire {
+                after_ms,
+                at_ms,
+                only_if_unset,
+                ..
+            } => {
+                out.put_varint(*after_ms);
+                out.put_varint(*at_ms);
+                out.put_u8(u8::from(*only_if_unset));
+            }
+            _ => {}
         }
     }
 
@@ -165,6 +189,12 @@ impl Op {
                 data: reader.bytes_field()?,
             },
             7 => Op::Get { key },
+            8 => Op::Expire {
+                key,
+                after_ms: reader.varint()?,
+                at_ms: reader.varint()?,
+                only_if_unset: reader.bool()?,
+            },
             _ => return Err(Malformed("unknown kind of operation")),
         })
     }
@@ -309,6 +339,17 @@ pub fn internal_request(position: LogPosition, ops: Vec<Op>) -> Request {
 const FIELD_OVERHEAD: usize = 24;
 
 impl Request {
+    /// Whether the request needs the feature `Expiry`.
+    pub fn has_expire(&self) -> bool {
+        self.ops.iter().any(|op| matches!(op, Op::Expire { .. }))
+    }
+
+    /// Returns the keys of all conditions and operations, with repetitions.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let tested = self.preconditions.iter().map(Precondition::key);
+        tested.chain(self.ops.iter().map(Op::key))
+    }
+
     pub fn new(
         id: RequestId,
         namespace: NamespaceId,

@@ -73,6 +73,26 @@ impl Instant {
     }
 }
 
+/// What a node knows of the managers' clock: bounds in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClusterTime {
+    pub earliest_ms: u64,
+    pub latest_ms: u64,
+}
+
+impl ClusterTime {
+    /// Whether the time `at_ms` has certainly come.
+    pub const fn has_reached(self, at_ms: u64) -> bool {
+        at_ms <= self.earliest_ms
+    }
+
+    /// Returns the time left until `at_ms`, which is 0 only if that time has certainly come.
+    pub fn remaining_ms(self, at_ms: u64) -> u64 {
+        let least = u64::from(!self.has_reached(at_ms));
+        at_ms.saturating_sub(self.latest_ms).max(least)
+    }
+}
+
 impl Add<Duration> for Instant {
     type Output = Instant;
     fn add(self, length: Duration) -> Instant {

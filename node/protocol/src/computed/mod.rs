@@ -42,7 +42,7 @@ pub use delete_prefix::DELETE_PREFIX;
 /// The result of a function.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Computed {
-    /// The operations to apply, without any `Get`. Empty if nothing changes.
+    /// The operations to apply, without any `Get` or `Expire`. Empty if nothing changes.
     pub ops: Vec<Op>,
     pub answer: Bytes,
 }

@@ -14,6 +14,7 @@ use crate::record::change::{Change, ComponentChange, ObjectChange};
 use crate::record::operation_values::OperationValues;
 use crate::request::{Op, Precondition, Request, decode_content, encode_content};
 use crate::time::Duration;
+use crate::ttl::is_index_key;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{ClientId, RequestId, Sequence};
 
@@ -72,12 +73,12 @@ impl OpenUpdate {
     /// Creates an open update. `written` holds the changes that the request would make if it ran now.
     pub fn new(request: &Request, consent: Consent, written: &Written) -> OpenUpdate {
         let state = |object: &Object| {
-            let components = object.components.iter();
+            let components = object.visible_components().iter();
             components
                 .map(|c| (c.name.clone(), c.value.clone()))
                 .collect()
         };
-        let objects = written.after.iter();
+        let objects = written.after.iter().filter(|(key, _)| !is_index_key(key));
         OpenUpdate {
             fingerprint: request.fingerprint,
             ops: request.ops.clone(),

@@ -55,6 +55,16 @@ const EXPIRE_INTERVAL: Duration = Duration::from_millis(60_000);
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Clock {
+    /// Returns the time for the nodes, given the tables' clock. Returns 0 until this leader has made its step, because
+    /// the clock is behind by the time without a leader. A time to live that counted from it would end too early.
+    pub(super) fn reading(&self, tables_ms: u64, now: Instant) -> u64 {
+        if self.step_to.is_none_or(|to| tables_ms < to) {
+            return 0;
+        }
+        let measured = self.anchor.map_or(0, |anchor| anchor.ms_at(now));
+        measured.max(tables_ms)
+    }
+
     /// Records the active clients from a heartbeat. `knows_leader` means that the node knows about this leader, and so
     /// repeats the activity that it had reported to an earlier one.
     pub(super) fn on_activity(

@@ -330,6 +330,9 @@ pub struct AcceptedHeartbeat {
     /// The broken links from and to the node.
     #[serde(default)]
     pub broken_links: Vec<Link>,
+    /// The managers' clock, in milliseconds since 1970. 0 if the leader cannot tell the time yet.
+    #[serde(default)]
+    pub clock_ms: u64,
 }
 
 /// The reason why a heartbeat was rejected.

@@ -26,6 +26,7 @@ mod arrivals;
 mod balance;
 mod behind;
 mod clock;
+mod clock_reading;
 mod controller;
 pub mod damaged_store;
 pub mod describe;

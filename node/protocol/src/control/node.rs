@@ -6,6 +6,7 @@
 //! a primary's lease request to a witness, a replica that can also grant a lease.
 
 use super::arrivals::{Arrival, Arrivals};
+use super::clock_reading::ClockReading;
 use super::lease::LeaseHolder;
 use super::message::{
     AcceptedHeartbeat, AssignmentRequest, CLIENTS_PER_HEARTBEAT_MAX, Claim, Condition, CopyReport,
@@ -13,7 +14,7 @@ use super::message::{
     REPORTS_PER_HEARTBEAT_MAX, REQUESTS_PER_HEARTBEAT_MAX, WRITERS_PER_HEARTBEAT_MAX,
 };
 use crate::features::FeatureLevel;
-use crate::time::{Duration, Instant};
+use crate::time::{ClusterTime, Duration, Instant};
 use crate::writers::{PERIOD, WriterShares};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -74,6 +75,7 @@ pub struct NodeControl {
     /// The index of the last manager that was chosen round-robin, not by a redirect.
     rotation: usize,
     leases: LeaseHolder,
+    clock: Option<ClockReading>,
     condition: Condition,
     interval: Duration,
     /// The time of the first heartbeat to the current target since its last response.
@@ -144,6 +146,7 @@ impl NodeControl {
             target: 0,
             rotation: 0,
             leases: LeaseHolder::new(),
+            clock: None,
             condition: Condition::Serving,
             interval,
             silent_since: None,
@@ -358,6 +361,11 @@ impl NodeControl {
         if self.active.len() < ACTIVE_MAX {
             self.active.insert(client);
         }
+    }
+
+    /// Returns the time on the managers' clock, or `None` until a leader has sent it.
+    pub fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
+        self.clock.map(|reading| reading.at(now))
     }
 
     /// Returns whether the next heartbeat should be sent early.
@@ -601,6 +609,7 @@ impl NodeControl {
         self.interval = accepted.heartbeat_interval;
         self.lease = Some(accepted.lease);
         self.broken_links = accepted.broken_links;
+        self.clock = ClockReading::new(accepted.clock_ms, sent.at, now).or(self.clock);
         self.leases
             .grant(sequence, sent.at, accepted.lease, &accepted.grants);
         self.remember_reported(now, sent.active, accepted.term != self.term);

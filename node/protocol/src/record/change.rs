@@ -20,6 +20,7 @@
 use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::object::{Component, LastWrite, Object, Value};
+use crate::ttl;
 use bytes::{BufMut, Bytes};
 use understudy_proto::{LogPosition, RequestId};
 
@@ -68,6 +69,27 @@ pub struct Mismatch;
 impl ObjectChange {
     pub fn is_write(&self) -> bool {
         !self.components.is_empty()
+    }
+
+    /// Returns the changes to the components that clients see.
+    pub fn visible_components(&self) -> &[ComponentChange] {
+        match self.components.split_last() {
+            Some((last, others)) if ttl::is_expiry_name(&last.name) => others,
+            _ => &self.components,
+        }
+    }
+
+    /// Returns the object's expiry time before and after a write. Every write of an expiring object lists that time, even
+    /// if it stays the same.
+    pub fn expiry(&self) -> (Option<u64>, Option<u64>) {
+        let hidden = self.components.get(self.visible_components().len());
+        match hidden.map(|component| &component.change) {
+            Some(Change::Set { old, new }) => (
+                old.as_ref().and_then(|(value, _)| ttl::time_of(value)),
+                new.as_ref().and_then(ttl::time_of),
+            ),
+            _ => (None, None),
+        }
     }
 
     /// Reconstructs the old object. Only valid if the record replaced or deleted all of it, so that every old component
@@ -159,7 +181,7 @@ impl ObjectChange {
         }
         out.put_varint(self.components.len() as u64);
         for component in &self.components {
-            out.put_bytes_field(&component.name);
+            ttl::put_component_name(out, &component.name);
             let op_index = match &component.change {
                 Change::Set {
                     new: Some(Value::Data(new)),
@@ -185,7 +207,7 @@ impl ObjectChange {
         };
         let components = reader.list(|reader| {
             Ok(ComponentChange {
-                name: reader.bytes_field()?,
+                name: ttl::read_component_name(reader)?,
                 change: Change::decode(op_values, reader)?,
             })
         })?;

@@ -14,6 +14,7 @@
 //! | the expiry of dedup entries | [`expiry`] |
 //! | conflicts and discarded requests | [`conflict`] |
 //! | subscribers and updates that wait for consent | [`crate::consent`] |
+//! | expiry times and their index | [`crate::ttl`] |
 //! | the data that is stored beside the log | [`crate::store`] |
 //!
 //! `tests/record_format.rs` pins the bytes. A change of any byte needs a new format number, and a reader for the old
@@ -36,7 +37,7 @@ use crate::dedup::DedupEntry;
 use crate::object::Object;
 use crate::request::{INTERNAL, Op};
 use change::ObjectChange;
-use conflict::{ConflictBody, id_of_unreadable};
+use conflict::{ConflictBody, id_of_unreadable, is_reserved};
 use entry::{KIND_CONFLICT, KIND_DISCARDED, KIND_EPOCH_START, KIND_EXPIRY, StoredBody};
 use expiry::{Entries, ExpiryBody};
 use understudy_proto::{LogPosition, RequestId};
@@ -98,7 +99,7 @@ impl Record {
     }
 
     /// Reconstructs an object's previous state from the record alone, which saves a lookup. That is possible if the
-    /// object was absent, or if the only operation replaced or deleted it. Otherwise returns `None`.
+    /// object was absent, or if the record only replaced or deleted objects. Otherwise returns `None`.
     pub fn old_object(&self, change: &ObjectChange) -> Option<Option<Object>> {
         let Some(last) = change.before else {
             return Some(None);
@@ -107,6 +108,10 @@ impl Record {
             // A reapplied record may not list all components of the old object.
             Body::Request(body) if body.earlier.is_empty() => match &body.ops[..] {
                 [Op::Put { .. } | Op::Delete { .. }] => Some(Some(change.replaced(last))),
+                [Op::Put { key, .. }, Op::Expire { key: expiring, .. }] if key == expiring => {
+                    Some(Some(change.replaced(last)))
+                }
+                _ if self.is_expiry_of_objects() => Some(Some(change.replaced(last))),
                 _ => None,
             },
             _ => None,
@@ -137,6 +142,15 @@ impl Record {
             Body::Request(body) => body.id.client == INTERNAL,
             Body::Conflict(_) => false,
         }
+    }
+
+    /// Returns whether the primary logged this record to delete objects whose time to live was over. Its other internal
+    /// requests name only reserved keys.
+    pub fn is_expiry_of_objects(&self) -> bool {
+        let Body::Request(body) = &self.body else {
+            return false;
+        };
+        body.id.client == INTERNAL && body.ops.first().is_some_and(|op| !is_reserved(op.key()))
     }
 
     /// For a placeholder conflict that marks lost records, returns the position before the first of them.

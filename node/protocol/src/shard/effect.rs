@@ -17,7 +17,7 @@ use crate::outcome::Outcome;
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::request::Request;
 use crate::store::{Batch, StoreError, Stored};
-use crate::time::{Duration, Instant};
+use crate::time::{ClusterTime, Duration, Instant};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::failure::Failure;
@@ -53,6 +53,12 @@ pub trait Lease {
     /// Returns the lease duration that beacons request. `None` if the node has stalled or does not know the duration
     /// yet. The node then neither sends beacons nor responds to them.
     fn beacon_lease(&self, now: Instant) -> Option<Duration> {
+        let _ = now;
+        None
+    }
+
+    /// Returns the time on the managers' clock, which arrives with their leases. `None` until a leader has sent it.
+    fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
         let _ = now;
         None
     }
@@ -131,6 +137,11 @@ pub trait Clients {
     fn log_retention(&self, shard: ShardId) -> LogRetention {
         let _ = shard;
         LogRetention::default()
+    }
+    /// Whether the namespace keeps objects whose time to live is over.
+    fn is_expiry_paused(&self, shard: ShardId) -> bool {
+        let _ = shard;
+        false
     }
     /// Whether the shard is the only one of its in_sync namespace, so that updates may need the consent of subscribers.
     fn is_distribution(&self, shard: ShardId) -> bool {
@@ -345,6 +356,11 @@ pub enum Freshness {
     Session(Vec<LogPosition>),
     /// The replica must have every write that was acknowledged at least this long ago.
     Bounded(Duration),
+    /// A read at the primary, which first deletes those of the objects whose time to live is over. A driver uses this
+    /// when [`Replica::has_due_object`](super::Replica::has_due_object) holds for the result of a `Primary` read.
+    Unexpired,
+    /// A read at the primary, once its log is visible up to this position. The primary turns `Unexpired` into this.
+    PrimaryAt(LogPosition),
 }
 
 /// The consistency level of a read that does not wait.

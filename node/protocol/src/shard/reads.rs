@@ -1,5 +1,6 @@
 //! Session reads and bounded-staleness reads, which any replica can serve once it has reached the positions that the
-//! caller has seen, or is as fresh as the caller requires.
+//! caller has seen, or is as fresh as the caller requires. A read at the primary waits here too, if it has met an object
+//! whose time to live is over.
 //!
 //! A read that cannot be served yet waits in a bounded queue, until the replica catches up or the deadline passes. The
 //! read is never forwarded. If the replica is deleted, fails or is rebuilt, its waiting reads are rejected so that the
@@ -45,6 +46,8 @@ enum ReadDecision {
         as_primary: bool,
     },
     Wait,
+    /// The read needs a primary with a lease.
+    NoLease,
     /// A failover orphaned the position `token`, which the session has seen. `cut` bounds the divergence point.
     Forked {
         token: LogPosition,
@@ -152,6 +155,13 @@ pub fn refuse(read: Read, failure: Failure, out: &mut Vec<Effect>) {
 fn decide(local: &LocalCopy, now: Instant, view: &ReadView, freshness: &Freshness) -> ReadDecision {
     match freshness {
         Freshness::Session(tokens) => decide_session(local, view, tokens),
+        Freshness::PrimaryAt(position) if view.has_lease => {
+            match view.visible_end >= Some(*position) {
+                true => ReadDecision::Answer { as_primary: true },
+                false => ReadDecision::Wait,
+            }
+        }
+        Freshness::PrimaryAt(_) | Freshness::Unexpired => ReadDecision::NoLease,
         Freshness::Bounded(_) if view.has_lease => ReadDecision::Answer { as_primary: true },
         Freshness::Bounded(staleness) => match view.age(now) {
             Some(age) if age <= *staleness => ReadDecision::Answer { as_primary: false },
@@ -198,6 +208,10 @@ fn respond(
             Err(behind_error(local, context.now, view, &read.freshness)),
             false,
         ),
+        ReadDecision::NoLease => {
+            let why = "this copy is not a primary with a lease at the moment; retry";
+            (Err(Failure::no(Reason::NoLease, why)), false)
+        }
         ReadDecision::Forked { token, cut } => (Err(forked_error(local, token, cut)), false),
     };
     out.push(Effect::Read {
@@ -224,6 +238,11 @@ fn behind_error(
             let newest = tokens.iter().max().copied().unwrap_or_default();
             failure("this copy did not reach what the session saw")
                 .with("token", newest.to_string())
+        }
+        Freshness::PrimaryAt(_) | Freshness::Unexpired => {
+            let why =
+                "the deadline passed before the deletion of an expired object was durable; retry";
+            Failure::no(Reason::DeadlinePassed, why)
         }
         Freshness::Bounded(_) => {
             let failure = failure("this copy did not become as fresh as requested");

@@ -23,7 +23,7 @@ use crate::shard::effect::{
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
+use understudy_proto::{Epoch, LogPosition, NodeId, ProcessId, Revision, ShardId};
 
 /// One replica of one shard.
 #[derive(Debug)]
@@ -146,9 +146,10 @@ impl Replica {
                 Ok(())
             }
             Input::Tick => self.on_tick(context, out),
-            Input::Read(read) => {
+            Input::Read(mut read) => {
+                let prepared = self.expire_before_read(context, &mut read, out);
                 self.on_read(context, read, out);
-                Ok(())
+                prepared.map_err(StepDown::Broken)
             }
             Input::Scrub(request) => self.on_scrub(context, request, out),
             Input::Subscriber(call) => self.on_subscriber(context, call, out),
@@ -534,6 +535,27 @@ impl Replica {
     }
 
     // ---- reads, in any role
+
+    /// Lets a primary delete the due objects of an `Unexpired` read, and makes the read wait for that record.
+    fn expire_before_read(
+        &mut self,
+        context: &Context<'_>,
+        read: &mut Read,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), StoreError> {
+        let (Role::Primary(primary), Freshness::Unexpired) = (&mut self.role, &read.freshness)
+        else {
+            return Ok(());
+        };
+        let prepared = primary.prepare_read(&mut self.local, context, &read.keys, out);
+        let position = prepared.or_else(|error| {
+            self.local
+                .ignore_if_damaged(error)
+                .map(|()| LogPosition::ZERO)
+        });
+        read.freshness = Freshness::PrimaryAt(position?);
+        Ok(())
+    }
 
     fn on_read(&mut self, context: &Context<'_>, read: Read, out: &mut Vec<Effect>) {
         if let Err(failure) = self.role.check_readable(&self.local) {

@@ -1,7 +1,7 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::Primary;
+use super::primary::{Primary, deletion_time, is_due};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -32,6 +32,18 @@ impl Replica {
         let as_primary = level == ReadLevel::Primary;
         self.local
             .read_objects(context, keys, as_primary, self.age(context))
+    }
+
+    /// Whether the result of a `Primary` read has an object whose time to live is over. The driver then discards the
+    /// result, and reads again with `Freshness::Unexpired`.
+    pub fn has_due_object(&self, context: &Context<'_>, answer: &ReadAnswer) -> bool {
+        let objects = answer.objects.iter().flatten();
+        let first = objects
+            .filter_map(|it| Some((it.expires_at_ms()?, it)))
+            .min_by_key(|(at_ms, _)| *at_ms);
+        first.is_some_and(|(_, object)| {
+            deletion_time(&self.local, context).is_some_and(|time| is_due(object, time))
+        })
     }
 
     /// Checks that this process may respond as primary right now.

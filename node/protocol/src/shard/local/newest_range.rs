@@ -6,7 +6,7 @@ use crate::record::conflict::is_reserved;
 use crate::shard::effect::Context;
 use crate::store::StoreError;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first and the maximum page size of store reads. Most ranges are small, and reading past their end is wasted.
 const PAGE_BYTES_FIRST: usize = 4 * 1024;
@@ -102,6 +102,35 @@ impl LocalCopy {
             objects: merged.objects.into_iter().collect(),
             is_complete: merged.is_complete,
         })
+    }
+
+    /// Returns about one page of the keys after `after`, reserved ones included, and the key at which the page ends. That
+    /// key is `None` if the page reaches the end of the shard.
+    pub fn newest_keys_after(
+        &self,
+        context: &Context<'_>,
+        after: &Bytes,
+        page_bytes: usize,
+    ) -> Result<(BTreeSet<Bytes>, Option<Bytes>), StoreError> {
+        let (mut keys, mut end) = (BTreeSet::new(), None);
+        if !self.live.overlay.hides_store() {
+            let (shard, generation) = (self.shard, self.live.generation);
+            let page = context
+                .stored
+                .objects_after(shard, generation, Some(after), page_bytes)?;
+            keys.extend(page.items.into_iter().map(|(key, _)| key));
+            end = keys.last().filter(|_| !page.done).cloned();
+        }
+        let in_page = |(key, _): &(&Bytes, _)| end.as_ref().is_none_or(|end| *key <= end);
+        let in_flight = self.live.overlay.newest_from(after).take_while(in_page);
+        let uncommitted = self.live.uncommitted.newest_from(after).take_while(in_page);
+        for (key, state) in in_flight.chain(uncommitted) {
+            match state {
+                Some(_) if key > after => keys.insert(key.clone()),
+                _ => keys.remove(key),
+            };
+        }
+        Ok((keys, end))
     }
 
     fn add_stored(

@@ -379,6 +379,14 @@ impl LocalCopy {
             let written = object.components.iter().filter(|it| it.pair == position);
             let ops = written.clone().filter_map(|it| op_for(key, object, it));
             cut_off.ops.extend(ops);
+            cut_off
+                .ops
+                .extend(object.expires_at_ms().map(|at_ms| Op::Expire {
+                    key: key.clone(),
+                    after_ms: 0,
+                    at_ms,
+                    only_if_unset: false,
+                }));
             cut_off.changes.push(ObjectChange {
                 key: key.clone(),
                 before: None,
@@ -498,7 +506,7 @@ fn op_for(key: &Bytes, object: &Object, component: &Component) -> Option<Op> {
         return None;
     };
     let (key, name, value) = (key.clone(), component.name.clone(), value.clone());
-    let is_plain = name.is_empty() && object.components.len() == 1;
+    let is_plain = name.is_empty() && object.visible_components().len() == 1;
     Some(match is_plain {
         true => Op::Put { key, value },
         false => Op::SetComponent { key, name, value },

@@ -28,6 +28,7 @@ impl Primary {
         self.send_answers(local, context, out);
         self.replicate(local, context, out)?;
         self.reconcile_own(local, context, out)?;
+        self.sweep_objects(local, context, out)?;
         self.advance_hand_over(local, context, out)
     }
 
@@ -96,6 +97,10 @@ impl Primary {
             return Instant::ZERO;
         }
         let scans = self.expiry.next_scan_at().min(self.trimming.next_trim_at());
+        let scans = self
+            .sweeps
+            .next_at(&self.log)
+            .map_or(scans, |at| at.min(scans));
         let pulse = self.pulses.next_due(local);
         pulse.min(scans).min(self.distribution.next_tick())
     }
@@ -115,6 +120,7 @@ impl Primary {
         self.advance_hand_over(local, context, out)?;
         self.reconcile_own(local, context, out)?;
         self.expire_entries(local, context, out)?;
+        self.sweep_objects(local, context, out)?;
         self.serve_subscribers(local, context, out)?;
         self.scrubs.finish(context.now, &self.streams, out);
         self.advance_deltas(local, context, out)?;

@@ -113,7 +113,7 @@ fn check_result(Computed { ops, answer }: &Computed) -> Result<(), Failure> {
     }
     for op in ops {
         let (key, rest) = (op.key(), op.size() - op.key().len());
-        if key.is_empty() || is_reserved(key) || matches!(op, Op::Get { .. }) {
+        if key.is_empty() || is_reserved(key) || matches!(op, Op::Get { .. } | Op::Expire { .. }) {
             return Err(Failure::no(
                 Reason::Internal,
                 "a function returned a forbidden operation",

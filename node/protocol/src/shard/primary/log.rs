@@ -10,6 +10,7 @@
 use super::cached_record::CachedRecord;
 use super::deletions::{Coverage, Deletions};
 use super::trim_points::TrimPoints;
+use super::upcoming::Upcoming;
 use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
 use crate::record::{Body, Record};
@@ -42,6 +43,7 @@ pub struct Log {
     /// now, only this index shows whether it was created and deleted in between. The index is kept only while orphans
     /// may still arrive.
     deletions: Deletions,
+    upcoming: Upcoming,
     /// The latest position after which a read of the log has failed. A follower whose log ends at or before it cannot
     /// catch up from this log, because it would need the unreadable record.
     unreadable_after: Option<LogPosition>,
@@ -73,6 +75,7 @@ impl Log {
                 true => Deletions::after(old_end),
                 false => Deletions::default(),
             },
+            upcoming: Upcoming::default(),
             unreadable_after: None,
         }
     }
@@ -153,6 +156,7 @@ impl Log {
         };
         let (position, bytes) = (encoded.position, encoded.bytes.len());
         self.deletions.on_logged(&record);
+        self.upcoming.on_logged(&record);
         let batch = local.append(record, encoded, written, out);
         self.trim_points.on_logged(position, bytes, context.wall_ms);
         self.push(cached);
@@ -259,6 +263,15 @@ impl Log {
 
     pub fn deletions(&self) -> &Deletions {
         &self.deletions
+    }
+
+    /// Returns the cache of the next expiry times.
+    pub fn upcoming(&self) -> &Upcoming {
+        &self.upcoming
+    }
+
+    pub fn upcoming_mut(&mut self) -> &mut Upcoming {
+        &mut self.upcoming
     }
 
     /// Drops the index of deletions, because no failover is waiting for orphans. If an orphan arrives anyway, the index

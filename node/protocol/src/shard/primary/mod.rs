@@ -19,6 +19,7 @@
 //! - `distribution` collects the subscribers' consent to updates.
 //! - `dedup_expiry` expires dedup entries, `key_expiry` those of idempotency keys, and `client_sequences` caches each
 //!   client's sequence numbers. `trim` trims the log to positions from `trim_points`.
+//! - `object_expiry` deletes the objects whose time to live is over, and `upcoming` caches the next expiry times.
 //! - `mistakes` contains the mutants: deliberate bugs that test the simulator's checks.
 
 mod additions;
@@ -42,6 +43,7 @@ mod lease;
 mod log;
 #[cfg(feature = "mutants")]
 pub mod mistakes;
+mod object_expiry;
 mod orphans;
 mod pulses;
 mod reconcile;
@@ -54,6 +56,7 @@ mod sent_chunk;
 mod tracker;
 mod trim;
 mod trim_points;
+mod upcoming;
 mod window;
 mod write;
 
@@ -71,6 +74,8 @@ use hand_over::HandingOver;
 use joining::Joining;
 use lease::Witnesses;
 use log::Log;
+use object_expiry::Sweeps;
+pub(super) use object_expiry::{deletion_time, is_due};
 use pulses::Pulses;
 use reconcile::Reconciler;
 use replication::Streams;
@@ -103,6 +108,7 @@ pub struct Primary {
     reconciler: Reconciler,
     distribution: Distribution,
     expiry: DedupExpiry,
+    sweeps: Sweeps,
     trimming: Trimming,
 }
 
@@ -151,6 +157,7 @@ impl Primary {
             reconciler: Reconciler::default(),
             distribution: Distribution::default(),
             expiry: DedupExpiry::new(log.start(), context.now, retention),
+            sweeps: Sweeps::default(),
             trimming: Trimming::default(),
             log,
         }

@@ -15,6 +15,7 @@ use super::compute::{CallResult, compute};
 use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
 use super::log::Log;
+use super::object_expiry::{delete_due, set_expiry_times};
 use super::tracker::Tracker;
 use crate::computed::outcome_of;
 use crate::dedup::DedupEntry;
@@ -124,6 +125,12 @@ fn check_and_log(
     // sequence number up to which the client needs no more responses.
     let answered_upto = write.request.answered_upto;
     parts.expiry.check(local, context, id, answered_upto)??;
+
+    // The request must not see objects whose time is over.
+    set_expiry_times(context, &mut write.request)?;
+    let keys = write.request.keys();
+    let keys = keys.filter(|key| !parts.distribution.blocks_key(key));
+    delete_due(local, context, parts.log, keys, out)?;
 
     let call_result = call_function(local, context, parts.log, &mut write)?
         .map_err(|failure| qualify_refusal(local, is_first, failure))?;
@@ -258,6 +265,10 @@ fn check_admission(local: &LocalCopy, context: &Context<'_>, write: &Write) -> R
             "this node has not yet stored the cluster feature level that the request needs; retry";
         return Err(Failure::no(Reason::Starting, why));
     }
+    if write.consent.is_some() && write.request.has_expire() {
+        let why = "an update that needs consent cannot change a time to live";
+        return Err(Failure::no(Reason::NotAllowed, why));
+    }
     if local.too_few_in_sync() {
         let why = "too few copies are in sync for this namespace's min_in_sync; retry later";
         return Err(Failure::no(Reason::InSyncTooFew, why));
@@ -273,6 +284,7 @@ fn is_supported(context: &Context<'_>, request: &Request) -> bool {
         .any(Precondition::is_counter_bound);
     (!request.id.client.is_keyed() || context.stored.may_use(Feature::IdempotencyKeys))
         && (!has_bound || context.stored.may_use(COUNTER_BOUNDS))
+        && (!request.has_expire() || context.stored.may_use(Feature::Expiry))
 }
 
 /// Calls the server-side function that the request names, which fills in the request's operations. Returns `None` if it names none.

@@ -48,6 +48,7 @@ fn answer(request: &HeartbeatRequest, term: u64, grants: Grants) -> HeartbeatAns
             deletable: Vec::new(),
             store_lost: false,
             registration_floor_ms: 0,
+            clock_ms: 0,
             broken_links: Vec::new(),
         }),
     }

@@ -295,6 +295,11 @@ impl Distribution {
         }
     }
 
+    /// Whether the object must not change until an open update is decided.
+    pub fn blocks_key(&self, key: &Bytes) -> bool {
+        self.unreadable.is_some() || self.open.blocks_key(key)
+    }
+
     /// Whether an orphan must wait until an open update is decided.
     pub fn blocks_orphan(&self, orphan: &Record) -> bool {
         let written = orphan.changes().iter().filter(|change| change.is_write());

@@ -163,13 +163,15 @@ impl OpenUpdates {
         request: Option<RequestId>,
         mut written: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
-        let collides = |key: &Bytes| {
-            let mut open = self.0.values();
-            open.any(|open| open.keys.contains(key) || open.scopes.contains_key(key))
-        };
         let must_wait =
             |id| self.0.contains_key(&id) || self.0.values().any(|open| open.resolves(id));
-        request.is_some_and(must_wait) || written.any(collides)
+        request.is_some_and(must_wait) || written.any(|key| self.blocks_key(key))
+    }
+
+    /// Whether an open update depends on the object, or has shown it to subscribers.
+    pub fn blocks_key(&self, key: &Bytes) -> bool {
+        let mut open = self.0.values();
+        open.any(|open| open.keys.contains(key) || open.scopes.contains_key(key))
     }
 
     /// Returns an open update that consults this subscriber.

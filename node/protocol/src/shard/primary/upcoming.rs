@@ -1,0 +1,105 @@
+//! Caches the first entries of the index of expiry times (`crate::ttl`), so that the primary knows without a read whether
+//! any object can be due.
+//!
+//! The cache also keeps reads of the index short. A store skips deleted keys one by one, and renewals leave many of them in
+//! the index. The cache remembers how far the index has been read, so later reads do not skip the same keys again.
+
+use crate::record::Record;
+use crate::shard::effect::Context;
+use crate::shard::local::LocalCopy;
+use crate::store::StoreError;
+use crate::ttl::{INDEX_PREFIX, is_index_key, parse_index_key};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// Beyond this size, each new entry evicts the last one.
+const ENTRIES_MAX: usize = 256;
+/// The bytes of the index that are read at a time.
+const PAGE_BYTES: usize = 16 * 1024;
+
+#[derive(Debug)]
+pub struct Upcoming {
+    /// The keys of all index entries up to `read_upto`, as the next write sees them.
+    entries: BTreeSet<Bytes>,
+    /// `None` if the cache has the whole index.
+    read_upto: Option<Bytes>,
+    /// The number of entries that were logged since the last `take_added`.
+    added: usize,
+}
+
+impl Default for Upcoming {
+    fn default() -> Upcoming {
+        Upcoming {
+            entries: BTreeSet::new(),
+            read_upto: Some(Bytes::from_static(INDEX_PREFIX)),
+            added: 0,
+        }
+    }
+}
+
+impl Upcoming {
+    /// Returns a time before which no object expires, or `None` if the shard has no expiring object.
+    pub fn earliest_ms(&self) -> Option<u64> {
+        self.entries
+            .first()
+            .or(self.read_upto.as_ref())
+            .map(time_of)
+    }
+
+    /// Returns the cached entries that are due at `now_ms`, as keys of the index.
+    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Bytes> {
+        let entries = self.entries.iter();
+        entries.take_while(move |entry| time_of(entry) <= now_ms)
+    }
+
+    /// Whether the index may have entries that are due at `now_ms` and are not cached.
+    pub fn may_lack_due(&self, now_ms: u64) -> bool {
+        let read_upto = self.read_upto.as_ref();
+        read_upto.is_some_and(|key| time_of(key) <= now_ms)
+    }
+
+    /// Caches the next page of the index.
+    pub fn read_page(
+        &mut self,
+        local: &LocalCopy,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
+        if let Some(after) = &self.read_upto {
+            let (entries, read_upto) = local.newest_keys_after(context, after, PAGE_BYTES)?;
+            self.entries.extend(entries);
+            self.read_upto = read_upto;
+        }
+        Ok(())
+    }
+
+    pub fn on_logged(&mut self, record: &Record) {
+        for change in record.changes().iter().filter(|it| is_index_key(&it.key)) {
+            if change.before.is_some() {
+                self.entries.remove(&change.key);
+                continue;
+            }
+            self.added += 1;
+            if self.read_upto.as_ref().is_none_or(|end| change.key <= end) {
+                self.entries.insert(change.key.clone());
+                if self.entries.len() > ENTRIES_MAX {
+                    self.entries.pop_last();
+                    self.read_upto = self.entries.last().cloned();
+                }
+            }
+        }
+    }
+
+    /// Ignores an entry whose object cannot be deleted, so that the entry does not hold up the others.
+    pub fn skip(&mut self, entry: &Bytes) {
+        self.entries.remove(entry);
+    }
+
+    pub fn take_added(&mut self) -> usize {
+        std::mem::take(&mut self.added)
+    }
+}
+
+/// Returns an entry's time, or 0 for the start of the index.
+fn time_of(entry: &Bytes) -> u64 {
+    parse_index_key(entry).map_or(0, |(at_ms, _)| at_ms)
+}
