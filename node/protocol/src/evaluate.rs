@@ -152,6 +152,7 @@ fn to_record_body(request: Request, evaluated: Evaluated) -> (RequestBody, Writt
         outcome,
         changes,
         earlier: Vec::new(),
+        merged: None,
     };
     (body, written)
 }

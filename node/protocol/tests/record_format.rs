@@ -193,9 +193,11 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         outcome(),
         proptest::collection::vec(object_change(), 0..3),
         proptest::collection::vec(pair(), 0..3),
+        proptest::option::of(outcome()),
     )
         .prop_map(
-            |(id, fingerprint, ops, preconditions, outcome, changes, earlier)| RequestBody {
+            |(id, fingerprint, ops, preconditions, outcome, changes, earlier, merged)| RequestBody {
+                merged: merged.filter(|_| !earlier.is_empty()),
                 id,
                 fingerprint,
                 ops,
@@ -438,6 +440,7 @@ fn put() -> Record {
                 ],
             }],
             earlier: vec![],
+            merged: None,
         })),
     }
 }

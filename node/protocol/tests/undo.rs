@@ -112,6 +112,7 @@ fn record(request: Request, pair: LogPosition, evaluated: Evaluated) -> Record {
             outcome: evaluated.outcome,
             changes: evaluated.changes,
             earlier: Vec::new(),
+            merged: None,
         })),
     };
     let (decoded, _) = Record::decode(&record.encode().bytes).unwrap();

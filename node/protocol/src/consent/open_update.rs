@@ -141,6 +141,7 @@ impl OpenUpdate {
             outcome,
             changes: vec![change],
             earlier: Vec::new(),
+            merged: None,
         };
         (body, written)
     }

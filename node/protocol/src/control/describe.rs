@@ -316,6 +316,7 @@ mod tests {
                 outcome: Outcome::Applied(Default::default()),
                 changes: Vec::new(),
                 earlier: Vec::new(),
+                merged: None,
             };
             let record = Record {
                 format: Format::default(),

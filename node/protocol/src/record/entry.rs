@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 0 | 4 | length of everything after this field |
 //! | 4 | 1 | format: 1, or 2, which writes values shorter; used from feature level 4 on |
-//! | 5 | 1 | kind: 1 request, 2 epoch start, 3 expiry, 4 conflict, 5 request recorded again, 6 discarded |
+//! | 5 | 1 | kind: 1 request, 2 epoch start, 3 expiry, 4 conflict, 5 request recorded again, 6 discarded, 7 request merged |
 //! | 6 | 8 | shard |
 //! | 14 | 8 | epoch |
 //! | 22 | 8 | version |
@@ -84,6 +84,7 @@ pub(super) const KIND_EXPIRY: u8 = 3;
 pub(super) const KIND_CONFLICT: u8 = 4;
 pub(super) const KIND_REAPPLIED: u8 = 5;
 pub(super) const KIND_DISCARDED: u8 = 6;
+pub(super) const KIND_MERGED: u8 = 7;
 
 /// Length (4), format (1), kind (1), shard (8), epoch (8), version (8).
 const HEADER_LEN: usize = 30;

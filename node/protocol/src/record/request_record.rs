@@ -26,9 +26,18 @@
 //! The operations, preconditions, fingerprint and outcome are copied from the request's original record. The last
 //! writers and old values in the changes describe the objects as they are on the current branch. If the outcome is a
 //! failure, the changes are those of the original record, without their components.
+//!
+//! Kind 7, from feature level 12 on, is an orphan that was *merged*: applied to objects that had changed since it ran.
+//! Its outcome is still the response that the client got, and its changes are those on the current branch. A record
+//! that logs a merged record again has kind 7 too.
+//!
+//! | field | form |
+//! |---|---|
+//! | | the fields of kind 5 |
+//! | merged | outcome: the results of the operations on this branch |
 
 use super::change::{Change, ObjectChange};
-use super::entry::{Format, KIND_REAPPLIED, KIND_REQUEST, LogEntry, StoredBody};
+use super::entry::{Format, KIND_MERGED, KIND_REAPPLIED, KIND_REQUEST, LogEntry, StoredBody};
 use super::operation_values::OperationValues;
 use crate::codec::{Malformed, Put, Reader};
 use crate::outcome::Outcome;
@@ -52,6 +61,8 @@ pub struct RequestBody {
     /// The positions at which the same effect was logged on abandoned branches, oldest first. Empty if the request
     /// first ran in this record.
     pub earlier: Vec<LogPosition>,
+    /// The results on this branch, if the request was merged into changed objects. `earlier` is then not empty.
+    pub merged: Option<Outcome>,
 }
 
 impl RequestBody {
@@ -72,7 +83,8 @@ impl RequestBody {
             _ => component.name.len(),
         });
         let ops = self.ops.iter().map(Op::size);
-        OVERHEAD + old.chain(ops).sum::<usize>() + self.outcome.size()
+        let merged = self.merged.as_ref().map_or(0, Outcome::size);
+        OVERHEAD + old.chain(ops).sum::<usize>() + self.outcome.size() + merged
     }
 }
 
@@ -80,6 +92,7 @@ impl StoredBody for RequestBody {
     fn kind(&self) -> u8 {
         match self.earlier.is_empty() {
             true => KIND_REQUEST,
+            false if self.merged.is_some() => KIND_MERGED,
             false => KIND_REAPPLIED,
         }
     }
@@ -104,12 +117,19 @@ impl StoredBody for RequestBody {
         for change in &self.changes {
             change.encode(&values, out);
         }
+        if let Some(merged) = &self.merged {
+            assert!(
+                !self.earlier.is_empty(),
+                "a merged request has an earlier position"
+            );
+            merged.encode(out);
+        }
     }
 
     fn decode(kind: u8, format: Format, reader: &mut Reader) -> Result<RequestBody, Malformed> {
         let earlier = match kind {
             KIND_REQUEST => Vec::new(),
-            KIND_REAPPLIED => decode_earlier(reader)?,
+            KIND_REAPPLIED | KIND_MERGED => decode_earlier(reader)?,
             _ => return Err(Malformed("record of an unknown kind")),
         };
         let id = reader.request_id()?;
@@ -118,6 +138,7 @@ impl StoredBody for RequestBody {
         let outcome = Outcome::decode(reader)?;
         let values = values_of(&ops, format);
         let changes = reader.list(|reader| ObjectChange::decode(&values, reader))?;
+        let merged = (kind == KIND_MERGED).then(|| Outcome::decode(reader));
         Ok(RequestBody {
             id,
             fingerprint,
@@ -126,6 +147,7 @@ impl StoredBody for RequestBody {
             outcome,
             changes,
             earlier,
+            merged: merged.transpose()?,
         })
     }
 }

@@ -101,6 +101,7 @@ impl History {
             outcome: evaluated.outcome,
             changes: evaluated.changes,
             earlier: Vec::new(),
+            merged: None,
         }));
         let (record, append) = self.log(position, body);
         let (id, entry) = record.dedup().expect("it is a request");

@@ -64,6 +64,7 @@ fn put(shard: ShardId, version: u64) -> Vec<StoreChange> {
                 components: vec![change],
             }],
             earlier: vec![],
+            merged: None,
         })),
     };
     let generation = 0;

@@ -116,6 +116,7 @@ mod tests {
                 }],
             }],
             earlier: Vec::new(),
+            merged: None,
         }
     }
 

@@ -451,6 +451,7 @@ impl LocalCopy {
             ),
             changes: Vec::new(),
             earlier: Vec::new(),
+            merged: None,
         };
         let cut_off = self.record_of(context, position, body);
         Conflict::new(ConflictReason::Undecidable, cut_off, Vec::new())

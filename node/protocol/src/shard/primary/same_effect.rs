@@ -108,6 +108,7 @@ mod tests {
             )),
             changes: Vec::new(),
             earlier: Vec::new(),
+            merged: None,
         }
     }
 
