@@ -9,6 +9,7 @@ from ._core import Core, Scope
 from ._cursor import Cursor
 from ._events import Change, Gap, Undo
 from ._settings import Settings, Tls
+from ._ttl import Ttl
 from ._values import Data, Object, Written
 
 
@@ -60,41 +61,91 @@ class Namespace:
         return self._driver.run(_reads.get(self._scope, key, self._scope.deadline()))
 
     def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
-        """Returns the objects in the order of the keys. Each shard gets one read, without a snapshot."""
+        """Returns the objects in the order of the keys. The result is not a snapshot."""
         return self._driver.run(_reads.get_many(self._scope, keys))
 
     def put(
-        self, key: Data, value: Data, *, name: Data | None = None, idempotency_key: Data | None = None
+        self,
+        key: Data,
+        value: Data,
+        *,
+        name: Data | None = None,
+        ttl: Ttl | None = None,
+        idempotency_key: Data | None = None,
     ) -> Written:
-        """Replaces the object by a plain value, or sets only the named component."""
-        return self.transaction().put(key, value, name=name).commit(idempotency_key=idempotency_key)
+        """Replaces the object by a plain value, or sets only the named component.
+
+        `ttl` sets the object's time to live. Without it, a replaced object never expires, and a named
+        component leaves the time unchanged.
+        """
+        transaction = self.transaction().put(key, value, name=name, ttl=ttl)
+        return transaction.commit(idempotency_key=idempotency_key)
 
     def delete(self, key: Data, *, name: Data | None = None, idempotency_key: Data | None = None) -> Written:
         """Removes the object, or only the named component. An absent object is not an error."""
         return self.transaction().delete(key, name=name).commit(idempotency_key=idempotency_key)
 
-    def add(self, key: Data, delta: int, *, name: Data = "", idempotency_key: Data | None = None) -> int:
-        """Adds to a counter, and returns the new value. An absent counter is 0."""
-        builder = Builder().add(key, delta, name=name)
-        return self._driver.run(_writes.add(self._scope, builder, idempotency_key))
+    def add(
+        self,
+        key: Data,
+        delta: int,
+        *,
+        name: Data = "",
+        ttl: Ttl | None = None,
+        idempotency_key: Data | None = None,
+    ) -> int:
+        """Adds to a counter, and returns the new value. An absent counter is 0.
 
-    def update(self, key: Data, function: _writes.Updater, *, name: Data = "") -> bytes | None:
+        `ttl` applies only if the object has no time to live yet, so later additions do not prolong it.
+        """
+        builder = Builder().add(key, delta, name=name, ttl=ttl)
+        return int(self._driver.run(_writes.first_result(self._scope, builder, idempotency_key)))
+
+    def expire(
+        self, key: Data, ttl: Ttl, *, only_if_unset: bool = False, idempotency_key: Data | None = None
+    ) -> bool:
+        """Sets or renews the object's time to live, and returns whether the object exists."""
+        builder = Builder().expire(key, ttl, only_if_unset=only_if_unset)
+        return bool(self._driver.run(_writes.first_result(self._scope, builder, idempotency_key)))
+
+    def persist(self, key: Data, *, idempotency_key: Data | None = None) -> bool:
+        """Removes the object's time to live, and returns whether the object exists."""
+        builder = Builder().persist(key)
+        return bool(self._driver.run(_writes.first_result(self._scope, builder, idempotency_key)))
+
+    def update(
+        self, key: Data, function: _writes.Updater, *, name: Data = "", ttl: Ttl | None = None
+    ) -> bytes | None:
         """Atomically replaces a value by `function(value)`, and returns the new value.
 
         None stands for an absent value, as the argument and as the result. The function is called again
         if another client has changed the object meanwhile, so it should have no side effects.
+        The object keeps its expiry time, unless `ttl` sets a new one.
         """
-        return self._driver.run(_writes.update(self._scope, key, function, name))
+        return self._driver.run(_writes.update(self._scope, key, function, name, ttl))
 
     def transaction(self) -> "Transaction":
         """Starts to build an atomic write to keys of one shard."""
         return Transaction(self._driver, self._scope)
 
     def scan(
-        self, prefix: Data = "", *, start: Data = "", end: Data = "", limit: int | None = None
+        self,
+        prefix: Data = "",
+        *,
+        start: Data = "",
+        end: Data = "",
+        limit: int | None = None,
+        reverse: bool = False,
     ) -> Generator[Object, None, None]:
-        """Yields the objects with the prefix in key order, from `start` and before `end`."""
-        return self._driver.iterate(_reads.scan(self._scope, prefix, start, end, limit))
+        """Yields the objects with the prefix in key order, from `start` and before `end`.
+
+        `reverse` yields the same range from its highest key downwards.
+        """
+        return self._driver.iterate(_reads.scan(self._scope, prefix, start, end, limit, reverse))
+
+    def count(self, prefix: Data = "", *, start: Data = "", end: Data = "") -> int:
+        """Counts the keys that `scan` would yield. The count is not a snapshot."""
+        return self._driver.run(_reads.count(self._scope, prefix, start, end))
 
     def cursor(self, prefix: Data = "") -> Cursor:
         """Returns a cursor after all writes so far, for a watch or a follower of this prefix."""

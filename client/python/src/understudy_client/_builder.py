@@ -3,6 +3,7 @@
 from typing import Any, TypeVar
 
 from ._generated import objects_pb2
+from ._ttl import Ttl, to_ttl_ms
 from ._values import Data, Position, to_bytes, to_counter, to_pair
 
 Self = TypeVar("Self", bound="Builder")
@@ -16,6 +17,8 @@ class Builder:
 
     def __init__(self) -> None:
         self._request = objects_pb2.ExecuteRequest()
+        # An argument `ttl` adds an operation to the request. The caller sees no result at these indexes.
+        self._implied: set[int] = set()
 
     def if_absent(self: Self, key: Data) -> Self:
         """Requires that the object does not exist."""
@@ -46,12 +49,16 @@ class Builder:
         """Requires that the counter is at most `bound`. An absent counter is 0."""
         return self._condition(key, at_most=_bound(name, bound))
 
-    def put(self: Self, key: Data, value: Data, *, name: Data | None = None) -> Self:
-        """Replaces the object, or only the named component. The result is whether it existed."""
+    def put(self: Self, key: Data, value: Data, *, name: Data | None = None, ttl: Ttl | None = None) -> Self:
+        """Replaces the object, or only the named component. The result is whether it existed.
+
+        `ttl` sets the object's time to live. Without it, a replaced object never expires, and a named
+        component leaves the time unchanged.
+        """
         if name is None:
-            return self._operation("put", key, value=to_bytes("value", value))
+            return self._operation("put", key, ttl, value=to_bytes("value", value))
         name, value = to_bytes("name", name), to_bytes("value", value)
-        return self._operation("set_component", key, name=name, value=value)
+        return self._operation("set_component", key, ttl, name=name, value=value)
 
     def delete(self: Self, key: Data, *, name: Data | None = None) -> Self:
         """Removes the object, or only the named component. The result is whether it existed."""
@@ -59,9 +66,18 @@ class Builder:
             return self._operation("delete", key)
         return self._operation("remove_component", key, name=to_bytes("name", name))
 
-    def add(self: Self, key: Data, delta: int, *, name: Data = "") -> Self:
-        """Adds to a counter. The result is the new value."""
-        return self._operation("add", key, name=to_bytes("name", name), delta=to_counter("delta", delta))
+    def add(self: Self, key: Data, delta: int, *, name: Data = "", ttl: Ttl | None = None) -> Self:
+        """Adds to a counter. The result is the new value. `ttl` applies only if the object has none yet."""
+        name, delta = to_bytes("name", name), to_counter("delta", delta)
+        return self._operation("add", key, ttl, name=name, delta=delta)
+
+    def expire(self: Self, key: Data, ttl: Ttl, *, only_if_unset: bool = False) -> Self:
+        """Sets or renews the object's time to live. The result is whether the object exists."""
+        return self._operation("expire", key, after_ms=to_ttl_ms(ttl), only_if_unset=only_if_unset)
+
+    def persist(self: Self, key: Data) -> Self:
+        """Removes the object's time to live. The result is whether the object exists."""
+        return self._operation("expire", key)
 
     def append(self: Self, key: Data, data: Data, *, name: Data = "") -> Self:
         """Appends to the bytes of a component. The result is the new length."""
@@ -75,8 +91,13 @@ class Builder:
         self._request.preconditions.add(key=to_bytes("key", key), **kind)
         return self
 
-    def _operation(self: Self, kind: str, key: Data, **fields: Any) -> Self:
-        self._request.ops.add(**{kind: {"key": to_bytes("key", key), **fields}})
+    def _operation(self: Self, kind: str, key: Data, ttl: Ttl | None = None, **fields: Any) -> Self:
+        # An invalid `ttl` has to fail first, or the transaction would keep a write that never expires.
+        key, after_ms = to_bytes("key", key), None if ttl is None else to_ttl_ms(ttl)
+        self._request.ops.add(**{kind: {"key": key, **fields}})
+        if after_ms is not None:
+            self._implied.add(len(self._request.ops))
+            self._request.ops.add(expire={"key": key, "after_ms": after_ms, "only_if_unset": kind == "add"})
         return self
 
 

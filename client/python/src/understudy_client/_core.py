@@ -72,8 +72,19 @@ class Attempts:
     may_have_run: bool
 
 
-def call(core: Core, method: Method, request: Any, deadline: float, write: Attempts | None) -> Plan[Any]:
-    """Sends the request to one node after another, and returns the first response."""
+def call(
+    core: Core,
+    method: Method,
+    request: Any,
+    deadline: float,
+    write: Attempts | None,
+    *,
+    optional: bool = False,
+) -> Plan[Any]:
+    """Sends the request to one node after another, and returns the first response.
+
+    If the method is `optional`, the result is None as soon as one server does not implement it.
+    """
     if request.ByteSize() > MESSAGE_BYTES_MAX:
         raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
     address, attempt_timeout = core.address, core.settings.attempt_timeout
@@ -87,6 +98,8 @@ def call(core: Core, method: Method, request: Any, deadline: float, write: Attem
         response = yield Send(address, method, request, timeout)
         if not isinstance(response, Failure):
             return response
+        if optional and response.code == "UNIMPLEMENTED":
+            return None
         if write is not None and response.may_have_run:
             write.may_have_run = True
         if response.is_final or response.metadata.get("lasting") == "true":

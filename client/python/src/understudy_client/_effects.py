@@ -20,6 +20,8 @@ class Method(NamedTuple):
 
 EXECUTE = Method("/understudy.v1.Objects/Execute", objects_pb2.ExecuteResponse)
 READ = Method("/understudy.v1.Objects/Read", objects_pb2.ReadResponse)
+READ_MANY = Method("/understudy.v1.Objects/ReadMany", objects_pb2.ReadManyResponse)
+COUNT = Method("/understudy.v1.Objects/Count", objects_pb2.CountResponse)
 SCAN = Method("/understudy.v1.Objects/Scan", objects_pb2.ScanResponse)
 WATCH = Method("/understudy.v1.Objects/Watch", objects_pb2.WatchResponse)
 FOLLOW = Method("/understudy.v1.RequestLog/Follow", request_log_pb2.FollowResponse)

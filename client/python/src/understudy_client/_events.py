@@ -2,9 +2,11 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import datetime
 
 from ._cursor import Cursor
 from ._generated import types_pb2
+from ._ttl import time_of
 from ._values import Position, value_of
 
 
@@ -27,6 +29,10 @@ class ObjectChange:
 
     key: bytes
     components: tuple[ComponentChange, ...]
+    """The changed components. There are none if only the time to live has changed."""
+    old_expires_at: datetime | None = None
+    expires_at: datetime | None = None
+    """The object's expiry time after the change. None means never, or that the object was deleted."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +43,10 @@ class Change:
     position: Position
     objects: tuple[ObjectChange, ...]
     cursor: Cursor
+    expired: bool = False
+    """True if the objects were deleted because their time to live was over."""
+    merged: bool = False
+    """True if a cut-off write was merged into objects that had changed since. Only a follower sets it."""
 
 
 @dataclass(frozen=True)
@@ -58,10 +68,18 @@ class Gap:
 
 def changes_of(changes: Iterable[types_pb2.ObjectChange], prefix: bytes) -> tuple[ObjectChange, ...]:
     """Converts the changes of keys with the prefix, and omits objects that were only read."""
+    converted = (_object_change(change) for change in changes if change.key.startswith(prefix))
     return tuple(
-        ObjectChange(change.key, tuple(map(_component_change, change.components)))
-        for change in changes
-        if change.components and change.key.startswith(prefix)
+        change for change in converted if change.components or change.old_expires_at or change.expires_at
+    )
+
+
+def _object_change(change: types_pb2.ObjectChange) -> ObjectChange:
+    return ObjectChange(
+        key=change.key,
+        components=tuple(map(_component_change, change.components)),
+        old_expires_at=time_of(change.old_expires_at_ms) if change.HasField("old_expires_at_ms") else None,
+        expires_at=time_of(change.expires_at_ms) if change.HasField("expires_at_ms") else None,
     )
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from ._core import Scope, call
 from ._cursor import Cursor
-from ._effects import READ, ROUTE, SCAN, Emit, Plan
+from ._effects import COUNT, READ, READ_MANY, ROUTE, SCAN, Emit, Plan
 from ._errors import Refused
 from ._generated import naming_pb2, objects_pb2
 from ._sharding import shard_of, tag_of
@@ -24,18 +24,35 @@ def get_many(scope: Scope, keys: Iterable[Data]) -> Plan[list[Object | None]]:
         raise TypeError("keys must be a collection of keys, not a single key")
     encoded = [to_bytes("key", key) for key in keys]
     deadline = scope.deadline()
-    try:
-        found = yield from _read_by_shard(scope, encoded, deadline)
-    except Refused as error:
-        if error.reason != "CROSS_SHARD":
-            raise
-        # The namespace was created again, with another number of shards.
-        scope.shard_count = None
-        found = yield from _read_by_shard(scope, encoded, deadline)
+    distinct = list(dict.fromkeys(encoded))
+    found: dict[bytes, Object | None] = {}
+    for first in range(0, len(distinct), KEYS_PER_READ_MAX):
+        batch = distinct[first : first + KEYS_PER_READ_MAX]
+        objects = yield from _read_many(scope, batch, deadline)
+        if objects is None:
+            found.update((yield from _read_from_old_nodes(scope, distinct[first:], deadline)))
+            break
+        found.update(zip(batch, objects, strict=True))
     return [found[key] for key in encoded]
 
 
-def scan(scope: Scope, prefix: Data, start: Data, end: Data, limit: int | None) -> Plan[None]:
+def count(scope: Scope, prefix: Data, start: Data, end: Data) -> Plan[int]:
+    request = objects_pb2.CountRequest(
+        namespace=scope.name,
+        prefix=to_bytes("prefix", prefix),
+        start=to_bytes("start", start),
+        end=to_bytes("end", end),
+    )
+    total = 0
+    while True:
+        page = yield from call(scope.core, COUNT, request, scope.deadline(), None)
+        total += page.count
+        if not page.page_token:
+            return total
+        request.page_token = page.page_token
+
+
+def scan(scope: Scope, prefix: Data, start: Data, end: Data, limit: int | None, reverse: bool) -> Plan[None]:
     if limit is not None and limit < 0:
         raise ValueError(f"limit must not be negative, but is {limit}")
     request = objects_pb2.ScanRequest(
@@ -43,10 +60,14 @@ def scan(scope: Scope, prefix: Data, start: Data, end: Data, limit: int | None) 
         prefix=to_bytes("prefix", prefix),
         start=to_bytes("start", start),
         end=to_bytes("end", end),
+        reverse=reverse,
     )
     while limit is None or limit > 0:
         request.limit = min(limit or PAGE_OBJECTS, PAGE_OBJECTS)
         page = yield from call(scope.core, SCAN, request, scope.deadline(), None)
+        if reverse and not page.reversed:
+            message = "UNIMPLEMENTED: the node's version cannot scan in reverse"
+            raise Refused(message, "UNIMPLEMENTED", {"applied": "no"})
         for stored in page.objects:
             yield Emit(object_of(stored))
         if not page.page_token:
@@ -74,12 +95,41 @@ def layout(scope: Scope, deadline: float) -> Plan[tuple[int, int]]:
     return route.namespace_id, route.shard_count
 
 
+def _read_many(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None] | None]:
+    """Reads keys of any shards. The result is None if the server does not implement the call."""
+    request = objects_pb2.ReadManyRequest(namespace=scope.name, keys=keys)
+    try:
+        response = yield from call(scope.core, READ_MANY, request, deadline, None, optional=True)
+    except Refused as error:
+        if error.reason != "TOO_LARGE" or len(keys) < 2:
+            raise
+        # The objects do not fit into one response.
+        half = len(keys) // 2
+        front = yield from _read_many(scope, keys[:half], deadline)
+        back = yield from _read_many(scope, keys[half:], deadline)
+        return None if front is None or back is None else front + back
+    return None if response is None else [object_or_none(found) for found in response.objects]
+
+
+def _read_from_old_nodes(
+    scope: Scope, keys: list[bytes], deadline: float
+) -> Plan[dict[bytes, Object | None]]:
+    try:
+        return (yield from _read_by_shard(scope, keys, deadline))
+    except Refused as error:
+        if error.reason != "CROSS_SHARD":
+            raise
+    # The namespace was created again, with another number of shards.
+    scope.shard_count = None
+    return (yield from _read_by_shard(scope, keys, deadline))
+
+
 def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dict[bytes, Object | None]]:
     shards = 1
     if len(set(map(tag_of, keys))) > 1:
         shards = scope.shard_count or (yield from layout(scope, deadline))[1]
     groups = defaultdict(list)
-    for key in dict.fromkeys(keys):
+    for key in keys:
         groups[shard_of(key, shards)].append(key)
     found: dict[bytes, Object | None] = {}
     for group in groups.values():

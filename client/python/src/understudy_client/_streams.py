@@ -71,7 +71,8 @@ def watch(scope: Scope, prefix: Data, cursor: Cursor | None) -> Plan[None]:
                 shard, position = message.change.shard, position_of(message.change.pair)
                 if position > cursor.position(shard):
                     cursor = advance(cursor, shard, position)
-                    yield Emit(Change(shard, position, changes_of(message.change.changes, prefix), cursor))
+                    objects = changes_of(message.change.changes, prefix)
+                    yield Emit(Change(shard, position, objects, cursor, message.change.expired))
             for shard, pair in message.progress.positions.items():
                 if position_of(pair) > cursor.position(shard):
                     cursor = advance(cursor, shard, position_of(pair))
@@ -111,7 +112,9 @@ def follow(scope: Scope, cursor: Cursor | None, prefix: Data, shards: Iterable[i
                     cursor = advance(cursor, shard, position)
                     objects = changes_of(record.changes, prefix)
                     if objects and record.kind not in _WITHOUT_EFFECT:
-                        yield Emit(Change(shard, position, objects, cursor))
+                        expired = record.kind == LogRecord.KIND_EXPIRED
+                        merged = record.kind == LogRecord.KIND_MERGED
+                        yield Emit(Change(shard, position, objects, cursor, expired, merged))
             if position_of(message.through) > cursor.position(shard):
                 cursor = advance(cursor, shard, position_of(message.through))
         yield from _check_namespace(scope, cursor)

@@ -1,10 +1,12 @@
 """Objects and write results, and their conversion from and to the wire format."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from ._generated import types_pb2
+from ._ttl import MILLISECOND, time_of
 
 Data = str | bytes | bytearray | memoryview
 """A key, a name or a value. A string is encoded as UTF-8."""
@@ -28,6 +30,13 @@ class Object:
     components: Mapping[bytes, bytes | int]
     position: Position
     """The position of the last write to the object."""
+    expires_at: datetime | None = None
+    """The time at which the object expires, on the cluster's clock. None means never."""
+    ttl: timedelta | None = field(default=None, compare=False)
+    """The remaining time at the moment of the read. Zero means that the object is about to be deleted.
+
+    It is None without `expires_at`, in a transaction's results, and if the node lacks the cluster's time.
+    """
 
     @property
     def value(self) -> bytes | int | None:
@@ -87,7 +96,9 @@ def value_of(value: types_pb2.Value) -> bytes | int:
 
 def object_of(stored: types_pb2.Object) -> Object:
     components = {component.name: value_of(component.value) for component in stored.components}
-    return Object(stored.key, components, position_of(stored.pair))
+    expires_at = time_of(stored.expires_at_ms) if stored.HasField("expires_at_ms") else None
+    ttl = stored.ttl_ms * MILLISECOND if stored.HasField("ttl_ms") else None
+    return Object(stored.key, components, position_of(stored.pair), expires_at, ttl)
 
 
 def object_or_none(found: types_pb2.ObjectOrAbsent) -> Object | None:

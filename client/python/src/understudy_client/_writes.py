@@ -4,7 +4,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from . import _reads
 from ._builder import Builder
@@ -24,6 +24,7 @@ from ._failure import ENDS_SESSION
 from ._generated import objects_pb2
 from ._generated.types_pb2 import Outcome
 from ._sessions import RequestId
+from ._ttl import Ttl, to_ttl_ms
 from ._values import Data, Written, position_of, result_of, to_bytes
 
 T = TypeVar("T")
@@ -40,6 +41,7 @@ class Write:
         self._core = scope.core
         self._request = objects_pb2.ExecuteRequest(namespace=scope.name)
         self._request.MergeFrom(builder._request)
+        self._implied = frozenset(builder._implied)
         self._id: RequestId | None = None
         self._response: objects_pb2.ExecuteResponse | None = None
         # Another process may already have sent a request with the same idempotency key.
@@ -62,7 +64,7 @@ class Write:
             self.release_id()
             raise
         self.release_id()
-        return _written(self._response)
+        return _written(self._response, self._implied)
 
     def _execute(self, deadline: float) -> Plan[objects_pb2.ExecuteResponse]:
         may_replace_id = True
@@ -100,16 +102,19 @@ def commit(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan
     return (yield from _retryable(lambda: write.send(scope.deadline())))
 
 
-def add(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[int]:
+def first_result(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[Any]:
+    """Commits one operation without conditions, and returns its result."""
     write = Write(scope, builder, idempotency_key)
 
-    def plan() -> Plan[int]:
-        return cast(int, (yield from write.send(scope.deadline())).results[0])
+    def plan() -> Plan[Any]:
+        return (yield from write.send(scope.deadline())).results[0]
 
     return (yield from _retryable(plan))
 
 
-def update(scope: Scope, key: Data, function: Updater, name: Data) -> Plan[bytes | None]:
+def update(scope: Scope, key: Data, function: Updater, name: Data, ttl: Ttl | None) -> Plan[bytes | None]:
+    if ttl is not None:
+        to_ttl_ms(ttl)
     # The write outlives `plan`, so that a retry learns its outcome before it calls the function again.
     # Concurrent retries share it, and only a failed condition makes room for another write.
     pending: tuple[Write, bytes | None] | None = None
@@ -121,7 +126,7 @@ def update(scope: Scope, key: Data, function: Updater, name: Data) -> Plan[bytes
         while True:
             current = pending
             if current is None:
-                prepared = yield from _prepare_update(scope, key, function, name, deadline)
+                prepared = yield from _prepare_update(scope, key, function, name, ttl, deadline)
                 with lock:
                     current = pending = pending or prepared
                 if current is not prepared:
@@ -144,7 +149,7 @@ def update(scope: Scope, key: Data, function: Updater, name: Data) -> Plan[bytes
 
 
 def _prepare_update(
-    scope: Scope, key: Data, function: Updater, name: Data, deadline: float
+    scope: Scope, key: Data, function: Updater, name: Data, ttl: Ttl | None, deadline: float
 ) -> Plan[tuple[Write, bytes | None]]:
     found = yield from _reads.get(scope, key, deadline)
     old = None if found is None else found.get(name)
@@ -157,9 +162,10 @@ def _prepare_update(
         # The error's `retry` repeats only the function's write, and would never run the update.
         raise UpdaterFailed(f"a write inside the function of update failed: {error}") from error
     if result is None:
-        return Write(scope, builder.delete(key, name=name), None), None
+        builder.delete(key, name=name)
+        return Write(scope, builder if ttl is None else builder.expire(key, ttl), None), None
     new = to_bytes("the function's result", result)
-    return Write(scope, builder.put(key, new, name=name), None), new
+    return Write(scope, builder.put(key, new, name=name, ttl=ttl), None), new
 
 
 def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:
@@ -171,11 +177,11 @@ def _retryable(plan: Callable[[], Plan[T]]) -> Plan[T]:
         raise
 
 
-def _written(response: objects_pb2.ExecuteResponse) -> Written:
+def _written(response: objects_pb2.ExecuteResponse, implied: frozenset[int]) -> Written:
     outcome = response.outcome
     if outcome.status == Outcome.STATUS_FAILED:
         reason = _FAILED_OPERATIONS.get(outcome.failed, "")
-        index = str(outcome.failed_index)
+        index = str(outcome.failed_index - sum(index <= outcome.failed_index for index in implied))
         raise OperationFailed(f"operation {index} failed: {reason}", reason, {"operation": index})
     if outcome.status == Outcome.STATUS_DECLINED:
         raise Refused("the subscribers declined the write")
@@ -185,7 +191,9 @@ def _written(response: objects_pb2.ExecuteResponse) -> Written:
     return Written(
         applied=applied,
         failed_condition=None if applied else outcome.failed_index,
-        results=tuple(map(result_of, outcome.results)),
+        results=tuple(
+            result_of(result) for index, result in enumerate(outcome.results) if index not in implied
+        ),
         duplicate=response.duplicate,
         position=position_of(response.pair),
     )
