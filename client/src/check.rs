@@ -20,6 +20,7 @@ pub fn op_key(op: &v1::Op) -> Option<&Bytes> {
         OpKind::Add(op) => &op.key,
         OpKind::Append(op) => &op.key,
         OpKind::Get(op) => &op.key,
+        OpKind::Expire(op) => &op.key,
     })
 }
 
@@ -133,6 +134,10 @@ fn op(op: &v1::Op) -> Result<usize, Failure> {
         OpKind::Add(op) => (&op.key, &op.name, &none),
         OpKind::Append(op) => (&op.key, &op.name, &op.data),
         OpKind::Get(op) => (&op.key, &none, &none),
+        OpKind::Expire(op) => {
+            expire(op)?;
+            (&op.key, &none, &none)
+        }
     };
     key("ops.key", op_key)?;
     at_most(
@@ -142,6 +147,29 @@ fn op(op: &v1::Op) -> Result<usize, Failure> {
     )?;
     at_most("ops.value", value.len(), limits::VALUE_BYTES_MAX)?;
     Ok(op_key.len() + component.len() + value.len())
+}
+
+fn expire(op: &v1::op::Expire) -> Result<(), Failure> {
+    if op.after_ms > limits::TTL_MS_MAX {
+        let why = format!(
+            "a time to live is at most 100 years ({} ms)",
+            limits::TTL_MS_MAX
+        );
+        return Err(Failure::field("ops.after_ms", why));
+    }
+    if op.at_ms > limits::EXPIRES_AT_MS_MAX {
+        let why = "an expiry time must be before the year 10000";
+        return Err(Failure::field("ops.at_ms", why));
+    }
+    if op.after_ms > 0 && op.at_ms > 0 {
+        let why = "after_ms and at_ms cannot be combined";
+        return Err(Failure::field("ops.at_ms", why));
+    }
+    if op.only_if_unset && op.after_ms == 0 && op.at_ms == 0 {
+        let why = "only_if_unset requires after_ms or at_ms";
+        return Err(Failure::field("ops.only_if_unset", why));
+    }
+    Ok(())
 }
 
 fn precondition(precondition: &v1::Precondition) -> Result<usize, Failure> {
@@ -189,4 +217,30 @@ fn at_most(field: &str, size: usize, limit: usize) -> Result<(), Failure> {
         return Err(Failure::too_large(field, size, limit));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_valid(after_ms: u64, at_ms: u64, only_if_unset: bool) -> bool {
+        let kind = Some(OpKind::Expire(v1::op::Expire {
+            key: Bytes::from_static(b"k"),
+            after_ms,
+            only_if_unset,
+            at_ms,
+        }));
+        request(&[v1::Op { kind }], &[]).is_ok()
+    }
+
+    #[test]
+    fn an_expire_operation_has_at_most_one_time_within_its_limit() {
+        assert!(is_valid(0, 0, false));
+        assert!(is_valid(limits::TTL_MS_MAX, 0, true));
+        assert!(is_valid(0, limits::EXPIRES_AT_MS_MAX, true));
+        assert!(!is_valid(limits::TTL_MS_MAX + 1, 0, false));
+        assert!(!is_valid(0, limits::EXPIRES_AT_MS_MAX + 1, false));
+        assert!(!is_valid(1, 1, false));
+        assert!(!is_valid(0, 0, true));
+    }
 }

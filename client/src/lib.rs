@@ -58,7 +58,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `error`, `object`, `check`, `route`, `retry`, `request_ids`, `tokens` | pure code, which is also built without the feature `grpc` |
+//! | `error`, `object`, `expiry`, `check`, `route`, `retry`, `request_ids`, `tokens` | pure code, which is also built without the feature `grpc` |
 //! | `access_token`, `tls`, `identity`, `transport` | the client's identity, and connections to single servers; one pipelined stream carries all requests for a server |
 //! | `shared`, `routing` | the choice of a server for each attempt |
 //! | `session`, `namespace` | request ids, and the log position that reads have seen in each shard |
@@ -68,6 +68,7 @@
 
 pub mod check;
 pub mod error;
+pub mod expiry;
 pub mod object;
 pub mod request_ids;
 pub mod retry;
@@ -77,6 +78,7 @@ pub mod subscriber;
 pub mod tokens;
 
 pub use error::{AttemptError, Class, Error};
+pub use expiry::{Expiry, ObjectWithExpiry};
 pub use object::{
     Component, DeclineCause, Declined, FailedOp, Found, Level, Object, OpResult, Outcome, Refusal,
     Value, Written,
@@ -137,14 +139,16 @@ pub use {
         Conflict, ConflictId, ConflictSummary, Conflicts, ConflictsPage, CurrentObject,
         CurrentObject as Standing,
     },
+    calls::count::Count,
     calls::decision::Decision,
     calls::delete_batches::DeleteBatches,
     calls::naming::{BindWhen, Naming, NamingEvent, NamingWatch},
     calls::orphans::{OrphanPages, Orphans},
     calls::outcome::{Explained, LookUp, Trace, Traces},
     calls::read::{Get, Read, ReadLevel},
+    calls::read_many::ReadMany,
     calls::request_log::{Follow, LogEvent},
-    calls::scan::{Page, Scan},
+    calls::scan::{Page, PageWithExpiry, Scan},
     calls::subscribers::Subscribers,
     calls::update::Expected,
     calls::verify::{Verified, VerifiedCopy},

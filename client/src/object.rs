@@ -31,7 +31,7 @@ pub struct Component {
     pub pair: LogPosition,
 }
 
-/// An object as one copy has it.
+/// An object as one copy has it. [`ObjectWithExpiry`](crate::ObjectWithExpiry) adds its expiry time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     pub key: Bytes,
@@ -87,7 +87,7 @@ impl Object {
 /// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// put, delete, set and remove: whether the object or component existed before.
+    /// put, delete, set, remove and expire: whether the object or component existed before.
     Existed(bool),
     /// add: the counter afterwards.
     Counter(i64),

@@ -39,7 +39,7 @@ impl Distribution for FakeDistribution {
         let object = |version| v1::Object {
             key: "a".into(),
             pair: at(version),
-            components: Vec::new(),
+            ..Default::default()
         };
         // `Begun` accepts the stream. `Update` is a full (`whole`) state at the log position `through`. `Offer` is an
         // open update, with `left_ms` remaining until its deadline.

@@ -243,7 +243,7 @@ async fn scan_retries_a_page_on_another_replica_and_joins_the_pages() {
             } else {
                 "".into()
             },
-            tokens: Default::default(),
+            ..Default::default()
         })
     });
     let shop = client(&[&server]).await.namespace("shop");

@@ -4,6 +4,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod conflicts;
+pub(crate) mod count;
 pub(crate) mod decision;
 pub(crate) mod delete_batches;
 pub(crate) mod grants;
@@ -11,6 +12,7 @@ pub(crate) mod naming;
 pub(crate) mod orphans;
 pub(crate) mod outcome;
 pub(crate) mod read;
+pub(crate) mod read_many;
 pub(crate) mod request_log;
 pub(crate) mod scan;
 pub(crate) mod subscribers;

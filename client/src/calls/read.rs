@@ -6,6 +6,7 @@
 
 use crate::check;
 use crate::error::{AttemptError, Error};
+use crate::expiry::{Expiry, ObjectWithExpiry};
 use crate::namespace::Namespace;
 use crate::object::{Found, Object, wire_pair};
 use crate::retry::{Attempts, RetryPolicy};
@@ -108,6 +109,12 @@ impl Read {
     }
 
     pub async fn send(self) -> Result<Found, Error> {
+        Ok(self.with_expiry().await?.0)
+    }
+
+    /// Sends the read, and also returns one entry per key with the object's expiry time. An entry is `None` if the
+    /// object is absent or never expires.
+    pub async fn with_expiry(self) -> Result<(Found, Vec<Option<Expiry>>), Error> {
         let namespace = self.namespace.clone();
         let shared = namespace.shared();
         let deadline = shared.deadline(self.deadline);
@@ -140,7 +147,12 @@ impl Read {
             bytes,
             required,
         };
-        let found = destination.send(&mut request, policy).await?;
+        let wire = destination.send(&mut request, policy).await?;
+        let objects = wire.objects.iter();
+        let expiries = objects
+            .map(|found| found.object.as_ref().and_then(Expiry::of))
+            .collect();
+        let found = Found::from_wire(wire);
         if uses_own_tokens {
             namespace
                 .tokens()
@@ -148,7 +160,7 @@ impl Read {
         } else {
             namespace.tokens().raise(index, found.token);
         }
-        Ok(found)
+        Ok((found, expiries))
     }
 }
 
@@ -185,6 +197,14 @@ impl Get {
         let found = self.0.send().await?;
         Ok(found.objects.into_iter().next().flatten())
     }
+
+    /// Sends the read, and returns the object with its expiry time, or `None` if the object is absent.
+    pub async fn with_expiry(self) -> Result<Option<ObjectWithExpiry>, Error> {
+        let (found, expiries) = self.0.with_expiry().await?;
+        let object = found.objects.into_iter().next().flatten();
+        let expiry = expiries.into_iter().next().flatten();
+        Ok(object.map(|object| ObjectWithExpiry::new(object, expiry)))
+    }
 }
 
 impl IntoFuture for Get {
@@ -207,7 +227,7 @@ struct ReadRequest {
 const WAIT_DIVISOR: u32 = 4;
 
 impl ShardRequest for ReadRequest {
-    type Answer = Found;
+    type Answer = v1::ReadResponse;
 
     fn message(&self, index: u32, forward: bool, left: Duration) -> stream_item::Kind {
         let read = &self.read;
@@ -243,10 +263,10 @@ impl ShardRequest for ReadRequest {
         self.read.namespace.shared().settings.attempt_timeout
     }
 
-    fn parse(&self, answer: stream_answer::Kind) -> Result<Found, AttemptError> {
+    fn parse(&self, answer: stream_answer::Kind) -> Result<v1::ReadResponse, AttemptError> {
         match answer {
             stream_answer::Kind::Read(wire) if wire.objects.len() == self.read.keys.len() => {
-                Ok(Found::from_wire(wire))
+                Ok(wire)
             }
             _ => Err(AttemptError::Lost(
                 "the response does not match the request".to_string(),

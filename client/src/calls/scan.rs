@@ -6,6 +6,7 @@
 use super::read::ReadLevel;
 use crate::check;
 use crate::error::Error;
+use crate::expiry::ObjectWithExpiry;
 use crate::namespace::Namespace;
 use crate::object::{Object, pair, wire_pair};
 use crate::routing::any_server;
@@ -14,12 +15,22 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, v1};
 
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     pub objects: Vec<Object>,
+    /// The token of the next page. Empty on the last page.
+    pub token: Bytes,
+}
+
+/// One page of a scan, with the expiry times of its objects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PageWithExpiry {
+    pub objects: Vec<ObjectWithExpiry>,
     /// The token of the next page. Empty on the last page.
     pub token: Bytes,
 }
@@ -94,6 +105,13 @@ impl Scan {
         self
     }
 
+    /// Scans the same range from its highest key downwards. The scan fails if the node is of a version without reverse
+    /// scans.
+    pub fn reverse(mut self) -> Scan {
+        self.request.reverse = true;
+        self
+    }
+
     /// Returns only keys, without components.
     pub fn keys_only(mut self) -> Scan {
         self.request.keys_only = true;
@@ -114,6 +132,15 @@ impl Scan {
 
     /// Returns the next page, or `None` after the last one. After an error, the next call retries the same page.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
+        let page = self.next_page_with_expiry().await?;
+        Ok(page.map(|page| Page {
+            objects: page.objects.into_iter().map(|each| each.object).collect(),
+            token: page.token,
+        }))
+    }
+
+    /// Like [`Scan::next_page`], with the objects' expiry times.
+    pub async fn next_page_with_expiry(&mut self) -> Result<Option<PageWithExpiry>, Error> {
         if self.done {
             return Ok(None);
         }
@@ -146,14 +173,18 @@ impl Scan {
             async move { large_objects(channel).scan(request).await }
         })
         .await?;
+        if self.request.reverse && !answer.reversed {
+            let why = "the node cannot scan in reverse; upgrade all nodes";
+            return Err(Error::Refused(Failure::no(Reason::Unimplemented, why)));
+        }
         for (index, reached) in &answer.tokens {
             let required = seen.get(index).map_or(&[][..], Vec::as_slice);
             tokens.settle(*index, required, pair(Some(*reached)));
         }
         self.done = answer.page_token.is_empty();
         self.request.page_token = answer.page_token.clone();
-        Ok(Some(Page {
-            objects: answer.objects.into_iter().map(Object::from).collect(),
+        Ok(Some(PageWithExpiry {
+            objects: answer.objects.into_iter().map(Into::into).collect(),
             token: answer.page_token,
         }))
     }

@@ -6,6 +6,7 @@
 use super::conflicts::{Conflict, ConflictId};
 use crate::check;
 use crate::error::{AttemptError, Error};
+use crate::expiry::ttl_ms;
 use crate::idempotency;
 use crate::namespace::Namespace;
 use crate::object::{Value, Written, wire_pair, wire_request_id, wire_value};
@@ -40,6 +41,8 @@ pub struct Write {
     call: Option<(u32, Box<v1::Call>)>,
     consent: Consent,
     trace: Option<Box<str>>,
+    /// Whether the caller set a time to live before any operation, which makes the write invalid.
+    has_ttl_without_op: bool,
 }
 
 /// The consent of subscribers that a write requires. With `willing`, one acceptance is enough.
@@ -88,6 +91,16 @@ impl Namespace {
         data: impl Into<Bytes>,
     ) -> Write {
         self.transaction().append(key, name, data)
+    }
+
+    /// Sets or renews an object's time to live. The result is `Existed(false)` if the object is absent.
+    pub fn expire(&self, key: impl Into<Bytes>, ttl: Duration) -> Write {
+        self.transaction().expire(key, ttl)
+    }
+
+    /// Removes an object's time to live.
+    pub fn persist(&self, key: impl Into<Bytes>) -> Write {
+        self.transaction().persist(key)
     }
 
     /// Starts an atomic write of several operations and preconditions in one shard.
@@ -167,10 +180,11 @@ impl Write {
             call: None,
             consent: Consent::default(),
             trace: None,
+            has_ttl_without_op: false,
         }
     }
 
-    /// Replaces the whole object by one plain value.
+    /// Replaces the whole object by one plain value, and removes its time to live. [`Write::ttl`] sets a new one.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Write {
         let (key, value) = (key.into(), value.into());
         self.op(op::Kind::Put(op::Put { key, value }))
@@ -217,6 +231,41 @@ impl Write {
     ) -> Write {
         let (key, name, data) = (key.into(), name.into(), data.into());
         self.op(op::Kind::Append(op::Append { key, name, data }))
+    }
+
+    /// Gives the object of the preceding operation a time to live, as [`Write::expire`] does. This adds an operation,
+    /// and so a result.
+    pub fn ttl(self, ttl: Duration) -> Write {
+        self.expire_last_object(ttl, false)
+    }
+
+    /// Like [`Write::ttl`], but an object that already has a time to live keeps it. After an `add`, this gives the
+    /// counter of a rate limit a fixed window.
+    pub fn ttl_if_unset(self, ttl: Duration) -> Write {
+        self.expire_last_object(ttl, true)
+    }
+
+    /// Sets or renews the object's time to live, which counts from when the write runs. The time is rounded up to whole
+    /// milliseconds, is at least 1 ms, and may be at most 100 years. An absent object stays absent.
+    pub fn expire(self, key: impl Into<Bytes>, ttl: Duration) -> Write {
+        self.expire_op(key.into(), ttl_ms(ttl), 0, false)
+    }
+
+    /// Like [`Write::expire`], but an object that already has a time to live keeps it.
+    pub fn expire_if_unset(self, key: impl Into<Bytes>, ttl: Duration) -> Write {
+        self.expire_op(key.into(), ttl_ms(ttl), 0, true)
+    }
+
+    /// Makes the object expire at this time, in milliseconds since 1970 on the cluster's clock. The time may be in the
+    /// past.
+    pub fn expire_at(self, key: impl Into<Bytes>, at_ms: u64) -> Write {
+        // A time of 0 in the message would remove the time to live.
+        self.expire_op(key.into(), 0, at_ms.max(1), false)
+    }
+
+    /// Removes the object's time to live.
+    pub fn persist(self, key: impl Into<Bytes>) -> Write {
+        self.expire_op(key.into(), 0, 0, false)
     }
 
     /// Reads the object as the earlier operations left it.
@@ -402,7 +451,12 @@ impl Write {
             call,
             consent,
             trace,
+            has_ttl_without_op,
         } = self;
+        if has_ttl_without_op {
+            let why = "a time to live must follow an operation on the object that expires";
+            return Err(Error::Invalid(Failure::field("ttl", why)));
+        }
         let trace = trace.map(|trace| parse_traceparent(&trace)).transpose()?;
         let consent_ms = check::consent(consent.time, consent.willing).map_err(Error::Invalid)?;
         let shared = namespace.shared();
@@ -474,6 +528,23 @@ impl Write {
     fn op(mut self, kind: op::Kind) -> Write {
         self.ops.push(v1::Op { kind: Some(kind) });
         self
+    }
+
+    fn expire_op(self, key: Bytes, after_ms: u64, at_ms: u64, only_if_unset: bool) -> Write {
+        self.op(op::Kind::Expire(op::Expire {
+            key,
+            after_ms,
+            only_if_unset,
+            at_ms,
+        }))
+    }
+
+    fn expire_last_object(mut self, ttl: Duration, only_if_unset: bool) -> Write {
+        let Some(key) = self.ops.last().and_then(check::op_key).cloned() else {
+            self.has_ttl_without_op = true;
+            return self;
+        };
+        self.expire_op(key, ttl_ms(ttl), 0, only_if_unset)
     }
 
     fn condition(mut self, key: impl Into<Bytes>, kind: precondition::Kind) -> Write {

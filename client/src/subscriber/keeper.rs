@@ -627,6 +627,7 @@ mod tests {
                 key: "a".into(),
                 pair: Some(wire_pair(at)),
                 components: Vec::new(),
+                ..v1::Object::default()
             };
             cache.put(object).unwrap();
             let mark = Mark::State {

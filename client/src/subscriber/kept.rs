@@ -170,6 +170,7 @@ impl Kept {
             key: object.key.clone(),
             pair: Some(wire_pair(object.pair)),
             components: components.collect(),
+            ..v1::Object::default()
         })
     }
 }

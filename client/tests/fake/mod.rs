@@ -292,6 +292,19 @@ impl Objects for Fake {
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
+    async fn read_many(&self, _: Request<v1::ReadManyRequest>) -> Rpc<v1::ReadManyResponse> {
+        Err(Status::unimplemented("not here"))
+    }
+
+    /// Counts 7 keys in two calls.
+    async fn count(&self, request: Request<v1::CountRequest>) -> Rpc<v1::CountResponse> {
+        let (count, page_token) = match request.into_inner().page_token.is_empty() {
+            true => (5, "more".into()),
+            false => (2, "".into()),
+        };
+        Ok(Response::new(v1::CountResponse { count, page_token }))
+    }
+
     async fn read(&self, request: Request<v1::ReadRequest>) -> Rpc<v1::ReadResponse> {
         match self.run_script(&stream_item::Kind::Read(request.into_inner())) {
             Reply::Answer(stream_answer::Kind::Read(answer)) => Ok(Response::new(answer)),

@@ -23,6 +23,7 @@ fn object(key: &str, version: u64, bytes: usize) -> v1::Object {
             value: Some(v1::Value { kind }),
             ..v1::Component::default()
         }],
+        ..v1::Object::default()
     }
 }
 

@@ -160,6 +160,7 @@ mod tests {
                 value: Some(v1::Value { kind }),
                 ..v1::Component::default()
             }],
+            ..v1::Object::default()
         }
     }
 

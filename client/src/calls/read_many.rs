@@ -1,0 +1,102 @@
+//! Reads objects of any shards, without a snapshot.
+//!
+//! The client groups the keys by shard and sends one ordinary read for each group. So each read goes directly to a copy
+//! of its shard, uses the session's tokens, and also works with nodes that lack the `ReadMany` call.
+
+use super::read::ReadLevel;
+use crate::check;
+use crate::error::Error;
+use crate::expiry::ObjectWithExpiry;
+use crate::namespace::Namespace;
+use crate::object::Object;
+use bytes::Bytes;
+use futures::future::try_join_all;
+use std::collections::BTreeMap;
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A builder for a read of keys in any shards.
+#[derive(Clone, Debug)]
+#[must_use = "a read does nothing until it is awaited"]
+pub struct ReadMany {
+    namespace: Namespace,
+    keys: Vec<Bytes>,
+    level: ReadLevel,
+    deadline: Option<Duration>,
+}
+
+impl Namespace {
+    /// Reads up to 1,000 objects of any shards, by default at the primaries. Each shard is read separately, so the result
+    /// is not a snapshot. If the read of one shard fails, the whole call fails.
+    pub fn read_many<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> ReadMany {
+        ReadMany {
+            namespace: self.clone(),
+            keys: keys.into_iter().map(Into::into).collect(),
+            level: ReadLevel::Primary,
+            deadline: None,
+        }
+    }
+}
+
+impl ReadMany {
+    /// Sets the read level, which applies to each shard separately.
+    pub fn level(mut self, level: ReadLevel) -> ReadMany {
+        self.level = level;
+        self
+    }
+
+    /// Sets the time limit for all attempts together. The default is the client's `deadline` setting.
+    pub fn deadline(mut self, deadline: Duration) -> ReadMany {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Returns one entry per key, in the order of the keys. An entry is `None` if the object is absent.
+    pub async fn send(self) -> Result<Vec<Option<Object>>, Error> {
+        let entries = self.with_expiry().await?.into_iter();
+        Ok(entries.map(|entry| Some(entry?.object)).collect())
+    }
+
+    /// Like [`ReadMany::send`], with the objects' expiry times.
+    pub async fn with_expiry(self) -> Result<Vec<Option<ObjectWithExpiry>>, Error> {
+        let deadline = self.namespace.shared().deadline(self.deadline);
+        check::name("namespace", self.namespace.name()).map_err(Error::Invalid)?;
+        check::keys(&self.keys).map_err(Error::Invalid)?;
+        let route = self.namespace.cache().get(deadline).await?;
+        let mut offsets_by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        for (offset, key) in self.keys.iter().enumerate() {
+            let shard = route.shard_of([key].into_iter()).map_err(Error::Invalid)?;
+            offsets_by_shard
+                .entry(shard.index)
+                .or_default()
+                .push(offset);
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        let mut reads = Vec::with_capacity(offsets_by_shard.len());
+        for offsets in offsets_by_shard.values() {
+            let keys = offsets.iter().map(|offset| self.keys[*offset].clone());
+            let read = self.namespace.read(keys).level(self.level);
+            reads.push(read.deadline(left).with_expiry());
+        }
+        let responses = try_join_all(reads).await?;
+        let mut entries = vec![None; self.keys.len()];
+        for (offsets, (found, expiries)) in offsets_by_shard.into_values().zip(responses) {
+            let objects = found.objects.into_iter().zip(expiries);
+            for (offset, (object, expiry)) in offsets.into_iter().zip(objects) {
+                entries[offset] = object.map(|object| ObjectWithExpiry::new(object, expiry));
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl IntoFuture for ReadMany {
+    type Output = Result<Vec<Option<Object>>, Error>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
