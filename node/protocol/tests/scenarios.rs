@@ -22,10 +22,11 @@
 //! | `beacons n1 n2 lease=1000`, `beacons n1` | sets the ms that these nodes request in lease requests (beacons). Without `lease=` the nodes are stalled and send none |
 //! | `seal n1 epoch=2` | seals the replica. Also `hand-over=n2 within=500`, or `grace=1000` (the ms for which the old primary may still have a lease) |
 //! | `delete n1 row=2` | allows the replica to be deleted, as of the second assignment, or by default the newest |
-//! | `clients n1 keep=16 age=5000` | sets how many outcomes are kept per client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of the client data), and the namespace settings `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard` or `hold`, `forward=components`, `operation` or `object` |
+//! | `clients n1 keep=16 age=5000` | sets how many outcomes are kept per client, and for how many ms. Also `ended=2` (client 2 ended), `revision=7` (of the client data), and the namespace settings `log-bytes=N`, `log-age=MS`, `cut-off=reapply`, `discard`, `hold` or `merge`, `expiry-paused=true`, `forward=components`, `operation` or `object` |
 //! | `level 2 n1 n2` | raises these nodes to feature level 2. Until then they act as the first release |
+//! | `clock n1 behind=50 ahead=20` | sets the bounds within which n1 knows the managers' clock, which begins at 10000 ms. With `unknown=1`, n1 does not know it |
 //! | `pace n1 bytes=350000` | limits the bytes of full copies that n1 sends per second; 0 means unlimited |
-//! | `write n1 c1:5 if x absent; put x a` | submits request 5 of client 1. Options before the content: `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, whose record 1.3 was undone). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` repeats the letter |
+//! | `write n1 c1:5 if x absent; put x a` | submits request 5 of client 1. Options before the content: `copies=2`, `within=500`, `answered=4` (the floor). Operations: `put K V`, `delete K`, `set K NAME V`, `remove K NAME`, `add K N`, `add K NAME N`, `expire K MS` (0: never; also with `if-unset` after it), `append K V`, `get K`, `resolve c1:2@1.3` (the conflict about c1:2, whose record 1.3 was undone). Conditions: `if K absent`, `present`, `at 1.2` or `is V`, and `if conflict c1:2@1.3 at 2.5`. `a*300000` repeats the letter |
 //! | `write n1 c1:5 call delete-prefix a/` | submits a request that n1 computes. Also `call rename OLD NEW` and `call fail`. The option `attempt=1` marks the first attempt |
 //! | `write n1 c1:5 fence` | fences request 5, so that it never runs |
 //! | `clients n1 distribution=1`, `level 8 n1` | lets n1 request consent from subscribers |
@@ -63,7 +64,7 @@ mod scenarios {
     pub mod world;
 }
 
-use scenarios::{script::Script, walk::Walk, world::World};
+use scenarios::{script::Script, walk::Load, walk::Walk, world::World};
 use std::path::{Path, PathBuf};
 
 /// Relative to the package directory, in which Cargo starts a test.
@@ -281,6 +282,14 @@ stories! {
     a_copy_comes_and_goes_without_managers
     a_copy_that_managers_refuse_keeps_nobody_out
     an_old_primary_knows_how_old_its_disk_is
+    a_failover_cuts_off_expiring_writes
+    a_merge_does_not_revive_what_was_removed
+    a_request_never_sees_a_due_object
+    an_expiry_counts_only_once_it_is_committed
+    an_object_expires_by_a_record
+    an_object_stays_while_an_open_update_depends_on_it
+    an_uncertain_clock_only_delays_expiry
+    cut_off_additions_are_merged
 }
 
 #[test]
@@ -374,13 +383,70 @@ const RARE_WALKS: [u64; 4] = [207, 541, 1590, 1612];
 
 #[test]
 fn what_failovers_cut_off_comes_back_on_random_walks() {
+    run_walks(Load::Plain);
+}
+
+#[test]
+fn merged_and_expiring_writes_survive_random_walks() {
+    run_walks(Load::Carts);
+}
+
+fn run_walks(load: Load) {
     choose_mutant();
     let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
     let walks = (0..number("WALKS").unwrap_or(WALKS)).chain(RARE_WALKS);
     for seed in number("WALK").map_or(walks.collect(), |seed| vec![seed]) {
-        let mut walk = Walk::begin(seed).expect("it begins");
+        let mut walk = Walk::begin(seed, load).expect("it begins");
         let walked = walk.run(150);
         let story = || walk.commands.join("\n");
         assert_eq!(walked, Ok(()), "WALK={seed}, the story:\n{}", story());
     }
+}
+
+/// The index is longer than the part that a primary caches, and than one page. Renewals move entries across both limits.
+#[test]
+fn a_new_primary_deletes_all_due_objects_and_no_others() {
+    let mut world = World::new();
+    let mut run = |command: &str| {
+        world.run(command).expect(command);
+        assert_eq!(world.violation(), None, "{command}");
+        world.take_trace()
+    };
+    run("cluster n1 n2 n3");
+    run("level 12 n1 n2 n3");
+    let write = |node: u32, client: u32, block: usize, ttl: &dyn Fn(usize) -> usize| {
+        let keys = block * 100..(block + 1) * 100;
+        let ops = keys.map(|key| format!("add k{key} 1; expire k{key} {}", ttl(key)));
+        let ops = ops.collect::<Vec<_>>().join("; ");
+        format!("write n{node} c{client}:{} {ops}", block + 1)
+    };
+    for block in 0..15 {
+        run(&write(1, 1, block, &|key| 1_000 + key * 7 % 50));
+    }
+    for command in [
+        "settle",
+        "crash n1",
+        "row epoch=2 primary=n2 secondaries=n3",
+        "lease n2 epoch=2",
+        "settle",
+        "tick",
+    ] {
+        run(command);
+    }
+    for block in 5..10 {
+        run(&write(2, 2, block, &|key| [500, 60_000][key % 2]));
+    }
+    for _ in 0..70 {
+        for command in ["settle", "time 20", "tick"] {
+            run(command);
+        }
+    }
+    run("settle");
+    let objects = run("show n3 objects");
+    let count = |text: &str| objects.iter().filter(|line| line.contains(text)).count();
+    assert_eq!(
+        (count(" until 70000"), count("index 70000"), objects.len()),
+        (250, 250, 501)
+    );
+    run("compare n2 n3");
 }

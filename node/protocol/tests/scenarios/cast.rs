@@ -2,6 +2,7 @@
 //! durable.
 
 use super::command::{Args, Parsed};
+use super::machine::KnownClock;
 use super::machine::{Machine, SHARD};
 use super::trace::{self, numbers};
 use super::world::{World, unknown};
@@ -123,6 +124,16 @@ impl World {
         for node in args.all_nodes()? {
             self.machine_mut(node)?.store.feature_level = FeatureLevel(level as u32);
         }
+        Ok(())
+    }
+
+    pub(super) fn set_clock(&mut self, args: &mut Args) -> Parsed<()> {
+        let node = args.next_node()?;
+        self.machine_mut(node)?.lease.clock = KnownClock {
+            is_unknown: args.option("unknown").is_some(),
+            behind_ms: args.number_option("behind")?.unwrap_or(0),
+            ahead_ms: args.number_option("ahead")?.unwrap_or(0),
+        };
         Ok(())
     }
 

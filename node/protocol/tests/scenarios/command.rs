@@ -239,6 +239,17 @@ fn op(args: &[&str]) -> Parsed<Op> {
             name: plain,
             data: value_of(data)?,
         },
+        ["add", key, name, delta] => Op::Add {
+            key: bytes(key),
+            name: bytes(name),
+            delta: number(delta)?,
+        },
+        ["expire", key, after_ms] | ["expire", key, after_ms, "if-unset"] => Op::Expire {
+            key: bytes(key),
+            after_ms: number(after_ms)?,
+            at_ms: 0,
+            only_if_unset: args.len() == 4,
+        },
         ["get", key] => Op::Get { key: bytes(key) },
         ["resolve", conflict] => Op::Delete {
             key: conflict_of(conflict)?,

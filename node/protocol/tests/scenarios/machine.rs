@@ -13,13 +13,15 @@ use understudy_protocol::shard::effect::{Context, Effect, Input, Lease};
 use understudy_protocol::shard::{ReadAnswer, ReadLevel, Replica, Settings};
 use understudy_protocol::store::Batch;
 use understudy_protocol::testing::{KnownClients, MemoryStore, TestFunctions};
-use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::time::{ClusterTime, Duration, Instant};
 
 /// The only shard in any scenario.
 pub const SHARD: ShardId = ShardId(1);
 
 /// The wall-clock time at which every scenario begins (2026-01-01). Only the age of logs depends on it.
 const WALL_MS: u64 = 1_767_225_600_000;
+
+const CLUSTER_MS: u64 = 10_000;
 
 pub struct Machine {
     pub node: NodeId,
@@ -44,6 +46,16 @@ pub struct GrantedLease {
     pub until: Option<Instant>,
     /// The duration in this process's lease requests (beacons). With `None`, it neither sends nor responds to them.
     pub beacon: Option<Duration>,
+    pub clock: KnownClock,
+}
+
+/// What the process knows of the managers' clock, which shows `CLUSTER_MS` when a scenario begins.
+#[derive(Default)]
+pub struct KnownClock {
+    pub is_unknown: bool,
+    /// The distance of the earliest and the latest bound from the true time.
+    pub behind_ms: u64,
+    pub ahead_ms: u64,
 }
 
 impl Lease for GrantedLease {
@@ -53,6 +65,14 @@ impl Lease for GrantedLease {
 
     fn beacon_lease(&self, _: Instant) -> Option<Duration> {
         self.beacon
+    }
+
+    fn cluster_time(&self, now: Instant) -> Option<ClusterTime> {
+        let ms = CLUSTER_MS + now.0 / 1_000;
+        (!self.clock.is_unknown).then_some(ClusterTime {
+            earliest_ms: ms - self.clock.behind_ms,
+            latest_ms: ms + self.clock.ahead_ms,
+        })
     }
 }
 
@@ -147,6 +167,13 @@ impl Machine {
             .as_ref()
             .ok_or_else(down)?
             .read(&context, keys, level))
+    }
+
+    pub fn has_due_object(&self, now: Instant, answer: &ReadAnswer) -> bool {
+        let context = context(now, &self.store, &self.lease, &self.clients, &self.pace);
+        self.replica
+            .as_ref()
+            .is_some_and(|it| it.has_due_object(&context, answer))
     }
 
     /// Returns an upper bound on the replica's staleness, or `None` if that is unknown.

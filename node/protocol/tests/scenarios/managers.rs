@@ -208,7 +208,12 @@ impl World {
             Some("reapply") => Some(ConflictPolicy::ReapplyIfUnchanged),
             Some("discard") => Some(ConflictPolicy::Discard),
             Some("hold") => Some(ConflictPolicy::HoldForAPerson),
-            Some(other) => return Err(format!("'{other}' is no policy: reapply, discard, hold")),
+            Some("merge") => Some(ConflictPolicy::Merge),
+            Some(other) => {
+                return Err(format!(
+                    "'{other}' is no policy: reapply, discard, hold, merge"
+                ));
+            }
         };
         let forward = match args.option("forward") {
             None => None,
@@ -222,7 +227,9 @@ impl World {
             }
         };
         let distribution = args.option("distribution").is_some();
+        let paused: Option<bool> = args.number_option("expiry-paused")?;
         let known = &mut self.machine_mut(node)?.clients;
+        known.expiry_paused = paused.unwrap_or(known.expiry_paused);
         known.distributions.extend(distribution.then_some(SHARD));
         known.replication_format = forward.unwrap_or(known.replication_format);
         known.conflict_policy = policy.unwrap_or(known.conflict_policy);

@@ -20,6 +20,7 @@ use understudy_protocol::shard::message::{
 use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberRequest};
 use understudy_protocol::shard::{ScrubbedCopy, ScrubbedPage};
 use understudy_protocol::store::{Batch, CopyProgress, Meta, Staged, StoreChange};
+use understudy_protocol::ttl::{is_expiry_name, parse_index_key};
 
 pub fn list<T>(
     items: impl IntoIterator<Item = T>,
@@ -512,8 +513,13 @@ pub fn record(record: &EncodedRecord) -> String {
                 [] => String::new(),
                 earlier => format!(" again (before {})", positions(earlier)),
             };
+            let merged = body
+                .merged
+                .as_ref()
+                .map(|here| format!(", MERGED: {}", outcome(here)));
+            let merged = merged.unwrap_or_default();
             format!(
-                "{} {id}{rerun} {request} {}",
+                "{} {id}{rerun} {request} {}{merged}",
                 record.position,
                 outcome(&body.outcome)
             )
@@ -563,7 +569,18 @@ fn op(op: &Op) -> String {
             format!("set {} {} {}", text(key), text(name), text(value))
         }
         Op::RemoveComponent { key, name } => format!("remove {} {}", text(key), text(name)),
-        Op::Add { key, delta, .. } => format!("add {} {delta}", text(key)),
+        Op::Add { key, name, delta } if name.is_empty() => format!("add {} {delta}", text(key)),
+        Op::Add { key, name, delta } => format!("add {} {} {delta}", text(key), text(name)),
+        Op::Expire { key, at_ms: 0, .. } => format!("expire {} never", text(key)),
+        Op::Expire {
+            key,
+            at_ms,
+            only_if_unset,
+            ..
+        } => {
+            let condition = if *only_if_unset { " if-unset" } else { "" };
+            format!("expire {} at {at_ms}{condition}", text(key))
+        }
         Op::Append { key, data, .. } => format!("append {} {}", text(key), text(data)),
         Op::Get { key } => format!("get {}", text(key)),
     }
@@ -722,6 +739,10 @@ pub fn object(key: &Bytes, object: Option<&Object>) -> String {
             None => format!("no {name}"),
         };
     }
+    if let Some((at_ms, key)) = parse_index_key(key) {
+        let sign = if object.is_some() { "" } else { "no " };
+        return format!("{sign}index {at_ms} {}", text(&key));
+    }
     if is_reserved(key) {
         return match object.map(Conflict::of_object) {
             Some(Ok(conflict)) => {
@@ -736,6 +757,9 @@ pub fn object(key: &Bytes, object: Option<&Object>) -> String {
     match object {
         None => format!("{key} absent"),
         Some(object) => list(&object.components, " ", |component| {
+            if is_expiry_name(&component.name) {
+                return format!("until {}", value(&component.value));
+            }
             let dot = if component.name.is_empty() { "" } else { "." };
             format!(
                 "{key}{dot}{}={}",

@@ -28,7 +28,16 @@ const ROUNDS_MAX: usize = 300;
 const KEYS: [&str; 4] = ["x", "y", "z", "w"];
 const CLIENTS: usize = 3;
 
+/// The kind of requests in a walk.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Load {
+    Plain,
+    /// Counters and components with times to live, often under the policy that merges.
+    Carts,
+}
+
 pub struct Walk {
+    load: Load,
     world: World,
     managers: Managers,
     rng: Rng,
@@ -235,11 +244,12 @@ impl Managers {
 
 impl Walk {
     /// Starts a walk, which is fully determined by its seed.
-    pub fn begin(seed: u64) -> WalkResult<Walk> {
+    pub fn begin(seed: u64, load: Load) -> WalkResult<Walk> {
         let mut rng = Rng(seed);
         let copies = 2 + rng.below(2);
         let nodes: Vec<u64> = (1..=copies as u64 + rng.below(2) as u64).collect();
         let mut walk = Walk {
+            load,
             world: World::new(),
             managers: Managers::new(&nodes),
             rng,
@@ -264,9 +274,13 @@ impl Walk {
         ))?;
         let keep = self.rng.one(&[1, 3, 1_000]);
         let age = self.rng.one(&[500, 1_000_000]);
-        let policy = self
+        let mut policy = self
             .rng
             .one(&["reapply", "reapply", "reapply", "hold", "discard"]);
+        if self.load == Load::Carts {
+            self.exec(&format!("level 12 {names}"))?;
+            policy = self.rng.one(&["merge", "merge", policy]);
+        }
         let format = self
             .rng
             .one(&["components", "components", "operation", "object"]);
@@ -417,9 +431,35 @@ impl Walk {
             7 => format!("append {key} {value}"),
             _ => format!("get {other}; put {key} {value}"),
         };
-        let request = (id, condition + &operation);
+        let request = match self.load {
+            Load::Plain => (id, condition + &operation),
+            Load::Carts => (id, self.cart_request()),
+        };
         self.past_writes.push(request.clone());
         request
+    }
+
+    fn cart_request(&mut self) -> String {
+        let (key, other) = (self.rng.one(&KEYS[..2]), self.rng.one(&KEYS[..3]));
+        let (name, ttl) = (
+            self.rng.one(&["m", "n"]),
+            self.rng.one(&[1, 300, 2_000, 1_000_000]),
+        );
+        match self.rng.below(20) {
+            0..7 => format!("add {key} {name} 1"),
+            7 => format!("add {key} {name} -1; add {other} n 1"),
+            8 => format!("add {key} {name} 1; expire {key} {ttl} if-unset"),
+            9 => format!("add {key} {name} 1; expire {key} {ttl}"),
+            10 => format!("set {key} {} a", self.rng.one(&["m", "o", "p"])),
+            11 => format!("remove {key} {name}"),
+            12 => format!("append {key} a"),
+            13 => format!("put {key} a; expire {key} {ttl}"),
+            14 => format!("expire {key} {}", self.rng.one(&[0, ttl])),
+            15 => format!("if {other} present; add {key} {name} 1"),
+            16 => format!("get {other}; add {key} {name} 1"),
+            17 => format!("put {key} b"),
+            _ => format!("delete {other}"),
+        }
     }
 
     fn deliver(&mut self) -> WalkResult {

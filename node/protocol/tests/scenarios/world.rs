@@ -165,6 +165,7 @@ impl World {
             "start" => self.start(args.next_node()?)?,
             "again" => self.open_again(args.next_node()?)?,
             "room" => self.set_room(&mut args)?,
+            "clock" => self.set_clock(&mut args)?,
             "level" => self.set_level(&mut args)?,
             "show" => {
                 let machine = self.machine(args.next_node()?)?;
@@ -252,6 +253,9 @@ impl World {
         let machine = self.machine(node)?;
         let process = machine.process();
         match machine.read(now, std::slice::from_ref(&key), level)? {
+            Ok(answer) if level == ReadLevel::Primary && machine.has_due_object(now, &answer) => {
+                return self.fresh_read(node, key, Freshness::Unexpired, 10_000);
+            }
             Ok(answer) => {
                 let object = trace::object(&key, answer.objects[0].as_ref());
                 self.log_outside(format!("n{node} answers: {object}, token {}", answer.token));
@@ -346,6 +350,7 @@ impl World {
                 (Some(self.now.0.saturating_sub(staleness.0)), &[][..])
             }
             Freshness::Session(tokens) => (None, tokens.as_slice()),
+            Freshness::Unexpired | Freshness::PrimaryAt(_) => (None, &[][..]),
         };
         let process = self.machine(node)?.process();
         let keys = [key];
